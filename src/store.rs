@@ -50,6 +50,16 @@ pub trait Store: Library + Send + Sync {
     /// Reads many keys, each as [`Store::read`] does. Each is a use.
     fn read_many(&self, keys: &[Key<'_>], quorum: Option<Quorum>, visit: VisitMany<'_>) -> Vec<Found>;
 
+    /// Whether a read would find a key, and its value counts. Not a use.
+    ///
+    /// # Errors
+    /// Those of [`Store::read`].
+    fn contains(&self, key: Key<'_>) -> Result<bool, Error> {
+        let mut tagged = None;
+        let found = self.read(key, false, None, &mut |_, lent| tagged = lent.tagged())?;
+        Ok(found.is_some_and(|seen| tagged.is_none_or(|value| self.keep_current(key, seen, value.value()))))
+    }
+
     /// Whether a value counts that was read with this timestamp: none of its tags was cleared since it was begun. If it does not,
     /// it is removed, so that every verb finds nothing.
     fn keep_current(&self, key: Key<'_>, seen: Timestamp, stored: Value<'_>) -> bool {

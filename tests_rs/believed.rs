@@ -103,6 +103,30 @@ fn a_write_from_before_it_came_to_hold_the_partition_is_not_taken() {
 }
 
 #[test]
+fn what_peers_said_before_it_owned_the_partition_again_does_not_make_it_synced() {
+    let all @ [first, second, third] = [peer_of(1, 0), peer_of(2, 1), peer_of(3, 2)];
+    let (mut asker, mut synced) = (node(first, &[second, third]), node(second, &[first, third]));
+    let [mut second_unsynced, mut third_unsynced] = [second, third].map(|peer| {
+        let mut node = node(peer, &[first]);
+        hold(&mut node, &[first], true);
+        node
+    });
+    hold(&mut asker, &[second, third], true);
+    assert!(pull(&mut asker, &mut second_unsynced));
+    let late = ask(&mut synced, first, &begin(&mut asker));
+    // It was no owner for a while, and was told of no write.
+    meet(&mut asker, &all, 2);
+    hold(&mut asker, &[second, third], true);
+    assert!(!apply(&mut asker, &late), "an answer from before");
+    assert!(pull(&mut asker, &mut third_unsynced) && !is_synced(&asker), "the second may know more by now");
+    for (epoch, is_believed) in [(1, false), (2, true)] {
+        let (partitions, prints) = (Cow::Owned(vec![0]), asker.fingerprints(&[0]));
+        asker.answer(&Request::InSync { with: second, partitions, prints, epoch }).expect("answered");
+        assert_eq!(is_synced(&asker), is_believed, "compared in epoch {epoch}");
+    }
+}
+
+#[test]
 fn who_holds_the_partition_no_longer_is_not_believed() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut node = node(first, &[second]);

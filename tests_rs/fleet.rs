@@ -19,6 +19,7 @@ use distributed_consistent_cache::model::write::{Only, Write};
 use distributed_consistent_cache::simulation::fleet;
 use distributed_consistent_cache::simulation::fleet::direct::Direct;
 use distributed_consistent_cache::simulation::fleet::server::Memory;
+use distributed_consistent_cache::store::Refused;
 use distributed_consistent_cache::telemetry::counters::Miss;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -186,16 +187,20 @@ fn left_after(asks: Vec<Ask<'static>>) -> Option<Version> {
 #[test]
 fn a_clear_parts_what_was_known_before_it_from_what_was_written_since() {
     let header = |timestamp, written_ms| Header::new(Version::put(at(timestamp), 7), written_ms, Form::Raw);
-    let put = |timestamp, written_ms| {
-        let (key, record) = (b"key".into(), Record::without_value(header(timestamp, written_ms)));
-        Ask::Put(Put { key, record, keep_ms: None, only: Only::Always, by_clock: false, missed: Vec::new() })
+    let put_after = |cleared, timestamp, written_ms| {
+        Ask::Put(Put::copy(b"key".into(), Record::without_value(header(timestamp, written_ms)), None, cleared))
     };
+    let put = |timestamp, written_ms| put_after(None, timestamp, written_ms);
     let clear = |written_ms| Ask::Clear(Header::clear(at(0), written_ms));
     let forget = |timestamp, written_ms| Ask::Forget(b"key".into(), header(timestamp, written_ms));
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 10)]), Some(header(1, 0).version));
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 22)]), None);
-    // The server hears of the clear last: the second write took the place of one that was made after it.
-    assert_eq!(left_after(vec![put(1, 21), put(2, 10), clear(20)]), Some(header(2, 0).version));
+    // The server missed the clear, and hears of it with the first write that was made after it.
+    let later = || put_after(Some(Header::clear(at(0), 20)), 1, 21);
+    assert_eq!(left_after(vec![later(), put(2, 10)]), Some(header(1, 0).version));
+    assert_eq!(left_after(vec![put(2, 10), later()]), Some(header(1, 0).version));
+    // Nobody told it: a miss, and never what was cleared.
+    assert_eq!(left_after(vec![put(1, 21), put(2, 10), clear(20)]), None);
     assert_eq!(left_after(vec![put(2, 10), clear(20)]), None);
 }
 
@@ -277,8 +282,7 @@ fn only_one_of_two_adds_wins_and_a_touch_changes_the_end() {
     let other = connect(&servers, 2);
     let add = |client: &Fleet<Direct>, value: &str| {
         let write = Write::put(key("lock"), client.stamp(), Value::new(value.as_bytes()).expect("short"));
-        let how = How { by_clock: true, ..How::default() };
-        finish(client.write(write.only(Only::IfAbsent), &how)).expect("taken").newest
+        finish(client.write(write.only(Only::IfAbsent).by_clock(true), &How::default())).expect("taken").newest
     };
     assert_eq!((add(&client, "mine"), add(&other, "theirs")), (true, false));
     assert_eq!(get(&other, "lock").as_deref(), Ok("mine"));
@@ -379,15 +383,56 @@ fn what_a_clock_decided_before_a_clear_is_late_and_a_write_without_a_timestamp_i
     finish(client.clear()).expect("taken");
     for client in [&client, &other] {
         assert!(!put(client, "report", "made of what was there before", before.get()).expect("answered").newest);
-        let by_clock = How { by_clock: true, ..How::default() };
-        let write = Write::put(key("now"), before, Value::new(b"value").expect("short"));
-        assert!(finish(client.write(write, &by_clock)).expect("taken").newest, "its stamp was old, not the write");
+        assert!(matches!(finish(client.why_refused(key("now"), before, true)), Refused::ByClockAhead(_)));
+        assert!(put(client, "now", "value", client.stamp().get()).is_ok());
+        assert_eq!(get(client, "now").as_deref(), Ok("value"), "its stamp was old, not the write");
     }
     assert_eq!(get(&client, "report"), Err(Miss::NeverSeen));
     // A snapshot is a copy: what is in it was written when it was.
     let write = Write::put(key("restored"), before, Value::new(b"value").expect("short"));
     assert!(finish(client.write(write, &How { as_copy: true, ..How::default() })).expect("taken").newest);
     assert_eq!(get(&other, "restored").as_deref(), Ok("value"));
+}
+
+#[test]
+fn a_server_that_missed_a_clear_takes_a_lower_timestamp_after_it_and_keeps_that() {
+    for down in 0..2 {
+        let (servers, client) = pair();
+        put(&client, "user:1", "cleared", 7).expect("taken");
+        let Ok(Found::Value(cleared)) = finish(client.read(key("user:1"))) else { panic!("it was put") };
+        let before = servers.servers.borrow()[down].memory.clone();
+        finish(client.clear()).expect("taken");
+        servers.servers.borrow_mut()[down].memory = before;
+        assert_eq!(put(&client, "user:1", "new", 3).expect("taken").reached, 2);
+        // The repair of a process that has not heard of the clear arrives late.
+        let late = Ask::Put(Put::copy(b"user:1".into(), cleared, None, None));
+        servers.servers.borrow_mut()[down].answer(late, client.carrier().now_us());
+        finish(client.sync()).expect("open");
+        assert_eq!(get(&client, "user:1").as_deref(), Ok("new"));
+    }
+}
+
+#[test]
+fn a_server_whose_clock_is_behind_refuses_what_the_clock_stamps_and_is_brought_it() {
+    let servers = Direct::new(3);
+    servers.servers.borrow_mut()[1..].iter_mut().for_each(|server| server.ahead_us = 6_000_000);
+    let client = connect(&servers, 3);
+    let write = Write::put(key("user:1"), client.stamp(), Value::new(b"Ada").expect("short"));
+    assert_eq!(finish(client.write(write.by_clock(true), &How::default())).expect("taken").reached, 2);
+    assert_eq!(finish(client.remove_by_clock(key("user:2"), None)).expect("taken").reached, 2);
+    assert_eq!(put(&client, "user:3", "of the user", client.stamp().get()).expect("taken").reached, 3);
+    second(&client);
+    assert_eq!(servers.servers.borrow()[0].keys().count(), 3);
+}
+
+#[test]
+fn what_a_clock_stamped_before_it_was_set_back_is_sent_nowhere_and_is_to_be_made_again() {
+    let (servers, client) = pair();
+    let wrong = at(client.stamp().get() + HOUR_MS * 1000);
+    let write = Write::put(key("user:1"), wrong, Value::new(b"Ada").expect("short")).by_clock(true);
+    assert!(!finish(client.write(write, &How::default())).expect("no server is to blame").newest);
+    assert_eq!(finish(client.why_refused(write.key, wrong, true)), Refused::ByClockAhead(Duration::ZERO));
+    assert!(servers.servers.borrow().iter().all(|server| server.keys().next().is_none()));
 }
 
 #[test]
@@ -433,9 +478,9 @@ fn a_quorum_is_asked_for_by_every_verb_and_all_are_those_that_can_be_reached() {
 /// another after a clear that neither its client nor the server had heard of, and a read just after the client had heard of
 /// servers that knew of a clear; what was known from before a clear took away what was written since;
 /// the word of a server that keys were only being handed to; what was near of one that owned it no more.
-const ONCE_BROKEN: [u64; 15] = [
+const ONCE_BROKEN: [u64; 16] = [
     46_528, 2_691, 3_026, 91_727, 147_396, 30_109_038, 20_060_612, 30_026_680, 9_107, 15_065, 22_009, 516_302,
-    1_005_824, 1_059_738, 3_450_970,
+    1_005_824, 1_059_738, 3_450_970, 3_702_761,
 ];
 
 #[test]

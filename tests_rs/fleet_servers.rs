@@ -84,7 +84,16 @@ fn ask(chance: &mut Chance) -> Ask<'static> {
             };
             let missed = if chance.permille(300) { vec![seat] } else { Vec::new() };
             let record = Record { header, value: value.into() };
-            Ask::Put(Put { key: key.into(), record, keep_ms: None, only, by_clock: false, missed })
+            let cleared = chance.permille(200).then(|| Header::clear(version(chance).timestamp, chance.below(1 << 47)));
+            Ask::Put(Put {
+                key: key.into(),
+                record,
+                keep_ms: None,
+                only,
+                by_clock: chance.permille(200),
+                cleared,
+                missed,
+            })
         }
     }
 }
@@ -158,7 +167,7 @@ fn connect(urls: &[String], copies: u8) -> Fleet<OverWire> {
 fn put(client: &Fleet<OverWire>, name: &str, value: &str) -> Result<u8, distributed_consistent_cache::Error> {
     let value = Value::new(value.as_bytes()).expect("short");
     let write = Write::put(Key::new(name.as_bytes()).expect("short"), client.stamp(), value);
-    finish(client.write(write, &How { by_clock: true, ..How::default() })).map(|outcome| outcome.reached)
+    finish(client.write(write.by_clock(true), &How::default())).map(|outcome| outcome.reached)
 }
 
 /// Beats until all servers are so: it is looked for now and then whether one is back.

@@ -177,6 +177,18 @@ fn who_serves_on_is_told_of_every_write_so_that_a_second_change_finds_all() {
 }
 
 #[test]
+fn who_served_on_and_owns_again_still_knows_what_is_newest() {
+    let cache = cache(2, 1, Quorum::One, Quorum::All);
+    fill(&cache);
+    let joined = cache.admit_node(None).expect("joined");
+    cache.retire_node(joined.into()).expect("leaves");
+    for _ in 0..4 {
+        cache.admit_node(None).expect("joined");
+    }
+    check_filled(&cache, "while keys move to and fro, and nobody has pulled");
+}
+
+#[test]
 fn what_only_the_one_that_leaves_has_comes_to_owners_that_stay_what_they_were() {
     // All own everything: nobody comes to own anything, and no owner has a doubt of what it has.
     let cache = cache(3, 3, Quorum::One, Quorum::One);

@@ -820,13 +820,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "Rule 10: who holds a partition newly counts as synced at once.",
         (
             Edit(HOLDERS, "Partition::new(!maybe_stale, self.epoch)", "Partition::new(true, self.epoch)"),
-            Edit(HOLDERS, "        partition.set_synced(partition.is_synced() && !maybe_stale);\n", ""),
+            Edit(HOLDERS, "partition.unsync(self.epoch);", ""),
         ),
     ),
     Mutant(
         "returning-owner-synced",
         "Rule 10: who was cut off and returns counts as synced at once.",
-        (Edit(HOLDERS, "        partition.set_synced(partition.is_synced() && !maybe_stale);\n", ""),),
+        (Edit(HOLDERS, "partition.unsync(self.epoch);", ""),),
         test="believed::an_owner_that_was_away_has_to_pull_before_it_is_synced_again",
     ),
     Mutant(
@@ -1119,7 +1119,26 @@ MUTANTS += (
                 "keep_bound",
             ),
         ),
-        unseen="few seeds are short of room for so long: 4,200 did not notice",
+        test=f"{ROOM}::where_much_is_known_one_stability_round_stays_so_that_knowledge_can_shrink",
+    ),
+    Mutant(
+        "served-on-is-unsynced",
+        "A node that served on, and owns the partition again, does not speak until it has pulled.",
+        (Edit(MEMBERSHIP, "before.asked(id).any(", "before.owners(id).iter().copied().any("),),
+        test="moves::who_served_on_and_owns_again_still_knows_what_is_newest",
+    ),
+    *(
+        Mutant(
+            name,
+            f"A node that owns a partition again goes by {what} from before.",
+            (Edit(UNSETTLED, line, "", "unsync"),),
+            test="believed::what_peers_said_before_it_owned_the_partition_again_does_not_make_it_synced",
+        )
+        for name, what, line in (
+            ("old-answer-syncs", "an answer", "unsettled.pull = None;"),
+            ("old-unsynced-count", "who was not synced", "unsettled.unsynced = NodeSet::new();"),
+            ("old-comparison-syncs", "a comparison", "self.since = u32::try_from(epoch).unwrap_or(u32::MAX);"),
+        )
     ),
     Mutant(
         "audits-wait-for-their-turn",

@@ -65,9 +65,9 @@ FLEET: Final = (
         test="fleet::a_clear_parts_what_was_known_before_it_from_what_was_written_since",
     ),
     Mutant(
-        "what-takes-a-place-after-a-clear",
-        "Rule 21: a write that nobody told of a clear goes with it, and what it replaced as well.",
-        (Edit(SERVER, "new.written_ms.max(held.written_ms)", "new.written_ms"),),
+        "server-ignores-a-writes-clear",
+        "Rule 21: a server does not remember the clear that a write tells of.",
+        (Edit(SERVER, "self.clear(cleared);", "let _ = cleared;"),),
         test="fleet::a_clear_parts_what_was_known_before_it_from_what_was_written_since",
     ),
     Mutant(
@@ -294,6 +294,24 @@ FLEET: Final = (
         "behind-is-well",
         "Rule 20: what is near is an answer for long though a server missed writes.",
         (Edit(WATCHING, "up.iter().all(|of| of.state == State::Live)", "up.iter().all(|of| of.state > State::Down)"),),
+    ),
+    Mutant(
+        "write-tells-of-no-clear",
+        "Rule 21: a server that missed a clear does not hear of it with a write.",
+        (Edit(WRITE, "cleared: view.cleared,", "cleared: None,"),),
+        test="fleet::a_server_that_missed_a_clear_takes_a_lower_timestamp_after_it_and_keeps_that",
+    ),
+    Mutant(
+        "clock-ahead-is-taken",
+        "Rule 8: servers are not asked to refuse the stamp of a clock that is ahead.",
+        (Edit(WRITE, "by_clock: self.write.by_clock,", "by_clock: false,"),),
+        test="fleet::a_server_whose_clock_is_behind_refuses_what_the_clock_stamps_and_is_brought_it",
+    ),
+    Mutant(
+        "own-wrong-stamp-is-sent",
+        "Rule 8: what the clock stamped before it was set back is sent.",
+        (Edit(WRITE, "write.by_clock && self.is_ahead(", "false && self.is_ahead("),),
+        test="fleet::what_a_clock_stamped_before_it_was_set_back_is_sent_nowhere_and_is_to_be_made_again",
     ),
     Mutant(
         "own-write-unseen",

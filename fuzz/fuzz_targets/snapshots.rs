@@ -32,7 +32,7 @@ fn read(bytes: &[u8]) -> Result<(Header, Vec<Record>), Fault> {
                 let block = packed.unpack()?;
                 block.check()?;
                 for write in block.writes() {
-                    let Write { key, version, value } = write?;
+                    let Write { key, version, value, .. } = write?;
                     let value = value.map(|value| (value.form(), value.bytes().to_vec()));
                     records.push((key.bytes().to_vec(), version, value));
                 }

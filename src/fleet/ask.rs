@@ -41,8 +41,17 @@ pub struct Put<'a> {
     pub only: Only,
     /// The timestamp is a clock's, and refused if it is more than [`AHEAD_MAX_MS`] ahead of the server's.
     pub by_clock: bool,
+    /// The last clear that the sender knows: a server that missed it hears of it in the same step.
+    pub cleared: Option<Header>,
     /// Owners that did not get it: the server keeps a hint for each, in the same step.
     pub missed: Vec<Seat>,
+}
+
+impl<'a> Put<'a> {
+    /// A copy of what another server has.
+    pub const fn copy(key: Bytes<'a>, record: Record<'a>, keep_ms: Option<u64>, cleared: Option<Header>) -> Self {
+        Self { key, record, keep_ms, only: Only::Copy, by_clock: false, cleared, missed: Vec::new() }
+    }
 }
 
 /// A key and the write of it that a server missed.
@@ -315,8 +324,8 @@ impl Ask<'_> {
             Self::Read(key) => Ask::Read(own(key)),
             Self::Head(key) => Ask::Head(own(key)),
             Self::Put(put) => {
-                let Put { key, record, keep_ms, only, by_clock, missed } = put;
-                Ask::Put(Put { key: own(key), record: record.into_owned(), keep_ms, only, by_clock, missed })
+                let Put { key, record, keep_ms, only, by_clock, cleared, missed } = put;
+                Ask::Put(Put { key: own(key), record: record.into_owned(), keep_ms, only, by_clock, cleared, missed })
             }
             Self::Forget(key, upto) => Ask::Forget(own(key), upto),
             Self::Renew { key, held, header, keep_ms } => Ask::Renew { key: own(key), held, header, keep_ms },

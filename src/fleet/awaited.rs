@@ -43,7 +43,8 @@ pub type Written = (Outcome, Option<(Refused, Timestamp)>);
 impl Put {
     fn packed(&self, codec: &ValueCodec, timestamp: Timestamp) -> Result<Packed<'_>, Error> {
         let value = Value::stored(&self.value.0, self.value.1);
-        codec.pack(Write::put_expiring(Key::new(&self.key)?, timestamp, value, self.lifetime).only(self.only))
+        let put = Write::put_expiring(Key::new(&self.key)?, timestamp, value, self.lifetime);
+        codec.pack(put.only(self.only).by_clock(self.by_clock))
     }
 }
 
@@ -93,7 +94,7 @@ impl Servers {
             return Ok((outcome, None));
         }
         for tries in 0.. {
-            let refused = self.refusal(key, tried, put.by_clock).await;
+            let refused = self.fleet.why_refused(key, tried, put.by_clock).await;
             if !put.by_clock || !matches!(refused, Refused::ByClockAhead(_)) || tries == TRIES_MAX {
                 return Ok((outcome, Some((refused, tried))));
             }
@@ -127,7 +128,7 @@ impl Servers {
         if outcome.newest {
             return Ok((outcome, None));
         }
-        Ok((outcome, Some((self.refusal(key, tried, timestamp.is_none()).await, tried))))
+        Ok((outcome, Some((self.fleet.why_refused(key, tried, timestamp.is_none()).await, tried))))
     }
 
     /// Removes a key, if it is as it was seen.
@@ -185,7 +186,7 @@ impl Servers {
     /// # Errors
     /// Those of [`Store::touch`].
     pub async fn touch_awaited(self: Arc<Self>, key: Vec<u8>, ttl: Ttl) -> Result<bool, Error> {
-        self.fleet.touch(Key::new(&key)?, self.lifetime(ttl)).await
+        self.renew(Key::new(&key)?, ttl).await
     }
 
     /// How long the value of a key goes on living.

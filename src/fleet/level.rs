@@ -21,7 +21,6 @@ use super::write::newest;
 use crate::model::hash::KeyHash;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
-use crate::model::write::Only;
 
 /// So many keys are leveled at once at most, and so many that their values have about so many bytes: what is brought passes
 /// through this process, and whoever else uses the servers waits for it.
@@ -114,8 +113,7 @@ impl Level {
             match &record {
                 _ if is_forgotten && held.is_some() => round.ask(id, about, Ask::Forget(key, newest)),
                 Some(record) if is_owner && (is_older || held.is_none() && has_room()) => {
-                    let (record, only, missed) = (record.clone(), Only::Copy, Vec::new());
-                    round.ask(id, about, Ask::Put(Put { key, record, keep_ms, only, by_clock: false, missed }));
+                    round.ask(id, about, Ask::Put(Put::copy(key, record.clone(), keep_ms, view.cleared)));
                 }
                 _ if !is_settled && !is_newest => drop(self.done.lacks.insert(id)),
                 _ if is_older => round.ask(id, about, Ask::Forget(key, newest)),

@@ -26,7 +26,6 @@ use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::node_set::NodeSet;
 use crate::model::value::Value;
-use crate::model::write::Only;
 use crate::telemetry::counters::Miss;
 
 /// How a read ended.
@@ -260,8 +259,7 @@ impl<C: Carrier> Fleet<C> {
             let keep_ms = newest.header.keep_ms(now_ms, view.document.remember_ms);
             for server in reading.live.difference(reading.holders).iter().filter(|_| keep_ms != Some(0)) {
                 let key = Cow::Borrowed(reading.key.bytes());
-                let (record, missed) = (newest.clone(), Vec::new());
-                round.ask(server, 0, Ask::Put(Put { key, record, keep_ms, only: Only::Copy, by_clock: false, missed }));
+                round.ask(server, 0, Ask::Put(Put::copy(key, newest.clone(), keep_ms, view.cleared)));
             }
         }
         self.tell(round);

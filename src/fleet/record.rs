@@ -32,6 +32,8 @@ pub struct Header {
     pub written_ms: u64,
     /// How the value is to be read.
     pub form: Form,
+    /// The value has tags: only who reads it can tell whether one of them was cleared.
+    pub has_tags: bool,
 }
 
 /// The bytes are no record of this cache: somebody else uses the key, or a later format does.
@@ -50,10 +52,13 @@ const ENDED_MS: u64 = 10_000;
 
 const WRITTEN_MAX: u64 = (1 << 48) - 1;
 
+/// A bit beside the form.
+const HAS_TAGS: u8 = 0x80;
+
 impl Header {
     /// The header of a write that is made now.
     pub fn new(version: Version, written_ms: u64, form: Form) -> Self {
-        Self { version, written_ms: written_ms.min(WRITTEN_MAX), form }
+        Self { version, written_ms: written_ms.min(WRITTEN_MAX), form, has_tags: false }
     }
 
     /// A clear: a tombstone of all that was written up to this time, whatever its key and its version.
@@ -76,7 +81,7 @@ impl Header {
         bytes[10..18].copy_from_slice(&u64::from_le_bytes(lifetime.to_bytes()).to_be_bytes());
         bytes[18..24].copy_from_slice(&digest.to_be_bytes()[2..]);
         bytes[24..30].copy_from_slice(&self.written_ms.to_be_bytes()[2..]);
-        bytes[30] = self.form as u8;
+        bytes[30] = self.form as u8 | if self.has_tags { HAS_TAGS } else { 0 };
         bytes
     }
 
@@ -94,7 +99,9 @@ impl Header {
                 Version::put(timestamp, number(18, 24)).with_expiry(Lifetime::from_bytes(number(10, 18).to_le_bytes()))
             }
         };
-        let header = Self { version, written_ms: number(24, 30), form: Form::of(u16::from(bytes[30])) };
+        let form = Form::of(u16::from(bytes[30] & !HAS_TAGS));
+        let has_tags = form == Form::Packed && bytes[30] & HAS_TAGS != 0;
+        let header = Self { version, written_ms: number(24, 30), form, has_tags };
         // One way to write each header: whatever else the bytes say is not ours.
         if header.to_bytes() == *bytes && version.lifetime.expires_at_ms() > 0 { Ok(header) } else { Err(NotOurs) }
     }

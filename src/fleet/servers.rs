@@ -329,6 +329,7 @@ impl Servers {
                 health: self.fleet.carrier().health(id),
                 memory: standing.beat.memory.clone(),
                 missed,
+                ahead_us: if standing.heard_us == 0 { 0 } else { standing.ahead_us.saturating_sub(view.ahead_us()) },
             }
         };
         view.standings().iter().map(status).collect()

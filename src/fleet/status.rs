@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 
-use super::ask::Memory;
+use super::ask::{AHEAD_MAX_MS, Memory};
+use super::clock::CLOCK_BEHIND;
 use super::view::State;
 use crate::model::ids::NodeId;
 use crate::model::shown::Shown;
@@ -34,6 +35,8 @@ pub struct ServerStatus {
     pub memory: Option<Memory>,
     /// Writes that it missed, and that others keep for it; `None` when it is not known how many.
     pub missed: Option<u64>,
+    /// How far its clock is ahead of the fleet's, in microseconds.
+    pub ahead_us: i64,
 }
 
 impl ServerStatus {
@@ -56,7 +59,8 @@ impl ServerStatus {
     pub fn advice(&self) -> Vec<String> {
         let refusals = self.refusals().filter(|refusal| needs_somebody(refusal.kind)).map(Refusal::advice);
         let same = self.same_as.as_deref().map(same_as);
-        refusals.chain(same).chain(self.memory.as_ref().and_then(of_memory).map(str::to_owned)).collect()
+        let found = self.memory.as_ref().and_then(of_memory).into_iter().chain(of_clock(self.ahead_us));
+        refusals.chain(same).chain(found.map(str::to_owned)).collect()
     }
 
     /// Whether it answered when it was last asked.
@@ -92,6 +96,11 @@ fn of_memory(memory: &Memory) -> Option<&'static str> {
         (_, "noeviction") => Some("it will refuse writes when it is full: set maxmemory-policy to allkeys-lru"),
         _ => None,
     }
+}
+
+fn of_clock(ahead_us: i64) -> Option<&'static str> {
+    let ahead = "its clock is more than 5 seconds ahead of the others: set the clocks of all servers";
+    (ahead_us.unsigned_abs() > AHEAD_MAX_MS * 1000).then_some(if ahead_us < 0 { CLOCK_BEHIND } else { ahead })
 }
 
 /// Logs the advice that was not logged before.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::record::Header;
 use super::repair::Repaired;
 use super::servers::Servers;
 use super::write::How;
@@ -10,7 +11,6 @@ use super::{finish, finish_while};
 use crate::model::config::Quorum;
 use crate::model::dictionary::{Dictionary, DictionaryId, Library};
 use crate::model::error::{Error, short};
-use crate::model::hybrid_clock;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::known::{Known, Read};
@@ -162,42 +162,49 @@ impl Servers {
 
     /// See [`Store::time_left`].
     pub(super) async fn left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
-        let mut known = Known::Nothing;
+        let (mut known, mut has_tags) = (Known::Nothing, false);
         // What is near may have a shorter life than on the servers.
         let is_kept_as_long = self.fleet.near().is_some_and(|near| near.settings().ttl.is_none());
         let found = match is_kept_as_long {
-            true => self.read_near(key, false, true, &mut |read, _| known = read.known),
+            true => self.read_near(key, false, true, &mut |read, lent| {
+                (known, has_tags) = (read.known, lent.tagged().is_some())
+            }),
             false => None,
         };
         let version = match found {
+            Some(_) if has_tags && !self.has(key).await? => None,
             Some(found) => found?.and_then(|_| known.version()),
-            None => self.fleet.header(key).await?.map(|header| header.version),
+            None => self.current_header(key).await?.map(|header| header.version),
         };
         Ok(version.map(|version| version.lifetime.left(self.fleet.now_ms())))
     }
 
-    /// See [`Store::why_refused`].
-    pub(super) async fn refusal(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> Refused {
-        let cleared = self.fleet.view().cleared.map(|cleared| cleared.version.timestamp);
-        if by_clock && let Some(cleared) = cleared.filter(|&cleared| cleared >= tried) {
-            // This process's clock has gone on from it.
-            return Refused::ByClockAhead(Duration::from_micros(cleared.get() - tried.get()));
+    /// See [`Store::touch`].
+    pub(super) async fn renew(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
+        match self.current_header(key).await? {
+            Some(header) => self.fleet.touch_held(key, header, self.lifetime(ttl)).await,
+            None => Ok(false),
         }
-        let Ok(copies) = self.fleet.explain(key).await else { return Refused::Older };
-        let newest = copies.iter().filter_map(|copy| copy.held.flatten()).map(|held| held.version).max();
-        let Some(known) = newest else { return Refused::Older };
-        let [is_tried, is_known] = [tried, known.timestamp].map(hybrid_clock::is_of_clock);
-        match [is_tried || by_clock, is_known] {
-            [true, true] if by_clock && known.timestamp >= tried => {
-                let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(self.fleet.time_us()));
-                // What is too far ahead for a right clock is not followed.
-                let is_followed = self.fleet.follows(known.timestamp);
-                if is_followed { Refused::ByClockAhead(ahead) } else { Refused::ByLater(known, ahead) }
-            }
-            [true, false] if known.timestamp > tried => Refused::ByOtherUnit(known),
-            [false, true] if known.timestamp > tried => Refused::ByClock(known),
-            _ => Refused::Older,
-        }
+    }
+
+    /// The header of what a read would find. The value is read only if it has tags, which may be cleared.
+    async fn current_header(&self, key: Key<'_>) -> Result<Option<Header>, Error> {
+        let header = self.fleet.header(key).await?;
+        let is_cleared = header.is_some_and(|header| header.has_tags) && !self.has(key).await?;
+        Ok(header.filter(|_| !is_cleared))
+    }
+
+    /// Whether a read would find a key, and its value counts. Not a use.
+    ///
+    /// # Errors
+    /// Those of [`Store::read`].
+    pub async fn has(&self, key: Key<'_>) -> Result<bool, Error> {
+        let mut tagged = None;
+        let found = self.look_up(key, false, None, |_, lent| tagged = lent.tagged()).await?;
+        Ok(match (found, tagged) {
+            (Some(seen), Some(value)) => self.keep_if_current(key, seen, value.value()).await,
+            _ => found.is_some(),
+        })
     }
 }
 
@@ -228,7 +235,7 @@ impl Store for Servers {
     }
 
     fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> Refused {
-        finish(self.refusal(key, tried, by_clock))
+        finish(self.fleet.why_refused(key, tried, by_clock))
     }
 
     fn told(&self) -> &Told {
@@ -236,7 +243,7 @@ impl Store for Servers {
     }
 
     fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
-        finish(self.fleet.touch(key, self.lifetime(ttl)))
+        finish(self.renew(key, ttl))
     }
 
     fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {

@@ -4,7 +4,9 @@
 //! ```
 //! The verbs of a cache over servers that are made of [`Fleet::read_many`] and [`Fleet::write_many`].
 
+use std::borrow::Cow;
 use std::collections::HashSet;
+use std::time::Duration;
 
 use super::Fleet;
 use super::ask::{AHEAD_MAX_MS, Answer, Ask, Carrier};
@@ -18,13 +20,14 @@ use super::write::{How, Outcome};
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
+use crate::model::hybrid_clock;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
 use crate::model::value::Value;
-use crate::model::version::Timestamp;
-use crate::model::write::{Only, Write};
-use std::borrow::Cow;
+use crate::model::version::{Timestamp, Version};
+use crate::model::write::Write;
+use crate::store::Refused;
 
 /// A repair that something came between begins again, so many times.
 const CHANGES_MAX: u32 = 4;
@@ -79,6 +82,11 @@ impl<C: Carrier> Fleet<C> {
     /// Those of [`Fleet::read_many`] and [`Fleet::write_many`].
     pub async fn touch(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
         let Some(header) = self.header(key).await? else { return Ok(false) };
+        self.touch_held(key, header, lifetime).await
+    }
+
+    /// The same of a key that was found with this header.
+    pub(super) async fn touch_held(&self, key: Key<'_>, header: Header, lifetime: Lifetime) -> Result<bool, Error> {
         if self.renew(key, header, lifetime).await {
             return Ok(true);
         }
@@ -86,7 +94,7 @@ impl<C: Carrier> Fleet<C> {
         let Found::Value(Record { header, value }) = self.read(key).await? else { return Ok(false) };
         let Some(lifetime) = lifetime.after(header.version.lifetime) else { return Ok(false) };
         let version = header.version.with_expiry(lifetime);
-        let write = Write { key, version, value: Some(Value::stored(&value, header.form)), only: Only::Always };
+        let write = Write::new(key, version, Some(Value::stored(&value, header.form)));
         // A newer one that came in between stays, and what was cleared in between stays away.
         let how = How { since_ms: Some(header.written_ms), ..How::default() };
         Ok(self.write(write, &how).await?.newest)
@@ -118,13 +126,48 @@ impl<C: Carrier> Fleet<C> {
         let own = self.newest_timestamp(key).await.filter(|&timestamp| !self.follows(timestamp));
         // It is above all that was there, and not made again: what is newer may have been written because the key was gone.
         let how = How { quorum, ..How::default() };
-        self.write(Write::remove(key, own.unwrap_or_else(|| self.stamp())), &how).await
+        self.write(Write::remove(key, own.unwrap_or_else(|| self.stamp())).by_clock(own.is_none()), &how).await
     }
 
     /// The newest timestamp that an owner of a key knows, also that of a tombstone.
     pub async fn newest_timestamp(&self, key: Key<'_>) -> Option<Timestamp> {
+        self.newest_version(key).await.map(|version| version.timestamp)
+    }
+
+    async fn newest_version(&self, key: Key<'_>) -> Option<Version> {
         let copies = self.explain(key).await.ok()?;
-        copies.iter().filter_map(|copy| copy.held.flatten()).map(|held| held.version.timestamp).max()
+        copies.iter().filter_map(|copy| copy.held.flatten()).map(|held| held.version).max()
+    }
+
+    /// Why a write with this timestamp, which the clock gave or the user did, was refused.
+    pub async fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> Refused {
+        let cleared = self.view().cleared.map(|cleared| cleared.version.timestamp);
+        if by_clock && let Some(cleared) = cleared.filter(|&cleared| cleared >= tried) {
+            // This process's clock has gone on from it.
+            return Refused::ByClockAhead(Duration::from_micros(cleared.get() - tried.get()));
+        }
+        if by_clock && self.is_ahead(tried) {
+            // It was this process's own, before the servers set it.
+            return Refused::ByClockAhead(Duration::ZERO);
+        }
+        let Some(known) = self.newest_version(key).await else { return Refused::Older };
+        let [is_tried, is_known] = [tried, known.timestamp].map(hybrid_clock::is_of_clock);
+        match [is_tried || by_clock, is_known] {
+            [true, true] if by_clock && known.timestamp >= tried => {
+                let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(self.time_us()));
+                // What is too far ahead for a right clock is not followed.
+                let is_followed = self.follows(known.timestamp);
+                if is_followed { Refused::ByClockAhead(ahead) } else { Refused::ByLater(known, ahead) }
+            }
+            [true, false] if known.timestamp > tried => Refused::ByOtherUnit(known),
+            [false, true] if known.timestamp > tried => Refused::ByClock(known),
+            _ => Refused::Older,
+        }
+    }
+
+    /// Whether a timestamp is further ahead of the fleet's time than that of a right clock can be.
+    pub(super) fn is_ahead(&self, timestamp: Timestamp) -> bool {
+        timestamp.get() > self.time_us() + AHEAD_MAX_MS * 1000
     }
 
     /// What each owner of a key has.

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 use super::Fleet;
 use super::ask::{Answer, Ask, Carrier, Kept, Put};
-use super::clock::Clock;
+use super::clock::CLOCK_BEHIND;
 use super::document::Seat;
 use super::record::{Header, NotOurs, Record};
 use super::round::{Round, Told};
@@ -27,6 +27,7 @@ use crate::model::node_set::NodeSet;
 use crate::model::value::Form;
 use crate::model::version::Version;
 use crate::model::write::{Only, Write};
+use crate::values::layout::tags_of;
 
 /// A write that meets newer ones, which it is to win over, is made again so often.
 const TRIES_MAX: u32 = 8;
@@ -36,8 +37,6 @@ const TRIES_MAX: u32 = 8;
 pub struct How {
     /// How many owners must have it; what the fleet was made with if nothing is said.
     pub quorum: Option<Quorum>,
-    /// The timestamp is this process's clock's, and is to win over other clocks' that are later by a little.
-    pub by_clock: bool,
     /// It was written before, elsewhere: any newer decision about its lifetime stays.
     pub as_copy: bool,
     /// It has been there since then, in milliseconds since 1970: a clear after that took it away.
@@ -118,7 +117,9 @@ impl<'a> Writing<'a> {
     }
 
     fn header(&self) -> Header {
-        Header::new(self.write.version, self.written_ms, self.write.value.map_or(Form::Raw, |value| value.form()))
+        let Write { version, value, .. } = self.write;
+        let header = Header::new(version, self.written_ms, value.map_or(Form::Raw, |value| value.form()));
+        Header { has_tags: value.is_some_and(|value| !tags_of(value).is_empty()), ..header }
     }
 
     /// Asks whoever is next.
@@ -159,7 +160,8 @@ impl<'a> Writing<'a> {
                 record: Record { header, value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())) },
                 keep_ms: header.keep_ms(self.now_ms, view.document.remember_ms).map(|ms| ms.max(1)),
                 only,
-                by_clock: how.by_clock,
+                by_clock: self.write.by_clock,
+                cleared: view.cleared,
                 missed: missed.clone(),
             };
             round.ask(server, about, Ask::Put(put));
@@ -184,10 +186,7 @@ impl<'a> Writing<'a> {
                 self.taken.insert(told.from);
                 self.missed.remove(told.from);
             }
-            Some(Answer::Put(Kept::Unmet(held))) => {
-                let outcome = Outcome { version, newest: false, was_live: held.is_some(), reached: 0 };
-                self.end = Some(Ok(outcome));
-            }
+            Some(Answer::Put(Kept::Unmet(held))) => self.refuse(held.is_some()),
             Some(Answer::Put(Kept::Cleared(cleared))) if self.written_ms <= cleared.written_ms => self.is_behind = true,
             // A clock decided it before the clear.
             Some(Answer::Put(Kept::Cleared(cleared))) => {
@@ -215,7 +214,7 @@ impl<'a> Writing<'a> {
     }
 
     /// A round is over: has it ended, or what is next?
-    fn weigh(&mut self, how: &How, clock: &Clock, now_us: u64) {
+    fn weigh(&mut self, how: &How) {
         if self.end.is_some() {
             return;
         }
@@ -225,18 +224,16 @@ impl<'a> Writing<'a> {
                 return;
             }
             self.is_late = true;
-            self.end = Some(Ok(Outcome { version: self.write.version, newest: false, was_live: false, reached: 0 }));
-            return;
+            return self.refuse(false);
         }
         if let Some(newer) = self.newer.take() {
-            if self.tries < TRIES_MAX && self.outlives(newer, how, clock, now_us) {
+            if self.tries < TRIES_MAX && self.outlives(newer, how) {
                 (self.tries, self.taken, self.is_late) = (self.tries + 1, NodeSet::new(), false);
                 self.stage = if self.stage == Stage::Decide { Stage::Decide } else { Stage::Spread };
                 return;
             }
             self.newer = Some(newer);
-            let was_live = !newer.is_over(self.now_ms);
-            self.end = Some(Ok(Outcome { version: self.write.version, newest: false, was_live, reached: 0 }));
+            self.refuse(!newer.is_over(self.now_ms));
         } else if self.taken.is_empty() {
             self.end = Some(Err(self.why_not_taken(how)));
         } else if self.stage == Stage::Decide {
@@ -248,21 +245,21 @@ impl<'a> Writing<'a> {
         }
     }
 
+    fn refuse(&mut self, was_live: bool) {
+        self.end = Some(Ok(Outcome { version: self.write.version, newest: false, was_live, reached: 0 }));
+    }
+
     fn acknowledged(&self) -> Outcome {
         let was_live = self.before.is_some_and(|before| !before.is_over(self.now_ms));
         Outcome { version: self.write.version, newest: true, was_live, reached: self.taken.len() as u8 }
     }
 
     /// It was decided after what is there, which only counts as newer: then it is given a version that counts as newer still.
-    fn outlives(&mut self, newer: Header, how: &How, clock: &Clock, now_us: u64) -> bool {
+    fn outlives(&mut self, newer: Header, how: &How) -> bool {
         let version = self.write.version;
         // What one owner decided is not made to win over what others know: they may have decided since.
         if self.write.only.is_condition() && self.stage != Stage::Decide {
             return false;
-        }
-        if how.by_clock && clock.follows(newer.version.timestamp, now_us) {
-            self.write.version.timestamp = clock.stamp(now_us);
-            return true;
         }
         match version.lifetime.after(newer.version.lifetime) {
             Some(lifetime) if !how.as_copy && version.may_supersede(newer.version) => {
@@ -282,16 +279,13 @@ impl<'a> Writing<'a> {
             return Error::Server { server, why };
         }
         match self.ahead {
-            Some(server) => {
-                let why = "its clock is more than 5 seconds behind that of this process: set both".to_owned();
-                Error::Server { server, why }
-            }
+            Some(server) if !self.silent => Error::Server { server, why: CLOCK_BEHIND.to_owned() },
             // It may be there, and nobody says so.
-            None if self.silent => {
+            _ if self.silent => {
                 let required = how.quorum.and_then(|quorum| quorum.required(1)).unwrap_or(1);
                 Error::Quorum { required: required.into(), reached: 0 }
             }
-            None => Error::NoLiveNode,
+            _ => Error::NoLiveNode,
         }
     }
 }
@@ -316,6 +310,9 @@ impl<C: Carrier> Fleet<C> {
         self.begin().await?;
         let now_ms = self.now_ms();
         let mut all: Vec<_> = writes.iter().map(|write| Writing::new(*write, now_ms)).collect();
+        // The clock was wrong when it gave these their timestamps, and was set since: whoever asks why makes them again.
+        let is_ahead = |write: &Write<'_>| write.by_clock && self.is_ahead(write.version.timestamp);
+        all.iter_mut().filter(|writing| is_ahead(&writing.write)).for_each(|writing| writing.refuse(false));
         loop {
             let (view, mut round) = (self.view(), Round::default());
             all.iter_mut().enumerate().for_each(|(about, writing)| writing.next(about, &view, how, &mut round));
@@ -328,8 +325,7 @@ impl<C: Carrier> Fleet<C> {
                 }
                 all[told.about].hear(told);
             }
-            let now_us = self.carrier.now_us();
-            all.iter_mut().for_each(|writing| writing.weigh(how, &self.clock, now_us));
+            all.iter_mut().for_each(|writing| writing.weigh(how));
         }
         // Whoever wrote sees it at once.
         self.near().inspect(|near| writes.iter().for_each(|write| near.forget(write.key)));

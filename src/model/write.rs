@@ -66,9 +66,17 @@ pub struct Write<'a> {
     pub value: Option<Value<'a>>,
     /// On which condition.
     pub only: Only,
+    /// The user gave no timestamp: it is this process's clock's. A server refuses one that is far ahead of its own.
+    pub by_clock: bool,
 }
 
 impl<'a> Write<'a> {
+    /// A write of a version that is decided.
+    #[inline(always)]
+    pub const fn new(key: Key<'a>, version: Version, value: Option<Value<'a>>) -> Self {
+        Self { key, version, value, only: Only::Always, by_clock: false }
+    }
+
     /// A put. Its digest is computed here, once for all owners.
     #[inline(always)]
     pub fn put(key: Key<'a>, timestamp: Timestamp, value: Value<'a>) -> Self {
@@ -79,19 +87,26 @@ impl<'a> Write<'a> {
     #[inline(always)]
     pub fn put_expiring(key: Key<'a>, timestamp: Timestamp, value: Value<'a>, lifetime: Lifetime) -> Self {
         let version = Version::put(timestamp, value.digest()).with_expiry(lifetime);
-        Self { key, version, value: Some(value), only: Only::Always }
+        Self::new(key, version, Some(value))
     }
 
     /// A remove.
     #[inline]
     pub fn remove(key: Key<'a>, timestamp: Timestamp) -> Self {
-        Self { key, version: Version::remove(timestamp), value: None, only: Only::Always }
+        Self::new(key, Version::remove(timestamp), None)
     }
 
     /// The same on this condition.
     #[must_use]
     pub const fn only(self, only: Only) -> Self {
         Self { only, ..self }
+    }
+
+    /// The same with a timestamp that the clock gave, or not.
+    #[must_use]
+    #[inline(always)]
+    pub const fn by_clock(self, by_clock: bool) -> Self {
+        Self { by_clock, ..self }
     }
 
     /// Bytes of the value and of what is kept beside it.

@@ -27,7 +27,7 @@ use crate::model::known::Known;
 use crate::model::lifetime::Lifetime;
 use crate::model::value::Value;
 use crate::model::version::{Kind, Timestamp, Version};
-use crate::model::write::{Only, Write};
+use crate::model::write::Write;
 use crate::ring::partition_count;
 use crate::store::Visit;
 use crate::system::lock::{Mutex, RawLock, raw};
@@ -183,14 +183,14 @@ impl Near {
             let ends_later = !version.lifetime.expires() || version.lifetime.expires_at_ms() > own.expires_at_ms();
             version = if ends_later { version.with_expiry(own) } else { version };
         }
-        self.write(begun, Write { key, version, value: Some(value), only: Only::Always }, now_ms);
+        self.write(begun, Write::new(key, version, Some(value)), now_ms);
     }
 
     /// Keeps that there is no value, and why.
     pub fn keep_miss(&self, begun: Begun, key: Key<'_>, why: Miss, now_ms: u64) {
         // What is known for a while cannot be said of a tombstone.
         if self.settings.ttl.is_none() {
-            self.write(begun, Write { key, version: nothing(why), value: None, only: Only::Always }, now_ms);
+            self.write(begun, Write::new(key, nothing(why), None), now_ms);
         }
     }
 

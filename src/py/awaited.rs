@@ -171,15 +171,8 @@ impl OfLoop {
     /// See `Cache.__contains__`.
     fn contains(&self, cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<Answer> {
         let (servers, key) = asked(cache, key)?;
-        let conversation = async move {
-            let (key, mut tagged) = (Key::new(&key)?, None);
-            let found = servers.look_up(key, false, None, |_, lent| tagged = lent.tagged()).await?;
-            Ok(match (found, tagged) {
-                (Some(seen), Some(value)) if !servers.keep_if_current(key, seen, value.value()).await => None,
-                _ => found,
-            })
-        };
-        Ok(begin(&self.0, None, conversation, false, |py, found| Ok(truth(py, found.map_err(raise)?.is_some()))))
+        let conversation = async move { servers.has(Key::new(&key)?).await };
+        Ok(begin(&self.0, None, conversation, false, |py, has| Ok(truth(py, has.map_err(raise)?))))
     }
 
     /// See `Cache.ttl`.

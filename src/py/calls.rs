@@ -50,7 +50,7 @@ pub(super) fn put(
     let value = encoded.value()?;
     // It lives from when it is written, not from before it was encoded.
     let lifetime = cache.store().lifetime(ttl);
-    let put = |timestamp| put_at(py, cache, by, (key, value), (timestamp, lifetime));
+    let put = |timestamp| put_at(py, cache, by, (key, value), (timestamp, by_clock, lifetime));
     if put(timestamp)? {
         return Ok(true);
     }
@@ -95,12 +95,12 @@ fn put_at(
     cache: Handle<'_>,
     by: By,
     (key, value): (Key<'_>, Value<'_>),
-    (timestamp, lifetime): (Timestamp, Lifetime),
+    (timestamp, by_clock, lifetime): (Timestamp, bool, Lifetime),
 ) -> PyResult<bool> {
     let Handle { engine, codec, .. } = cache;
     if value.bytes().len() >= LARGE_BYTES || codec.packs_long(value) {
         let put = || {
-            let packed = codec.pack(Write::put_expiring(key, timestamp, value, lifetime))?;
+            let packed = codec.pack(Write::put_expiring(key, timestamp, value, lifetime).by_clock(by_clock))?;
             match engine {
                 Engine::Nodes(cluster) => cluster.write(packed.write(), by.quorum, by.via),
                 Engine::Servers(servers) => servers.write(packed.write(), by.quorum),
@@ -108,7 +108,7 @@ fn put_at(
         };
         return py.detach(put).map(|outcome| outcome.newest).map_err(raise);
     }
-    let put = Write::put_expiring(key, timestamp, value, lifetime);
+    let put = Write::put_expiring(key, timestamp, value, lifetime).by_clock(by_clock);
     if codec.passes_through(&put) {
         return write(py, engine, by, put).map(|outcome| outcome.newest);
     }

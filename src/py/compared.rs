@@ -43,7 +43,7 @@ pub(super) fn compare_and_put(
         for _ in 0..=TRIES_MAX {
             let timestamp = of_put(store, only);
             let put = Write::put_expiring(key, timestamp, value, store.lifetime(ttl)).only(only);
-            let outcome = store.write(cache.codec.pack(put)?.write(), quorum)?;
+            let outcome = store.write(cache.codec.pack(put.by_clock(only == Only::IfAbsent))?.write(), quorum)?;
             // A remove by a clock that is ahead is no value: the put is made again after it.
             let is_over = outcome.newest || outcome.was_live;
             if is_over || !matches!(store.why_refused(key, timestamp, true), Refused::ByClockAhead(_)) {

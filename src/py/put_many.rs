@@ -117,7 +117,7 @@ pub(super) fn put_many<'py>(
         let puts = batch.iter().map(Item::put).collect::<PyResult<Vec<_>>>();
         let puts = puts.map_err(|error| writes.not_written(py, error))?;
         let write = |put: &Put<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
-            let write = Write::put_expiring(put.key, timestamp, put.value(buffer)?, lifetime);
+            let write = Write::put_expiring(put.key, timestamp, put.value(buffer)?, lifetime).by_clock(put.by_clock);
             let store = engine.store();
             if codec.passes_through(&write) {
                 return store.write(write, quorum);
@@ -204,7 +204,7 @@ impl Item<'_> {
             Some(encoded) => Ok(encoded.value()?),
             None => Err(Later::of(&self.value).ok_or_else(|| PyTypeError::new_err("no string"))?),
         };
-        Ok(Put { key: convert::key(self.key.as_any())?, timestamp: self.timestamp, value })
+        Ok(Put { key: convert::key(self.key.as_any())?, timestamp: self.timestamp, by_clock: self.by_clock, value })
     }
 }
 
@@ -235,6 +235,7 @@ fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Times
 struct Put<'a> {
     key: Key<'a>,
     timestamp: Timestamp,
+    by_clock: bool,
     value: Result<Value<'a>, Later<'a>>,
 }
 
@@ -255,7 +256,7 @@ impl<'a> Put<'a> {
     where
         'a: 'b,
     {
-        Ok(Write::put_expiring(self.key, self.timestamp, self.value(buffer)?, lifetime))
+        Ok(Write::put_expiring(self.key, self.timestamp, self.value(buffer)?, lifetime).by_clock(self.by_clock))
     }
 
     /// How long that will be, or a little more.

@@ -13,7 +13,7 @@ use crate::model::key::{KEY_BYTES_MAX, Key};
 use crate::model::lifetime::Lifetime;
 use crate::model::value::{Form, VALUE_BYTES_MAX, Value};
 use crate::model::version::{Kind, Timestamp, Version};
-use crate::model::write::{Only, Write};
+use crate::model::write::Write;
 
 /// A remove.
 const REMOVED: u8 = 1;
@@ -97,7 +97,7 @@ pub fn decode<'a>(from: &mut &'a [u8]) -> Result<Write<'a>, &'static str> {
     if tag == 0 && value.is_some_and(Value::is_unframed) {
         return Err("its value is not as a node stores it");
     }
-    Ok(Write { key, version, value, only: Only::Always })
+    Ok(Write::new(key, version, value))
 }
 
 /// Whether the digest of a write is that of its value.

@@ -1,5 +1,6 @@
 """A clear forgets everything at once: of the whole cache, of a namespace, and of what has a tag."""
 
+import asyncio
 import os
 import random
 import threading
@@ -9,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from distributed_consistent_cache import Cache
+from distributed_consistent_cache import AsyncCache, Cache
 
 MakeCache = Callable[..., Cache[Any]]
 
@@ -169,6 +170,25 @@ def test_what_has_a_tag_is_cleared_with_it(cache: Cache[Any], reopen: MakeCache)
     assert [again.get(key)[0] for key in "abcd"] == ["added", 4, *before[2:]]
     again.clear_tag("news")
     assert [again.get(key)[0] for key in "abcd"] == ["added", None, None, before[3]]
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+@pytest.mark.parametrize(("verb", "arguments"), [("ttl", ()), ("touch", (60,))], ids=["ttl", "touch"])
+def test_what_a_tag_has_cleared_has_no_time_to_live(
+    cache: Cache[Any], verb: str, arguments: tuple[int, ...], *, is_awaited: bool
+) -> None:
+    def ask(key: str) -> object:
+        if is_awaited:
+            return asyncio.run(getattr(AsyncCache(cache), verb)(key, *arguments))
+        return getattr(cache, verb)(key, *arguments)
+
+    for tag in ("products", "news"):
+        cache.get_or_compute(tag, lambda: "value", ttl=60, tags=[tag])
+        assert ask(tag)
+        assert cache.get(tag)[0] == "value"
+    cache.clear_tag("products")
+    assert ask("products") == ask("never there")
+    assert ask("news")
 
 
 def test_a_fill_that_was_begun_before_a_tag_was_cleared_does_not_stay(cache: Cache[Any]) -> None:

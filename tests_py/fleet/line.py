@@ -8,6 +8,7 @@ import contextlib
 import socket
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
@@ -26,6 +27,8 @@ class Line:
         # Seconds before each piece, and how many bytes one has.
         self.pause, self.piece = 0.0, PIECE
         self.is_cut = False
+        # What becomes of each piece of the answers.
+        self.change: Callable[[bytes], bytes] = bytes
         self.ends: set[socket.socket] = set()
         self.listener = socket.socket(socket.AF_UNIX)
         Path(path).unlink(missing_ok=True)
@@ -77,7 +80,7 @@ class Line:
                 time.sleep(self.pause)
                 while way in self.held and not self.is_cut:
                     time.sleep(0.005)
-                sink.sendall(data)
+                sink.sendall(self.change(data) if way == "answers" else data)
         # What is on its way to the other end still arrives there.
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_WR)

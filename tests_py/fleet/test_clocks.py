@@ -1,13 +1,75 @@
 """Writes without a timestamp beside entries of a clock that is ahead."""
 
 import asyncio
+import re
+from collections.abc import Callable, Iterator
 
 import pytest
 
 import servers
-from distributed_consistent_cache import AsyncCache, Cache, TimestampWarning
+from distributed_consistent_cache import AsyncCache, Cache, ServerError, TimestampWarning
+from fleet.line import Line
+from helpers import wait_until
 
 SECOND = 1_000_000
+
+# The seconds of a server's clock, with which its answer to a beat begins.
+TIME = re.compile(rb"(\*\d+\r\n\$10\r\n)(\d{10})")
+
+BY_THE_CLOCK: dict[str, Callable[[Cache], object]] = {
+    "put": lambda cache: cache.put("key", "new"),
+    "long put": lambda cache: cache.put("key", "new" * 100_000),
+    "put_many": lambda cache: cache.put_many({"key": "new"}),
+    "add": lambda cache: cache.add("key", "new"),
+    "remove": lambda cache: cache.remove("key"),
+    "remove_many": lambda cache: cache.remove_many(["key"]),
+    "awaited put": lambda cache: asyncio.run(AsyncCache(cache).put("key", "new")),
+    "awaited put_many": lambda cache: asyncio.run(AsyncCache(cache).put_many({"key": "new"})),
+    "awaited add": lambda cache: asyncio.run(AsyncCache(cache).add("key", "new")),
+    "awaited remove": lambda cache: asyncio.run(AsyncCache(cache).remove("key")),
+}
+
+
+@pytest.fixture
+def told_ahead() -> Iterator[Callable[[int], str]]:
+    """Gives the URL of a new server, whose time is so many seconds ahead when its clients are told of it."""
+    made: list[tuple[servers.Server, Line]] = []
+
+    def start(seconds: int) -> str:
+        server = servers.Server()
+        line = Line(f"{server.socket}.line", server.socket)
+        line.change = lambda data: TIME.sub(lambda time: b"%b%d" % (time[1], int(time[2]) + seconds), data)
+        made.append((server, line))
+        return f"{server.url}.line"
+
+    yield start
+    for server, line in made:
+        line.close()
+        server.kill()
+
+
+@pytest.mark.parametrize("verb", BY_THE_CLOCK)
+def test_a_server_refuses_a_clock_that_is_ahead(verb: str, told_ahead: Callable[[int], str]) -> None:
+    with Cache.connect(told_ahead(3600)) as cache:
+        with pytest.raises(ServerError, match="its clock is more than 5 seconds behind"):
+            BY_THE_CLOCK[verb](cache)
+        assert cache.put("key", "nobody is silenced", 1)
+        assert cache.put("key", "the user's timestamp is taken as it is", cache.now())
+    with Cache.connect(told_ahead(3)) as cache:
+        BY_THE_CLOCK[verb](cache)
+
+
+def test_servers_whose_clocks_are_wrong_are_told_of(
+    told_ahead: Callable[[int], str], caplog: pytest.LogCaptureFixture
+) -> None:
+    urls = [told_ahead(seconds) for seconds in (-60, 0, 60)]
+    with Cache.connect(urls) as cache:
+        advice = {server.address: "".join(server.advice) for server in cache.servers()}
+        assert "5 seconds behind" in advice[urls[0]]
+        assert not advice[urls[1]]
+        assert "5 seconds ahead" in advice[urls[2]]
+        wait_until(lambda: advice[urls[0]] in caplog.text)
+        assert cache.put("key", "by the middle one")
 
 
 def test_a_write_by_the_clock_goes_on_from_one_that_is_some_seconds_ahead() -> None:

@@ -104,7 +104,7 @@ impl<R: Runtime> Cluster<R> {
             let (Some(version), Some(kept)) = (self.newest(key, keep)?, kept) else { return Ok(false) };
             let Some(lifetime) = self.lifetime(ttl).after(version.lifetime) else { return Ok(false) };
             let version = version.with_expiry(lifetime);
-            if self.write(Write { key, version, value: Some(kept.value()), only: Only::Copy }, None, None)?.newest {
+            if self.write(Write::new(key, version, Some(kept.value())).only(Only::Copy), None, None)?.newest {
                 if self.last_clear() == cleared {
                     return Ok(true);
                 }

@@ -347,9 +347,8 @@ impl<R: Runtime> Cluster<R> {
         }
         for id in 0..next.partitions() {
             let holders = next.all_holders(id);
-            let same = |node: NodeId| {
-                before.is_some_and(|before| owned(before, id, node) && before.peer(node) == next.peer(node))
-            };
+            // One that served on has missed as little as an owner, and may be the only one that knows what is newest.
+            let was_asked = |before: &View, node| before.asked(id).any(|asked| before.peer(asked) == next.peer(node));
             let unchanged = before.is_some_and(|before| {
                 before.all_holders(id) == holders
                     && before.owners(id) == next.owners(id)
@@ -367,7 +366,7 @@ impl<R: Runtime> Cluster<R> {
                 let peers: Vec<Peer> =
                     holders.iter().filter(|&peer| peer != node).map(|peer| next.peer(peer)).collect();
                 // At the very start nobody has missed anything.
-                let maybe_stale = before.is_some() && owned(next, id, node) && !same(node);
+                let maybe_stale = owned(next, id, node) && before.is_some_and(|before| !was_asked(before, node));
                 let serves = owned(next, id, node) || next.serving(id).contains(node);
                 // A node that went down this moment will be told when it is back.
                 let hold = Request::Hold { partition: id, peers: &peers, maybe_stale, serves };

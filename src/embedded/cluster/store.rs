@@ -55,11 +55,11 @@ impl<R: Runtime> Store for Cluster<R> {
     }
 
     fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
-        self.touch(key, ttl)
+        Ok(self.contains(key)? && self.touch(key, ttl)?)
     }
 
     fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
-        self.time_left(key)
+        if self.contains(key)? { self.time_left(key) } else { Ok(None) }
     }
 
     fn some_keys(&self, from: u64) -> Result<Option<(Vec<Keys>, u64)>, Error> {

@@ -79,7 +79,7 @@ impl Node {
         let same: Vec<PartitionId> = still.map(|(&id, _)| id).collect();
         for &id in &same {
             let place = self.place(id).filter(|&place| self.is_peer(place, with.0));
-            if let Some(place) = place {
+            if let Some(place) = place.filter(|&place| with.1 >= self.held[place].1.since()) {
                 self.held[place].1.set_synced(true);
                 self.held[place].1.shed_unsettled();
                 self.account(place);

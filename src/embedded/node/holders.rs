@@ -31,7 +31,9 @@ impl Node {
         self.note(id);
         let incarnations = &self.incarnations;
         let partition = &mut self.held[place].1;
-        partition.set_synced(partition.is_synced() && !maybe_stale);
+        if maybe_stale {
+            partition.unsync(self.epoch);
+        }
         partition.set_serves(serves);
         self.holders -= partition.peers().len();
         let is_due = partition.set_peers(peers.iter().map(|peer| peer.node).collect());

@@ -44,7 +44,7 @@ pub(super) struct Partition {
     pub(super) maybe_stale: bool,
     /// Part of an answer to a pull was applied: what is here may not be noted as seen.
     pub(super) is_partial: bool,
-    /// The change of the membership with which this node came to hold it, of the first four billion.
+    /// The change of the membership with which this node came to hold it or to own it again, of the first four billion.
     pub(super) since: u32,
     /// What was read here lately, until others are told.
     pub(super) recency: RecencyHint,

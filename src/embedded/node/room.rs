@@ -321,3 +321,37 @@ impl Node {
         self.bytes_max / MARKER_PART
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::embedded::protocol::Peer;
+    use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
+
+    #[test]
+    fn where_much_is_known_one_stability_round_stays_so_that_knowledge_can_shrink() {
+        let [own, other] = [0, 1].map(|node| Peer { node, incarnation: Incarnation::new(1, node) });
+        let mut node = Node::new(own, 16 * 1024, 2);
+        let mut with_one_round = 0;
+        for id in 0..2 {
+            node.hold(id, &[other], false, true);
+            node.held[usize::from(id)].1.vector.see_upto(other.incarnation, 1);
+            node.account(id.into());
+        }
+        for place in 0..2 {
+            with_one_round = node.memory.bytes_used();
+            node.hear(place, (other, 0), &VersionVector::new());
+        }
+        let rounds = |node: &Node| [0, 1].map(|place| node.held[place].1.has_stability_round());
+        assert_eq!(rounds(&node), [true, true]);
+        // Something else of the first can give way: what is stable above a gap.
+        for counter in 1..20 {
+            node.held[0].1.stable.see(Dot { incarnation: other.incarnation, counter: 2 * counter });
+        }
+        node.account(0);
+        node.bytes_max = with_one_round + 64;
+        node.keep_bound();
+        assert_eq!(rounds(&node), [true, false]);
+        assert!(node.memory.bytes_used() <= node.bytes_max);
+    }
+}

@@ -74,6 +74,17 @@ impl Partition {
         }
     }
 
+    /// Writes may have passed this node by, until this change of the membership. What peers said before it does not
+    /// tell of those.
+    pub(super) fn unsync(&mut self, epoch: u64) {
+        self.set_synced(false);
+        self.since = u32::try_from(epoch).unwrap_or(u32::MAX);
+        if let Some(unsettled) = &mut self.unsettled {
+            unsettled.unsynced = NodeSet::new();
+            unsettled.pull = None;
+        }
+    }
+
     /// Begins a pull, in place of one that may be on its way.
     pub(super) fn begin_pull(&mut self, ticket: u64) {
         let seen = self.vector.clone();

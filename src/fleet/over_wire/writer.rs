@@ -36,7 +36,9 @@ pub(super) fn write(
         let len = match &asks[first] {
             Ask::Put(put) => {
                 let same = |place: &&usize| match &asks[**place] {
-                    Ask::Put(other) => (other.by_clock, &other.missed) == (put.by_clock, &put.missed),
+                    Ask::Put(other) => {
+                        (other.by_clock, other.cleared, &other.missed) == (put.by_clock, put.cleared, &put.missed)
+                    }
                     _ => false,
                 };
                 let puts = asked[from..].iter().take(RECORDS_MAX).take_while(same).map(|&place| &asks[place]);
@@ -80,7 +82,7 @@ impl Writer<'_> {
     /// Records that miss the same servers.
     fn puts(&mut self, first: &Put<'_>, puts: &[&Put<'_>]) {
         let seats = &first.missed;
-        self.begin(Script::Put, 1 + seats.len() + puts.len(), 3 + seats.len() + 3 * puts.len());
+        self.begin(Script::Put, 1 + seats.len() + puts.len(), 4 + seats.len() + 3 * puts.len());
         self.into.argument(&self.names.ledger());
         for seat in seats {
             self.into.argument(&self.names.hints(*seat));
@@ -94,6 +96,10 @@ impl Writer<'_> {
         } else {
             self.into.argument(b"");
         }
+        match first.cleared {
+            Some(cleared) => self.into.argument(&cleared.to_bytes()),
+            None => self.into.argument(b""),
+        };
         for seat in seats {
             self.into.argument(seat.to_string().as_bytes());
         }

@@ -1,7 +1,8 @@
 -- Puts if newer: any number of records, each by itself, and a hint for each server that misses them, in one step.
 --
 --   KEYS  the ledger, the hints of each seat that misses them, then the key of each record
---   ARGV  how many seats, hints at most, microseconds that a clock may be ahead or '', the seats,
+--   ARGV  how many seats, hints at most, microseconds that a clock may be ahead or '', the last clear that the
+--         sender knows or '', the seats,
 --         then for each record: the record, milliseconds to keep it or '', a condition
 --
 -- A condition is '' for none, 'copy' for what was written before, 'absent', or the beginning of a header: the key is to have
@@ -18,6 +19,11 @@ end
 
 -- What was written before it is nothing.
 local cleared = redis.call('HGET', KEYS[1], 'cleared')
+if ARGV[4] ~= '' and not is_cleared(ARGV[4], cleared) then
+  cleared = ARGV[4]
+  -- Where there is no room for it, there is none for the records either.
+  redis.pcall('HSET', KEYS[1], 'cleared', cleared)
+end
 
 -- Microseconds, from 2001 on: a clock gave it.
 local function timestamp_us(header)
@@ -26,7 +32,7 @@ local function timestamp_us(header)
 end
 
 local function note(place, key, header)
-  local ledger, hints, seat = KEYS[1], KEYS[1 + place], ARGV[3 + place]
+  local ledger, hints, seat = KEYS[1], KEYS[1 + place], ARGV[4 + place]
   local count, all = missed(ledger, seat)
   -- Some were evicted: nobody knows any more which.
   if redis.call('HLEN', hints) ~= count then all = 'lost' end
@@ -76,11 +82,6 @@ local function put(key, record, keep_ms, condition)
     end
     if not is_met then return 'unmet' .. (held or '') end
   end
-  -- What takes the place of something that was written after a clear counts as written after it, too.
-  if held and written_ms(new) < written_ms(held) and above(new, held) then
-    record = record:sub(1, 24) .. held:sub(25, 30) .. record:sub(31)
-    new = record:sub(1, HEADER)
-  end
   -- The same write once more counts as written when it was last.
   local is_newer = not held or above(new, held) or not above(held, new) and written_ms(new) > written_ms(held)
   if is_newer then
@@ -103,7 +104,7 @@ end
 
 local answers = {}
 for place = 1, #KEYS - 1 - seats do
-  local from = 3 + seats + 3 * (place - 1)
+  local from = 4 + seats + 3 * (place - 1)
   answers[place] = put(KEYS[1 + seats + place], ARGV[from + 1], ARGV[from + 2], ARGV[from + 3])
 end
 return answers

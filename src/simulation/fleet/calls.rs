@@ -12,7 +12,8 @@ use super::network::{Client, Network, members};
 use super::oracle::Oracle;
 use crate::fleet::read::Found;
 use crate::fleet::record::{Header, Record};
-use crate::fleet::write::How;
+use crate::fleet::write::{How, Outcome};
+use crate::model::error::Error;
 use crate::model::hash::KeyHash;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
@@ -21,6 +22,7 @@ use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
 use crate::near::Here;
 use crate::simulation::world::Counts;
+use crate::store::{Refused, TRIES_MAX};
 use crate::values::lent::BorrowedValue;
 
 /// What the near cache of a client answers.
@@ -28,7 +30,7 @@ fn read_near(fleet: &Client, key: Key<'_>) -> Option<Found> {
     let (near, mut found) = (fleet.near()?, None);
     let take = &mut |read: Read, lent: BorrowedValue<'_>| {
         let (value, version) = (lent.keep(), read.known.version().unwrap_or(Version::remove(Timestamp::default())));
-        let header = Header { version, written_ms: 0, form: value.value().form() };
+        let header = Header::new(version, 0, value.value().form());
         found = Some(Record { header, value: value.value().bytes().to_vec().into() });
     };
     match near.read(key, (true, true), fleet.now_us(), || fleet.now_ms(), take) {
@@ -88,17 +90,34 @@ pub(super) async fn run_clear(
     }
 }
 
+/// The steps of a `Cache`: a remove by the clock looks first, and a put by it is made again above a clock that is ahead.
+async fn write_as_users_do(fleet: &Client, mut write: Write<'_>) -> Result<Outcome, Error> {
+    if write.by_clock && write.value.is_none() {
+        return fleet.remove_by_clock(write.key, None).await;
+    }
+    for _ in 0..TRIES_MAX {
+        let outcome = fleet.write(write, &How::default()).await?;
+        let is_over = outcome.newest || !write.by_clock || write.only.is_condition() && outcome.was_live;
+        if is_over
+            || !matches!(fleet.why_refused(write.key, write.version.timestamp, true).await, Refused::ByClockAhead(_))
+        {
+            return Ok(outcome);
+        }
+        write.version.timestamp = fleet.stamp();
+    }
+    fleet.write(write, &How::default()).await
+}
+
 pub(super) async fn run_write(
     fleet: &Client,
     client: usize,
     write: Write<'_>,
-    how: &How,
     network: &Rc<RefCell<Network>>,
     oracle: &Rc<RefCell<Oracle>>,
     counts: &Rc<RefCell<Counts>>,
 ) {
     let (key, name) = (write.key, write.key.bytes());
-    let ended = fleet.write(write, how).await;
+    let ended = write_as_users_do(fleet, write).await;
     let now_us = network.borrow().events.now_us();
     oracle.borrow_mut().tell(now_us, || {
         let owners: Vec<_> = fleet.view().owners(key.hash()).map(|id| (id, fleet.view().state(id))).collect();

@@ -151,13 +151,7 @@ impl Server {
                 }
                 Answer::Done
             }
-            Ask::Clear(clear) => {
-                let known = &mut self.memory.ledger.get_or_insert_default().cleared;
-                let last = known.filter(|known| known.written_ms >= clear.written_ms).unwrap_or(clear);
-                *known = Some(last);
-                self.cleared = self.cleared.filter(|before| before.written_ms >= last.written_ms).or(Some(last));
-                Answer::Cleared(last)
-            }
+            Ask::Clear(clear) => Answer::Cleared(self.clear(clear)),
             Ask::Sweep(keys) => {
                 let cleared = self.cleared_here();
                 for key in keys {
@@ -210,7 +204,19 @@ impl Server {
         self.memory.ledger.as_ref().and_then(|ledger| ledger.cleared)
     }
 
-    fn put(&mut self, mut put: Put<'static>, now_us: u64) -> Kept {
+    /// Remembers the later of this clear and the one that it knows.
+    fn clear(&mut self, clear: Header) -> Header {
+        let known = &mut self.memory.ledger.get_or_insert_default().cleared;
+        let last = known.filter(|known| known.written_ms >= clear.written_ms).unwrap_or(clear);
+        *known = Some(last);
+        self.cleared = self.cleared.filter(|before| before.written_ms >= last.written_ms).or(Some(last));
+        last
+    }
+
+    fn put(&mut self, put: Put<'static>, now_us: u64) -> Kept {
+        if let Some(cleared) = put.cleared {
+            self.clear(cleared);
+        }
         let held = self.held(&put.key, now_us).map(|record| record.header);
         let version = put.record.header.version;
         if put.by_clock && version.timestamp.get() > now_us + self.ahead_us + AHEAD_MAX_MS * 1000 {
@@ -232,9 +238,6 @@ impl Server {
         };
         if !put.only.holds(version, known.at((now_us + self.ahead_us) / 1000)) {
             return Kept::Unmet(held);
-        }
-        if let Some(held) = held.filter(|held| held.version < version) {
-            put.record.header.written_ms = new.written_ms.max(held.written_ms);
         }
         let is_newer = held.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
         if is_newer && self.is_full {

@@ -21,7 +21,6 @@ use super::server::{Memory, Server};
 use crate::fleet::beat::BEAT_MS;
 use crate::fleet::document::Document;
 use crate::fleet::read::Found;
-use crate::fleet::write::How;
 use crate::fleet::{Fleet, Settings};
 use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
@@ -252,7 +251,7 @@ impl World {
         }
         self.spawn(client, async move {
             let stamp = |timestamp: Option<u64>| timestamp.and_then(Timestamp::new).unwrap_or_else(|| fleet.stamp());
-            let (name, write, only, how) = match operation {
+            let (name, write, only, by_clock) = match operation {
                 Operation::Get { keys } => return run_read(&fleet, client, &keys, &network, &oracle, &counts).await,
                 Operation::Touch { key, ttl_ms } => {
                     let lifetime = Lifetime::new(fleet.now_ms(), ttl_ms.map(Duration::from_millis));
@@ -279,19 +278,16 @@ impl World {
                     }
                     return oracle.borrow_mut().changed_us = network.borrow().events.now_us();
                 }
-                Operation::Remove { key, timestamp } => (
-                    key,
-                    (stamp(timestamp), None, Lifetime::NONE),
-                    Only::Always,
-                    How { by_clock: timestamp.is_none(), ..How::default() },
-                ),
+                Operation::Remove { key, timestamp } => {
+                    (key, (stamp(timestamp), None, Lifetime::NONE), Only::Always, timestamp.is_none())
+                }
                 Operation::Put { key, value: own, timestamp, ttl_ms, if_absent } => {
                     let lifetime = Lifetime::new(fleet.now_ms(), ttl_ms.map(Duration::from_millis));
                     (
                         key,
                         (stamp(timestamp), Some(own.unwrap_or(value)), lifetime),
                         if if_absent { Only::IfAbsent } else { Only::Always },
-                        How { by_clock: timestamp.is_none(), ..How::default() },
+                        timestamp.is_none(),
                     )
                 }
             };
@@ -304,7 +300,7 @@ impl World {
                     Write::put_expiring(key, *timestamp, value, *lifetime)
                 }
             };
-            run_write(&fleet, client, write.only(only), &how, &network, &oracle, &counts).await;
+            run_write(&fleet, client, write.only(only).by_clock(by_clock), &network, &oracle, &counts).await;
         });
     }
 

@@ -21,7 +21,7 @@ use crate::model::known::{Known, Read};
 use crate::model::lifetime::Lifetime;
 use crate::model::value::Value;
 use crate::model::version::{Timestamp, Version};
-use crate::model::write::{Only, Write};
+use crate::model::write::Write;
 use crate::simulation::oracle::{Cause, KeyNumber, Where};
 use crate::store::Outcome;
 use crate::values::lent::BorrowedValue;
@@ -286,12 +286,7 @@ impl<'w> World<'w> {
         self.be_beside(home);
         let Some(&value) = self.values.get(&found.digest) else { return };
         let Some(lifetime) = Lifetime::new(self.clock_ms(home), ttl).after(found.lifetime) else { return };
-        self.write(
-            home,
-            number,
-            Write { key, version: found.with_expiry(lifetime), value: Some(value), only: Only::Always },
-            ttl,
-        );
+        self.write(home, number, Write::new(key, found.with_expiry(lifetime), Some(value)), ttl);
     }
 
     /// A message arrives at a node, or where one was.
