@@ -1116,7 +1116,7 @@ MUTANTS += (
                 ROOM,
                 "knows_much && partition.has_stability_round()",
                 "!knows_much && partition.has_stability_round()",
-                "keep_bound",
+                "give_way",
             ),
         ),
         test=f"{ROOM}::where_much_is_known_one_stability_round_stays_so_that_knowledge_can_shrink",

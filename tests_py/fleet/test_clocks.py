@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import servers
-from distributed_consistent_cache import AsyncCache, Cache, ServerError, TimestampWarning
+from distributed_consistent_cache import AsyncCache, Cache, CacheError, TimestampWarning
 from fleet.line import Line
 from helpers import wait_until
 
@@ -51,7 +51,7 @@ def told_ahead() -> Iterator[Callable[[int], str]]:
 @pytest.mark.parametrize("verb", BY_THE_CLOCK)
 def test_a_server_refuses_a_clock_that_is_ahead(verb: str, told_ahead: Callable[[int], str]) -> None:
     with Cache.connect(told_ahead(3600)) as cache:
-        with pytest.raises(ServerError, match="its clock is more than 5 seconds behind"):
+        with pytest.raises(CacheError, match="its clock is more than 5 seconds behind"):
             BY_THE_CLOCK[verb](cache)
         assert cache.put("key", "nobody is silenced", 1)
         assert cache.put("key", "the user's timestamp is taken as it is", cache.now())

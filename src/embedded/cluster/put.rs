@@ -191,6 +191,7 @@ impl<'a> Put<'a> {
     ///
     /// # Errors
     /// [`Error::NoLiveNode`] when nobody accepted it, [`Error::Quorum`] when too few hold it.
+    #[inline(always)]
     pub fn outcome(&self, routes: &Routes, now_ms: impl FnOnce() -> u64) -> Result<Outcome, Error> {
         let reached = usize::from(self.outcome.reached);
         if self.outcome.newest && reached == 0 && (self.silent || self.serves_on) {
@@ -247,7 +248,7 @@ impl<'a> Put<'a> {
 
     /// The next that is to have the write: owners until they are enough, then all that serve on, who are asked what is newest
     /// until the owners have pulled.
-    #[inline]
+    #[inline(always)]
     fn next_to_tell(&mut self, routes: &Routes) -> Option<Peer> {
         let enough = self.quorum.required(routes.replicas()).unwrap_or(u8::MAX);
         while self.outcome.reached < enough
@@ -311,6 +312,7 @@ impl<'a> Put<'a> {
         self.stage = Stage::Spread;
     }
 
+    #[inline(always)]
     fn written(&mut self, from: Peer, written: Written) {
         match written {
             Written::Accepted { dot, stable_upto, before, recency, epoch } => {

@@ -159,7 +159,7 @@ impl Node {
     }
 
     /// Reserves the memory that an entry or marker needs. False when there is none, and then nothing changed.
-    #[inline]
+    #[inline(always)]
     pub(super) fn reserve(
         &mut self,
         place: usize,

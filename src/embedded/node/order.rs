@@ -131,6 +131,7 @@ impl Memory {
     }
 
     /// What is to be noted of a marker, and of a live entry with a lifetime.
+    #[inline(never)]
     pub(super) fn link_more(&mut self, at: At, state: State) {
         if state != State::Live {
             self.marker_bytes += self.bytes_of(at);
@@ -162,6 +163,7 @@ impl Memory {
         }
     }
 
+    #[inline(never)]
     pub(super) fn unlink_more(&mut self, at: At, state: State) {
         if state != State::Live {
             self.marker_bytes -= self.bytes_of(at);

@@ -108,6 +108,7 @@ impl Node {
     }
 
     /// Keys were read at a partner: they are used here too, so that this copy keeps what is read when it takes over.
+    #[inline(always)]
     pub(super) fn promote(&mut self, partition: PartitionId, recency: &RecencyHint) {
         let Some(place) = self.place(partition).filter(|_| !recency.is_empty()) else { return };
         for half in recency.iter() {
@@ -131,6 +132,7 @@ impl Node {
     }
 
     /// Forgets ghosts that have become stable, looking at this many of the oldest.
+    #[inline(always)]
     pub(super) fn forget_stable(&mut self, looked_at: usize) {
         for _ in 0..looked_at {
             let Some(at) = self.memory.oldest(State::Evicted) else { return };

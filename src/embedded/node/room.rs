@@ -262,10 +262,15 @@ impl Node {
     /// entries, other entries, markers, and what is known of others. Where much is known, one stability round stays: it
     /// closes ended incarnations, and without it the lack of room would stay, too. If there is still too much, this
     /// incarnation ends once it has answered.
+    #[inline(always)]
     pub(super) fn keep_bound(&mut self) {
-        if self.memory.bytes_used() <= self.bytes_max {
-            return;
+        if self.memory.bytes_used() > self.bytes_max {
+            self.give_way();
         }
+    }
+
+    #[cold]
+    fn give_way(&mut self) {
         // From the last one on: the first round can come to its end, and make room for the others.
         let knows_much = self.memory.bytes_beside_entries() > self.bytes_max / MUCH_PART;
         let kept = self.held.iter().position(|(_, partition)| knows_much && partition.has_stability_round());
