@@ -413,16 +413,27 @@ fn a_server_that_missed_a_clear_takes_a_lower_timestamp_after_it_and_keeps_that(
 }
 
 #[test]
-fn a_server_whose_clock_is_behind_refuses_what_the_clock_stamps_and_is_brought_it() {
-    let servers = Direct::new(3);
-    servers.servers.borrow_mut()[1..].iter_mut().for_each(|server| server.ahead_us = 6_000_000);
-    let client = connect(&servers, 3);
-    let write = Write::put(key("user:1"), client.stamp(), Value::new(b"Ada").expect("short"));
-    assert_eq!(finish(client.write(write.by_clock(true), &How::default())).expect("taken").reached, 2);
-    assert_eq!(finish(client.remove_by_clock(key("user:2"), None)).expect("taken").reached, 2);
-    assert_eq!(put(&client, "user:3", "of the user", client.stamp().get()).expect("taken").reached, 3);
+fn a_stamp_that_is_ahead_of_all_owners_is_refused_and_one_slow_clock_refuses_nothing() {
+    let (servers, client) = pair();
+    let set = |server: usize, ahead_us| servers.servers.borrow_mut()[server].ahead_us = ahead_us;
+    let write = |client: &Fleet<Direct>, name: &str, only| {
+        let write = Write::put(key(name), client.stamp(), Value::new(b"Ada").expect("short"));
+        finish(client.write(write.only(only).by_clock(true), &How::default())).map(|outcome| outcome.reached)
+    };
+    (0..2).for_each(|server| set(server, 60_000_000));
     second(&client);
-    assert_eq!(servers.servers.borrow()[0].keys().count(), 3);
+    // Clocks are set back, and no beat has told of it yet.
+    set(0, 0);
+    assert_eq!(write(&client, "user:1", Only::Always), Ok(2), "what one took, both have at once");
+    set(1, 0);
+    assert!(matches!(write(&client, "user:2", Only::Always), Err(Error::Server { .. })));
+    assert!(matches!(finish(client.remove_by_clock(key("user:2"), None)), Err(Error::Server { .. })));
+    assert_eq!(put(&client, "user:3", "of the user", client.stamp().get()).expect("taken").reached, 2);
+
+    // One of three is known to be slow, and decides.
+    let servers = Direct::new(3);
+    servers.servers.borrow_mut()[1..].iter_mut().for_each(|server| server.ahead_us = 60_000_000);
+    assert_eq!(write(&connect(&servers, 3), "user:1", Only::IfAbsent), Ok(3));
 }
 
 #[test]

@@ -45,7 +45,7 @@ FLEET: Final = (
     Mutant(
         "written-before-its-clear",
         "Rule 21: who has not heard of a clear does not write again.",
-        (Edit(WRITE, "if how.since_ms.is_none() && self.tries < TRIES_MAX {", "if false {"),),
+        (Edit(WRITE, "if !follows_read && self.tries < TRIES_MAX {", "if false {"),),
         test="fleet::a_clear_is_heard_of_by_a_server_that_was_down_and_by_a_client_that_was_not_told",
     ),
     Mutant(
@@ -304,8 +304,14 @@ FLEET: Final = (
     Mutant(
         "clock-ahead-is-taken",
         "Rule 8: servers are not asked to refuse the stamp of a clock that is ahead.",
-        (Edit(WRITE, "by_clock: self.write.by_clock,", "by_clock: false,"),),
-        test="fleet::a_server_whose_clock_is_behind_refuses_what_the_clock_stamps_and_is_brought_it",
+        (Edit(WRITE, "is_checked = self.write.by_clock", "is_checked = false"),),
+        test="fleet::a_stamp_that_is_ahead_of_all_owners_is_refused_and_one_slow_clock_refuses_nothing",
+    ),
+    Mutant(
+        "slow-clock-refuses",
+        "Rule 8: a server that is known to be slow is asked whether a stamp is right.",
+        (Edit(WRITE, "&& !view.is_slow(server)", ""),),
+        test="fleet::a_stamp_that_is_ahead_of_all_owners_is_refused_and_one_slow_clock_refuses_nothing",
     ),
     Mutant(
         "own-wrong-stamp-is-sent",

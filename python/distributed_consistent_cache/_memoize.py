@@ -316,6 +316,8 @@ def memoizer(
     **how: Any,
 ) -> Callable[[Any], Any]:
     """Return what `Cache.memoize` does; with a namespace, for its keys."""
+    if key is not None and not callable(key):
+        raise TypeError(f"key must be a function of the same arguments, not {type(key).__name__}; nothing was done")
     plan = Plan.of(**how, tags=() if callable(tags) else tags)
     tags_of = tags if callable(tags) else None
     return lambda function: memoized(cache, function, version, key, plan, tags_of, space)

@@ -233,7 +233,9 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
     """
     from ._plan import CLEARED, key_of_tag
 
-    self.put(key_of_tag(tag), CLEARED, ttl=math.inf)
+    # It is refused only below the note of a clock that was far ahead.
+    if not self.put(key_of_tag(tag), CLEARED, ttl=math.inf):
+        self.replace(key_of_tag(tag), CLEARED, ttl=math.inf)
 
 
 def namespace(self: Cache[Any], name: str) -> Namespace[Any]:

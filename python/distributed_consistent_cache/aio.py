@@ -205,7 +205,9 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.clear_tag`."""
         from ._plan import CLEARED, key_of_tag
 
-        await self.put(key_of_tag(tag), CLEARED, ttl=math.inf)  # type: ignore[arg-type]
+        note: Any = CLEARED
+        if not await self.put(key_of_tag(tag), note, ttl=math.inf):
+            await self.replace(key_of_tag(tag), note, ttl=math.inf)
 
     def namespace(self, name: str) -> AsyncNamespace[_Value]:
         """See `Cache.namespace`."""

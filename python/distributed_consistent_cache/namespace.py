@@ -153,7 +153,9 @@ class _OfThreads(_Space):
         """Forget everything in it, as `Cache.clear` does: by one write, however much there is."""
         if timestamp is not None:
             return self.remove_many(iter(self), timestamp)
-        self.cache.put(self._at, _fresh(), ttl=math.inf)
+        # It is refused only below the note of a clock that was far ahead.
+        if not self.cache.put(self._at, _fresh(), ttl=math.inf):
+            self.cache.replace(self._at, _fresh(), ttl=math.inf)
         return None
 
     def path(self) -> str:
@@ -240,7 +242,8 @@ class _OfTasks(_Space):
         """See `Namespace.clear`."""
         if timestamp is not None:
             return await self.remove_many([key async for key in self], timestamp)
-        await self.cache.put(self._at, _fresh(), ttl=math.inf)
+        if not await self.cache.put(self._at, _fresh(), ttl=math.inf):
+            await self.cache.replace(self._at, _fresh(), ttl=math.inf)
         return None
 
     async def path(self) -> str:

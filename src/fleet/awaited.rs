@@ -138,11 +138,11 @@ impl Servers {
     pub async fn remove_seen_awaited(
         self: Arc<Self>,
         key: Vec<u8>,
-        stamp: Timestamp,
+        (by_clock, stamp): (bool, Timestamp),
         only: Only,
         quorum: Option<Quorum>,
     ) -> Result<Outcome, Error> {
-        let remove = Write::remove(Key::new(&key)?, stamp).only(only);
+        let remove = Write::remove(Key::new(&key)?, stamp).only(only).by_clock(by_clock);
         self.write_all(&[remove], quorum).await.pop().unwrap_or(Err(Error::Closed))
     }
 

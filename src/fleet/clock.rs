@@ -21,10 +21,6 @@ const OF_CLOCK_FROM_US: u64 = 1_000_000_000_000_000;
 /// follow that, or more would be left of one than it was given.
 const UNSTEADY_US: u64 = 50_000;
 
-/// What is wrong with a server whose clock is behind the fleet's by more than [`AHEAD_MAX_MS`].
-pub(super) const CLOCK_BEHIND: &str =
-    "its clock is more than 5 seconds behind, so it refuses writes without a timestamp: set the clocks of all servers";
-
 /// The fleet's clock in this process.
 #[derive(Debug, Default)]
 pub(super) struct Clock {

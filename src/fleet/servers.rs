@@ -139,10 +139,10 @@ impl Servers {
     /// Those of [`Servers::connect`], and [`Error::Closed`] when it was ended.
     pub fn connect_while(urls: &[String], options: Options, go_on: GoOn<'_>) -> Result<Arc<Self>, Error> {
         let named = urls.iter().map(endpoint).collect::<Result<Vec<_>, _>>()?;
-        let servers = u8::try_from(named.len()).unwrap_or(u8::MAX);
-        let copies = options.replicas.unwrap_or(servers.clamp(1, 2));
-        if !(1..=servers).contains(&copies) {
-            return Err(invalid("replicas", copies, format!("from 1 to {servers}")));
+        let count = u8::try_from(named.len()).unwrap_or(u8::MAX);
+        let copies = options.replicas.unwrap_or(count.clamp(1, 2));
+        if !(1..=count).contains(&copies) {
+            return Err(invalid("replicas", copies, format!("from 1 to {count}")));
         }
         if options.timeout < Duration::from_millis(1) {
             return Err(invalid("timeout", format!("{} s", options.timeout.as_secs_f64()), "at least a millisecond"));
@@ -177,6 +177,7 @@ impl Servers {
         // Until changes are heard of, what is near is young.
         servers.fleet.trust_near(|_| None);
         if !only_looks {
+            super::status::tell_smaller(&servers.fleet.view().document, count, copies);
             servers.start();
             servers.await_authority(go_on)?;
         } else if servers.fleet.view().document.number == 0 {
@@ -329,7 +330,7 @@ impl Servers {
                 health: self.fleet.carrier().health(id),
                 memory: standing.beat.memory.clone(),
                 missed,
-                ahead_us: if standing.heard_us == 0 { 0 } else { standing.ahead_us.saturating_sub(view.ahead_us()) },
+                ahead_us: standing.skew_us,
             }
         };
         view.standings().iter().map(status).collect()

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 
 use super::ask::{AHEAD_MAX_MS, Memory};
-use super::clock::CLOCK_BEHIND;
+use super::document::Document;
 use super::view::State;
 use crate::model::ids::NodeId;
 use crate::model::shown::Shown;
@@ -99,8 +99,21 @@ fn of_memory(memory: &Memory) -> Option<&'static str> {
 }
 
 fn of_clock(ahead_us: i64) -> Option<&'static str> {
+    let behind = "its clock is more than 5 seconds behind the others: set the clocks of all servers";
     let ahead = "its clock is more than 5 seconds ahead of the others: set the clocks of all servers";
-    (ahead_us.unsigned_abs() > AHEAD_MAX_MS * 1000).then_some(if ahead_us < 0 { CLOCK_BEHIND } else { ahead })
+    (ahead_us.unsigned_abs() > AHEAD_MAX_MS * 1000).then_some(if ahead_us < 0 { behind } else { ahead })
+}
+
+/// Logs that a fleet which was there already has fewer servers or copies than this process asked for.
+pub(super) fn tell_smaller(found: &Document, servers: u8, copies: u8) {
+    if found.members.len() < usize::from(servers) || found.copies < copies {
+        log::warn!(
+            "a cache with this prefix is there already and stays as it is: servers {}, replicas {} (asked for: \
+             {servers}, {copies}). add_server adds a server; for other replicas take a new prefix",
+            found.members.len(),
+            found.copies
+        );
+    }
 }
 
 /// Logs the advice that was not logged before.

@@ -140,6 +140,14 @@ impl Servers {
             self.fleet.near().inspect(|near| near.forget(write.key));
             return Ok(Outcome { newest: false, was_live: true, reached: 0 });
         }
+        // Not only when the write begins: a clear that is heard of then would not be minded here.
+        self.fleet.begin().await?;
+        if write.only.may_be_cleared(self.fleet.view().cleared.map(|cleared| cleared.version.timestamp))
+            && self.fleet.header(write.key).await?.map(|header| header.version.timestamp) != write.only.seen()
+        {
+            self.fleet.near().inspect(|near| near.forget(write.key));
+            return Ok(Outcome { newest: false, was_live: false, reached: 0 });
+        }
         self.wrote(&write, self.fleet.write(write, &How { quorum, ..How::default() }).await)
     }
 

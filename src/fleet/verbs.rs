@@ -142,7 +142,7 @@ impl<C: Carrier> Fleet<C> {
     /// Why a write with this timestamp, which the clock gave or the user did, was refused.
     pub async fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> Refused {
         let cleared = self.view().cleared.map(|cleared| cleared.version.timestamp);
-        if by_clock && let Some(cleared) = cleared.filter(|&cleared| cleared >= tried) {
+        if by_clock && let Some(cleared) = cleared.filter(|&cleared| cleared >= tried && !self.is_ahead(cleared)) {
             // This process's clock has gone on from it.
             return Refused::ByClockAhead(Duration::from_micros(cleared.get() - tried.get()));
         }

@@ -11,7 +11,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::ask::{Answer, Beat, Heard};
+use super::ask::{AHEAD_MAX_MS, Answer, Beat, Heard};
 use super::document::{Document, Seat};
 use super::record::Header;
 use crate::model::error::Error;
@@ -66,6 +66,8 @@ pub struct Standing {
     pub heard_us: u64,
     /// How far its clock is ahead of this process's.
     pub ahead_us: i64,
+    /// How far it is ahead of the fleet's.
+    pub skew_us: i64,
     /// How long a message took there and back.
     pub round_trip_us: u64,
     /// It answered when it was last asked.
@@ -99,6 +101,7 @@ impl View {
             link: 0,
             heard_us: 0,
             ahead_us: 0,
+            skew_us: 0,
             round_trip_us: 0,
             is_up: true,
         };
@@ -272,8 +275,10 @@ impl View {
     /// Finds what the word of each is worth, after something was heard.
     pub fn weigh(&mut self) {
         let states: Vec<State> = self.standings.iter().map(|standing| self.weighed(standing)).collect();
+        let ahead_us = self.ahead_us();
         for (standing, state) in self.standings.iter_mut().zip(states) {
             standing.state = state;
+            standing.skew_us = if standing.heard_us == 0 { 0 } else { standing.ahead_us.saturating_sub(ahead_us) };
         }
     }
 
@@ -296,7 +301,15 @@ impl View {
         let heard = self.standings.iter().filter(|standing| standing.heard_us > 0);
         let mut ahead: Vec<i64> = heard.map(|standing| standing.ahead_us).collect();
         ahead.sort_unstable();
-        ahead.get(ahead.len().saturating_sub(1) / 2).copied().unwrap_or(0)
+        let [low, high] = [ahead.len().saturating_sub(1), ahead.len()].map(|end| *ahead.get(end / 2).unwrap_or(&0));
+        // Of two in the middle that are far apart, this process's own clock says which is right.
+        let is_low_wrong = low.abs_diff(high) > AHEAD_MAX_MS * 1000 && high.unsigned_abs() < low.unsigned_abs();
+        if is_low_wrong { high } else { low }
+    }
+
+    /// Whether a server's clock is so far behind the others that it would take right stamps for wrong ones.
+    pub(super) fn is_slow(&self, id: NodeId) -> bool {
+        self.standing(id).is_some_and(|standing| standing.skew_us < -(AHEAD_MAX_MS * 1000 / 2).cast_signed())
     }
 }
 

@@ -14,7 +14,6 @@ use std::borrow::Cow;
 
 use super::Fleet;
 use super::ask::{Answer, Ask, Carrier, Kept, Put};
-use super::clock::CLOCK_BEHIND;
 use super::document::Seat;
 use super::record::{Header, NotOurs, Record};
 use super::round::{Round, Told};
@@ -154,13 +153,15 @@ impl<'a> Writing<'a> {
             _ if how.as_copy || how.since_ms.is_some() => Only::Copy,
             _ => Only::Always,
         };
+        // What one owner took, all are to have.
+        let is_checked = self.write.by_clock && self.taken.is_empty();
         for server in to {
             let put = Put {
                 key: Cow::Borrowed(self.write.key.bytes()),
                 record: Record { header, value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())) },
                 keep_ms: header.keep_ms(self.now_ms, view.document.remember_ms).map(|ms| ms.max(1)),
                 only,
-                by_clock: self.write.by_clock,
+                by_clock: is_checked && !view.is_slow(server),
                 cleared: view.cleared,
                 missed: missed.clone(),
             };
@@ -200,11 +201,7 @@ impl<'a> Writing<'a> {
                 self.full = Some(told.from);
             }
             Some(Answer::NotOurs) => self.end = Some(Err(not_ours(told.from, self.write.key))),
-            // Its clock is wrong, or ours: who took it tells it later, and then it is not asked what time it is.
-            Some(Answer::Put(Kept::Ahead)) => {
-                self.missed.insert(told.from);
-                self.ahead = Some(told.from);
-            }
+            Some(Answer::Put(Kept::Ahead)) => self.ahead = Some(told.from),
             _ => {
                 self.silent = true;
                 self.taken.remove(told.from);
@@ -218,8 +215,11 @@ impl<'a> Writing<'a> {
         if self.end.is_some() {
             return;
         }
+        let ahead = self.ahead.take();
         if std::mem::take(&mut self.is_behind) {
-            if how.since_ms.is_none() && self.tries < TRIES_MAX {
+            // What follows from something that was read before the clear goes with that.
+            let follows_read = how.since_ms.is_some() || self.write.only.seen().is_some();
+            if !follows_read && self.tries < TRIES_MAX {
                 (self.tries, self.taken) = (self.tries + 1, NodeSet::new());
                 return;
             }
@@ -235,8 +235,8 @@ impl<'a> Writing<'a> {
             self.newer = Some(newer);
             self.refuse(!newer.is_over(self.now_ms));
         } else if self.taken.is_empty() {
-            self.end = Some(Err(self.why_not_taken(how)));
-        } else if self.stage == Stage::Decide {
+            self.end = Some(Err(self.why_not_taken(how, ahead)));
+        } else if self.stage == Stage::Decide || ahead.is_some() {
             self.stage = Stage::Spread;
         } else if self.missed.difference(self.hinted).is_empty() {
             self.end = Some(Ok(self.acknowledged()));
@@ -270,7 +270,7 @@ impl<'a> Writing<'a> {
         }
     }
 
-    fn why_not_taken(&self, how: &How) -> Error {
+    fn why_not_taken(&self, how: &How, ahead: Option<NodeId>) -> Error {
         if let Some(server) = self.full {
             let why = format!(
                 "it has no room for {}: set maxmemory-policy to allkeys-lru, or raise maxmemory",
@@ -278,8 +278,11 @@ impl<'a> Writing<'a> {
             );
             return Error::Server { server, why };
         }
-        match self.ahead {
-            Some(server) if !self.silent => Error::Server { server, why: CLOCK_BEHIND.to_owned() },
+        match ahead {
+            Some(server) if !self.silent => {
+                let why = "its clock is more than 5 seconds behind the timestamp: set the clocks of all servers";
+                Error::Server { server, why: why.to_owned() }
+            }
             // It may be there, and nobody says so.
             _ if self.silent => {
                 let required = how.quorum.and_then(|quorum| quorum.required(1)).unwrap_or(1);

@@ -1,5 +1,6 @@
 //! A write as the user gave it: a key, a version, and the value of a put.
 
+use crate::model::hybrid_clock::is_of_clock;
 use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::model::lifetime::{LIFETIME_BYTES, Lifetime};
@@ -29,6 +30,22 @@ impl Only {
     #[inline]
     pub const fn is_condition(self) -> bool {
         !matches!(self, Self::Always | Self::Copy)
+    }
+
+    /// The timestamp of the value that the write follows from, if it follows from one.
+    #[inline]
+    pub const fn seen(self) -> Option<Timestamp> {
+        match self {
+            Self::IfNothingSince(seen) | Self::IfNothingSinceAgain(seen) => Some(seen),
+            _ => None,
+        }
+    }
+
+    /// Whether the last clear, which has this timestamp, may have taken that value. To the owner that decides it would
+    /// look evicted, and the condition would hold.
+    #[inline]
+    pub fn may_be_cleared(self, last_clear: Option<Timestamp>) -> bool {
+        self.seen().zip(last_clear).is_some_and(|(seen, cleared)| seen <= cleared || !is_of_clock(seen))
     }
 
     /// The condition of a write that is sent once more, because nobody said what became of it.

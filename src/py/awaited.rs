@@ -244,7 +244,7 @@ impl OfLoop {
     ) -> PyResult<Answer> {
         let quorum = cache.get().quorum("write_quorum", write_quorum)?;
         let only = convert::expected(expected)?;
-        let stamp = (only == Only::IfAbsent, of_put(cache.get().handle()?.store(), only));
+        let stamp = of_put(cache.get().handle()?.store(), only);
         self.write(py, cache, (key, value), (stamp, only), ttl, quorum)
     }
 

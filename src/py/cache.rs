@@ -509,7 +509,7 @@ impl Cache {
     /// nothing changed. The first owner of the key decides, in one step:
     /// of many who expect the same one is told True, unless owners are cut
     /// off from each other. Two puts that were given one timestamp are not
-    /// told apart.
+    /// told apart. It is False, too, if a `clear()` took what was read.
     ///
     /// Raises as `put` does.
     ///

@@ -16,15 +16,18 @@ use crate::model::write::{Only, Write};
 use crate::store::{Refused, Store, TRIES_MAX};
 
 /// The timestamp of a put on this condition: the clock's, or the next of the user's own versions. Both are above what was seen.
-pub(super) fn of_put(store: &dyn Store, only: Only) -> Timestamp {
-    let Only::IfNothingSince(seen) = only else { return store.now() };
+/// Before it: whether it is the clock's.
+pub(super) fn of_put(store: &dyn Store, only: Only) -> (bool, Timestamp) {
+    let Only::IfNothingSince(seen) = only else { return (true, store.now()) };
     let next = Timestamp::new(seen.get() + 1).unwrap_or(Timestamp::MAX);
-    if is_of_clock(seen) { store.now().max(next) } else { next }
+    let now = is_of_clock(seen).then(|| store.now()).filter(|&now| now >= next);
+    (now.is_some(), now.unwrap_or(next))
 }
 
 /// That of a remove: the clock's, or that of the entry, so that the next of the user's own versions is not shut out.
-pub(super) fn of_remove(store: &dyn Store, seen: Option<Timestamp>) -> Timestamp {
-    seen.filter(|&seen| !is_of_clock(seen)).unwrap_or_else(|| store.now().max(seen.unwrap_or_default()))
+pub(super) fn of_remove(store: &dyn Store, seen: Option<Timestamp>) -> (bool, Timestamp) {
+    let now = store.now();
+    seen.filter(|&seen| !is_of_clock(seen) || seen > now).map_or((true, now), |seen| (false, seen))
 }
 
 /// Encodes a value and writes it, if the key is as it was seen.
@@ -41,9 +44,9 @@ pub(super) fn compare_and_put(
     let (value, store) = (encoded.value()?, cache.store());
     let put = || {
         for _ in 0..=TRIES_MAX {
-            let timestamp = of_put(store, only);
+            let (by_clock, timestamp) = of_put(store, only);
             let put = Write::put_expiring(key, timestamp, value, store.lifetime(ttl)).only(only);
-            let outcome = store.write(cache.codec.pack(put.by_clock(only == Only::IfAbsent))?.write(), quorum)?;
+            let outcome = store.write(cache.codec.pack(put.by_clock(by_clock))?.write(), quorum)?;
             // A remove by a clock that is ahead is no value: the put is made again after it.
             let is_over = outcome.newest || outcome.was_live;
             if is_over || !matches!(store.why_refused(key, timestamp, true), Refused::ByClockAhead(_)) {
@@ -66,8 +69,8 @@ pub(super) fn compare_and_remove(
     let (key, only) = (convert::key(key)?, convert::expected(expected)?);
     let remove = || {
         let seen = if let Only::IfNothingSince(seen) = only { Some(seen) } else { cache.store().newest_timestamp(key) };
-        let remove = Write::remove(key, of_remove(cache.store(), seen)).only(only);
-        cache.store().write(remove, quorum)
+        let (by_clock, timestamp) = of_remove(cache.store(), seen);
+        cache.store().write(Write::remove(key, timestamp).only(only).by_clock(by_clock), quorum)
     };
     py.detach(remove).map(|outcome| outcome.newest && outcome.was_live).map_err(raise)
 }

@@ -176,6 +176,7 @@ fn read_place(place: &str) -> Result<Place, String> {
             host.parse::<Ipv6Addr>().map_err(|_| "between [ and ] is an IPv6 address, and this is none".to_owned())?;
             (host, port.strip_prefix(':').or_else(|| port.is_empty().then_some("")))
         }
+        None if place.contains(',') => return Err("a URL names one server: give a list of them".to_owned()),
         None if place.matches(':').count() > 1 => {
             return Err("an IPv6 address is written in brackets: [::1]:6379".to_owned());
         }

@@ -146,6 +146,18 @@ def test_a_function_is_memoized_in_a_namespace(cache: Cache[Any]) -> None:
     assert load("ada") == 6
 
 
+@pytest.mark.parametrize("timestamp", [None, 7])
+def test_what_was_read_before_a_clear_is_not_replaced_after_it(cache: Cache[Any], timestamp: int | None) -> None:
+    cache.put("visits", 100, timestamp)
+    _, seen = cache.get("visits")
+    cache.clear()
+    assert not cache.compare_and_put("visits", 101, seen)
+    assert not asyncio.run(AsyncCache(cache).compare_and_put("visits", 101, seen))
+    assert cache.get("visits") == (None, -1)
+    assert cache.put("visits", 1, timestamp)
+    assert cache.incr("visits") == 2
+
+
 def test_what_has_a_tag_is_cleared_with_it(cache: Cache[Any], reopen: MakeCache) -> None:
     def computed(key: str, *tags: str) -> Any:
         return cache.get_or_compute(key, lambda: next(numbers), ttl=60, tags=tags)

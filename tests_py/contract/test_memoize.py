@@ -373,3 +373,8 @@ def test_tags_may_be_made_of_the_arguments_of_a_call(cache: Cache[Any]) -> None:
     cache.clear_tag("user:2")
     load(2)
     assert calls[6:] == [(2, 1), (2, 1)]
+
+
+def test_a_key_that_is_no_function_is_refused_at_once(cache: Cache[Any]) -> None:
+    with pytest.raises(TypeError, match="key must be a function of the same arguments, not str"):
+        cache.memoize(ttl=60, key="user")  # type: ignore[arg-type]

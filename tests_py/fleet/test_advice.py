@@ -1,6 +1,7 @@
 """A server that is set up wrongly is told of: once in the log, and in `Cache.servers` for as long as it is so."""
 
 import logging
+import os
 import socket
 from collections.abc import Callable, Iterator
 
@@ -145,3 +146,22 @@ def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(sta
         wait_until(lambda: cache.servers()[0].state == "live")
         assert cache.put("key", 1, 1)
         assert cache.servers()[0].advice == []
+
+
+def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start: Start) -> None:
+    server = start("--maxmemory-policy", "noeviction")
+    with Cache.connect(server.url) as cache:
+        assert cache.put_many((f"key {number}", os.urandom(100_000)) for number in range(100)) == []
+        server.ask("CONFIG", "SET", "maxmemory", "8mb")
+        cache.clear()
+        assert (cache.get("key 1"), cache.servers()[0].state) == ((None, -1), "live")
+        wait_until(lambda: server.ask("EXISTS", *(f"dcc:key {number}" for number in range(100))) == 0)
+        assert cache.put("key 1", "new")
+
+
+def test_who_asks_for_more_copies_than_the_fleet_has_is_told(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    first, second = start(), start()
+    Cache.connect(first.url).close()
+    assert "is there already" not in caplog.text
+    with Cache.connect([first.url, second.url], replicas=2):
+        wait_until(lambda: "stays as it is: servers 1, replicas 1 (asked for: 2, 2)" in caplog.text)

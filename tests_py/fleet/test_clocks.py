@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -38,7 +39,7 @@ def told_ahead() -> Iterator[Callable[[int], str]]:
     def start(seconds: int) -> str:
         server = servers.Server()
         line = Line(f"{server.socket}.line", server.socket)
-        line.change = lambda data: TIME.sub(lambda time: b"%b%d" % (time[1], int(time[2]) + seconds), data)
+        line.change = lambda data: TIME.sub(lambda said: b"%b%d" % (said[1], int(said[2]) + seconds), data)
         made.append((server, line))
         return f"{server.url}.line"
 
@@ -99,3 +100,52 @@ def test_an_entry_of_a_wrong_clock_is_told_of_and_can_be_removed() -> None:
         assert cache.get("key")[0] == "old"
         assert cache.remove("key")
         assert cache.get("key") == (None, -1)
+
+
+@pytest.mark.parametrize("seconds", [-60, 60])
+def test_of_two_servers_the_one_is_right_that_agrees_with_this_process(
+    seconds: int, told_ahead: Callable[[int], str]
+) -> None:
+    with Cache.connect([told_ahead(seconds), told_ahead(0)]) as cache:
+        assert abs(cache.now() / SECOND - time.time()) < 5
+
+
+def test_a_clear_by_a_clock_that_is_far_ahead_silences_nobody(told_ahead: Callable[[int], str]) -> None:
+    with Cache.connect(told_ahead(3600)) as cache:
+        assert cache.put("before", 1, time.time_ns() // 1000)
+        cache.clear()
+        assert cache.put("after", 2, time.time_ns() // 1000), "as a right clock stamps it"
+        assert list(cache) == ["after"]
+
+
+@pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_tags_and_namespaces_are_cleared_though_their_notes_are_from_the_future(*, is_awaited: bool) -> None:
+    server = servers.Server()
+    with Cache.connect(server.url) as cache:
+        users = cache.namespace("users")
+        users.clear()
+        cache.clear_tag("news")
+        for note in list(cache):
+            assert cache.put(note, cache.get(note)[0], cache.now() + 60 * SECOND)
+        users.put("ada", 1815)
+        cache.get_or_compute("page", lambda: "old", ttl=60, tags=["news"])
+        assert ("ada" in users, "page" in cache) == (True, True)
+        if is_awaited:
+            asyncio.run(AsyncCache(cache).namespace("users").clear())
+            asyncio.run(AsyncCache(cache).clear_tag("news"))
+        else:
+            users.clear()
+            cache.clear_tag("news")
+        assert ("ada" in users, "page" in cache) == (False, False)
+
+
+@pytest.mark.parametrize("timestamp", [None, 7])
+def test_who_has_not_heard_of_a_clear_does_not_count_on_from_what_it_took(timestamp: int | None) -> None:
+    server = servers.Server()
+    with Cache.connect(server.url) as one, Cache.connect(server.url) as other:
+        for _ in range(5):
+            one.clear()
+            assert other.put("visits", 100, timestamp)
+            one.clear()
+            assert other.incr("visits") == 1

@@ -35,6 +35,9 @@ impl<R: Runtime> Store for Cluster<R> {
         if write.only == Only::IfAbsent && has_value(write.key)?.is_some() {
             return Ok(Outcome { newest: false, was_live: true, reached: 0 });
         }
+        if write.only.may_be_cleared(self.last_clear()) && has_value(write.key)? != write.only.seen() {
+            return Ok(Outcome { newest: false, was_live: false, reached: 0 });
+        }
         self.write(write, quorum, None)
     }
 

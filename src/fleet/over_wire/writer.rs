@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use crate::fleet::ask::{AHEAD_MAX_MS, Ask, HINTS_MAX, Put, Subject};
+use crate::fleet::ask::{Ask, HINTS_MAX, Put, Subject};
 use crate::fleet::document::Seat;
 use crate::fleet::names::Names;
 use crate::fleet::record::{HEADER_BYTES, MARK};
@@ -91,11 +91,7 @@ impl Writer<'_> {
             self.into.argument_of(&self.names.of(&put.key));
         }
         self.into.number(seats.len() as i64).number(HINTS_MAX as i64);
-        if first.by_clock {
-            self.into.number(AHEAD_MAX_MS as i64 * 1000);
-        } else {
-            self.into.argument(b"");
-        }
+        self.into.argument(if first.by_clock { b"1" } else { b"" });
         match first.cleared {
             Some(cleared) => self.into.argument(&cleared.to_bytes()),
             None => self.into.argument(b""),

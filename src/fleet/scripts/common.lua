@@ -47,3 +47,7 @@ local function missed(ledger, seat)
   local known = redis.call('HMGET', ledger, 'hints ' .. seat, 'all ' .. seat)
   return tonumber(known[1] or 0), known[2]
 end
+
+-- Lets the script write to a key that never ends, though the server is full and evicts nothing: it refuses only the first write
+-- of a script, and only if that may take memory. For the few bytes that it takes to clear a cache and to repair it.
+local function even_if_full(key) redis.call('PERSIST', key) end

@@ -12,6 +12,7 @@ local kept = redis.call('GET', KEYS[1]) or ''
 local number, digest = rank(ARGV[1])
 local kept_number, kept_digest = rank(kept)
 if number > kept_number or number == kept_number and digest > kept_digest then
+  even_if_full(KEYS[1])
   redis.call('SET', KEYS[1], ARGV[1])
   kept = ARGV[1]
 end

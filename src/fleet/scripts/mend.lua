@@ -7,6 +7,7 @@
 
 local step, whose, seat, ticket, filled = unpack(ARGV)
 local ledger, field = KEYS[1], whose == 'own' and 'life' or 'all ' .. seat
+even_if_full(ledger)
 if step == 'begin' then
   redis.call('HSET', ledger, field, ticket)
   if whose == 'other' then

@@ -1,7 +1,7 @@
 -- Puts if newer: any number of records, each by itself, and a hint for each server that misses them, in one step.
 --
 --   KEYS  the ledger, the hints of each seat that misses them, then the key of each record
---   ARGV  how many seats, hints at most, microseconds that a clock may be ahead or '', the last clear that the
+--   ARGV  how many seats, hints at most, '1' if a clock gave the timestamps or '', the last clear that the
 --         sender knows or '', the seats,
 --         then for each record: the record, milliseconds to keep it or '', a condition
 --
@@ -10,12 +10,7 @@
 -- Answers for each record: what the key had: a header, or '' for nothing; 'room', 'ahead', 'foreign'; 'unmet' and what it had;
 -- or 'cleared' and the header of the last clear, if the record was written before that, or decided before by a clock.
 
-local seats, hints_max, ahead_us = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
-local latest
-if ahead_us then
-  local now = redis.call('TIME')
-  latest = tonumber(now[1]) * 1000000 + tonumber(now[2]) + ahead_us
-end
+local seats, hints_max, by_clock = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3] ~= ''
 
 -- What was written before it is nothing.
 local cleared = redis.call('HGET', KEYS[1], 'cleared')
@@ -29,6 +24,16 @@ end
 local function timestamp_us(header)
   local high, low = struct.unpack('>I4I4', header, 3)
   return high * 2147483648 + math.floor(low / 2)
+end
+
+-- Whether a timestamp is further ahead of this server's time than that of a right clock can be: AHEAD_MAX_MS.
+local latest
+local function is_ahead(header)
+  if not latest then
+    local now = redis.call('TIME')
+    latest = now[1] * 1000000 + now[2] + 5000000
+  end
+  return timestamp_us(header) > latest
 end
 
 local function note(place, key, header)
@@ -63,10 +68,11 @@ local function put(key, record, keep_ms, condition)
   local held, new = header_of(key), record:sub(1, HEADER)
   if held == false then return 'foreign' end
   -- The lowest bit says whether it is a remove. Halves of it are exact up to 2^53 microseconds: the year 2255.
-  if latest and timestamp_us(new) > latest then return 'ahead' end
+  if by_clock and is_ahead(new) then return 'ahead' end
   if cleared then
     local is_late = condition ~= 'copy' and not above(new, cleared) and timestamp_us(new) >= 978307200000000
-    if is_late or is_cleared(new, cleared) then return 'cleared' .. cleared end
+    -- A clear by a wrong clock silences nobody.
+    if is_late and not is_ahead(cleared) or is_cleared(new, cleared) then return 'cleared' .. cleared end
     if held and is_cleared(held, cleared) then held = nil end
   end
   if condition ~= '' and condition ~= 'copy' then

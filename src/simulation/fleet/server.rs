@@ -219,14 +219,15 @@ impl Server {
         }
         let held = self.held(&put.key, now_us).map(|record| record.header);
         let version = put.record.header.version;
-        if put.by_clock && version.timestamp.get() > now_us + self.ahead_us + AHEAD_MAX_MS * 1000 {
+        let is_ahead = |of: Version| of.timestamp.get() > now_us + self.ahead_us + AHEAD_MAX_MS * 1000;
+        if put.by_clock && is_ahead(version) {
             return Kept::Ahead;
         }
         let (new, cleared) = (put.record.header, self.cleared_here());
         if let Some(cleared) = cleared {
             let is_late =
                 put.only != Only::Copy && version <= cleared.version && hybrid_clock::was_of_clock(version.timestamp);
-            if is_late || cleared.clears(&new) {
+            if is_late && !is_ahead(cleared.version) || cleared.clears(&new) {
                 return Kept::Cleared(cleared);
             }
         }
