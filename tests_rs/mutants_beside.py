@@ -203,7 +203,7 @@ BESIDE: Final[tuple[Mutant, ...]] = (
     Mutant(
         "busy-write-forgotten",
         "A write that met a busy node goes on with the next thing it wants when it is taken up again.",
-        (Edit(WRITING, "writing.pending = Some((to, request));", "let _ = (to, request);"),),
+        (Edit(WRITING, "writing.pending = step;", ""),),
         test="interleavings::a_call_that_does_not_wait_is_taken_up_where_it_stopped",
     ),
     Mutant(

@@ -680,6 +680,11 @@ class Cache(Generic[_Value]):
 
         ttl: as in `touch`. Raises as `get` and `touch` do.
         """
+    def _cut_off(self, is_cut_off: bool) -> bool | None:
+        """Has this cache reach none of its servers, or all again. Whether it
+        was cut off before; None if it has no servers.
+        """
+
     def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
         """Whether this holder may compute the value of a key that other
         processes miss too, for so many milliseconds; 0 gives it back. And

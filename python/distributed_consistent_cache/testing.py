@@ -41,8 +41,7 @@ def failing(cache: Cache[Any]) -> Iterator[None]:
     Gets miss, puts raise NoLiveNodeError, and `get_or_compute` returns what
     it computes. What was in the cache is there again afterwards.
 
-    cache: one of nodes in this process. Raises CacheError for one on
-    servers: stop these.
+    cache: any. One on servers is cut off from them; they go on for others.
 
     >>> from distributed_consistent_cache import Cache
     >>> with Cache(nodes=1) as users:
@@ -53,11 +52,14 @@ def failing(cache: Cache[Any]) -> Iterator[None]:
     (None, -1)
     ('Ada', 1)
     """
-    live = [node.id for node in cache.nodes() if node.state == "live"]
+    was_cut_off = cache._cut_off(is_cut_off=True)
+    live = [node.id for node in cache.nodes() if node.state == "live"] if was_cut_off is None else []
     for node in live:
         cache.fail_node(node, lose_memory=False)
     try:
         yield
     finally:
+        if was_cut_off is False:
+            cache._cut_off(is_cut_off=False)
         for node in live:
             cache.recover_node(node)

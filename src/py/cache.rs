@@ -569,6 +569,13 @@ impl Cache {
         py.detach(lease).map(|(may, left)| (may, seconds_left(left))).map_err(raise)
     }
 
+    /// Has this cache reach none of its servers, or all again. Whether it
+    /// was cut off before; None if it has no servers.
+    fn _cut_off(&self, py: Python<'_>, is_cut_off: bool) -> PyResult<Option<bool>> {
+        let Engine::Servers(servers) = self.engine()? else { return Ok(None) };
+        Ok(Some(py.detach(|| finish(servers.fleet().cut_off(is_cut_off)))))
+    }
+
     /// Writes a value with tags: their names, and the timestamps of their
     /// entries, which a clear of them replaces.
     fn _put_tagged(

@@ -31,7 +31,8 @@ const RESTARTS_MAX: u32 = 20_000;
 /// A write on its way: kept when it had to stop for a busy node, to be taken up again.
 pub struct Writing<'a> {
     put: Put<'a>,
-    pending: Option<(Peer, Request<'a>)>,
+    /// What a busy node has yet to be sent.
+    pending: Step<'a>,
     restarts: u32,
 }
 
@@ -40,6 +41,7 @@ impl Writing<'_> {
     ///
     /// # Errors
     /// What ends the write without having changed anything.
+    #[inline(never)]
     pub fn reply(&mut self, from: Peer, reply: Result<Reply, Unreached>) -> Result<(), Error> {
         self.put.reply(from, reply)
     }
@@ -96,7 +98,7 @@ impl<R: Runtime> Cluster<R> {
             self.check_live(&self.view(), node)?;
             put = put.through(node);
         }
-        Ok(Writing { put, pending: None, restarts: 0 })
+        Ok(Writing { put, pending: Step::Done, restarts: 0 })
     }
 
     /// What an entry takes, if it can ever fit on its owners.
@@ -162,25 +164,30 @@ impl<R: Runtime> Cluster<R> {
     #[inline]
     pub fn advance(&self, writing: &mut Writing<'_>, wait: Wait) -> Result<Progress<Outcome>, Error> {
         let mut no_changes = None;
+        if let Step::Send(to, request) = &writing.pending {
+            match (*to, self.runtime.carry(*to, request, wait)) {
+                (_, Err(Unreached::Busy)) => return Ok(Progress::Busy),
+                (to, reply) => writing.reply(to, reply)?,
+            }
+            writing.pending = Step::Done;
+        }
         loop {
-            let (to, request) = match writing.pending.take() {
-                Some(pending) => pending,
-                None => match self.turn(writing)? {
-                    Turn::Send(to, request) => (to, request),
-                    Turn::Done(outcome) => return Ok(Progress::Done(outcome)),
-                    Turn::Pause(_) if wait == Wait::Never => return Ok(Progress::Busy),
-                    Turn::Pause(restarts) => {
-                        self.be_patient(restarts, &mut no_changes);
-                        continue;
-                    }
-                },
+            // A request is sent from where it was made: a copy has to wait until all its fields are stored.
+            let step = writing.put.next(&self.routes);
+            let Step::Send(to, request) = &step else {
+                match self.end(writing)? {
+                    Some(outcome) => return Ok(Progress::Done(outcome)),
+                    None if wait == Wait::Never => return Ok(Progress::Busy),
+                    None => self.be_patient(writing.restarts - 1, &mut no_changes),
+                }
+                continue;
             };
-            match self.runtime.carry(to, &request, wait) {
+            match self.runtime.carry(*to, request, wait) {
                 Err(Unreached::Busy) => {
-                    writing.pending = Some((to, request));
+                    writing.pending = step;
                     return Ok(Progress::Busy);
                 }
-                reply => writing.put.reply(to, reply)?,
+                reply => writing.put.reply(*to, reply)?,
             }
         }
     }
@@ -194,17 +201,23 @@ impl<R: Runtime> Cluster<R> {
         if let Step::Send(to, request) = writing.put.next(&self.routes) {
             return Ok(Turn::Send(to, request));
         }
+        Ok(self.end(writing)?.map_or_else(|| Turn::Pause(writing.restarts - 1), Turn::Done))
+    }
+
+    /// How a write ended that has nothing more to send; nothing when it has begun again.
+    #[inline(always)]
+    fn end(&self, writing: &mut Writing<'_>) -> Result<Option<Outcome>, Error> {
         if !writing.put.is_outdated(&self.routes) || writing.restarts == RESTARTS_MAX {
             let ended = writing.put.outcome(&self.routes, || self.runtime.now_ms());
             self.count_write(&writing.put, &ended);
-            return ended.map(Turn::Done);
+            return ended.map(Some);
         }
         self.check_open()?;
         // What was acknowledged must be on the owners there are now. The nodes may know of a change before it is
         // published: that takes a moment.
         writing.put.restart(&self.routes);
         writing.restarts += 1;
-        Ok(Turn::Pause(writing.restarts - 1))
+        Ok(None)
     }
 
     /// Writes, waiting for busy nodes.

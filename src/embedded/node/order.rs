@@ -131,7 +131,6 @@ impl Memory {
     }
 
     /// What is to be noted of a marker, and of a live entry with a lifetime.
-    #[inline(never)]
     pub(super) fn link_more(&mut self, at: At, state: State) {
         if state != State::Live {
             self.marker_bytes += self.bytes_of(at);
@@ -163,7 +162,6 @@ impl Memory {
         }
     }
 
-    #[inline(never)]
     pub(super) fn unlink_more(&mut self, at: At, state: State) {
         if state != State::Live {
             self.marker_bytes -= self.bytes_of(at);

@@ -303,7 +303,6 @@ impl VersionVector {
     }
 
     /// Marks a run of an open incarnation as seen: one run more, or those that it touches made one.
-    #[inline(never)]
     fn see_run(&mut self, mut run: Run) {
         let rest = self.rest.get_or_insert_default();
         rest.beyond.retain(|known| {
@@ -349,7 +348,6 @@ impl VersionVector {
     }
 
     /// Takes in the runs that no gap divides from what was seen below them any more.
-    #[inline(never)]
     fn drain(&mut self, at: usize) {
         let (incarnation, mut upto) = self.upto[at];
         let Some(rest) = &mut self.rest else { return };

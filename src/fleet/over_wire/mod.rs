@@ -16,7 +16,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -73,6 +73,8 @@ pub struct OverWire {
     named: Vec<Endpoint>,
     /// No others than those of this machine.
     only_local: bool,
+    /// Nothing is sent, because a test says so.
+    is_cut_off: AtomicBool,
     /// What the scripts are called, on every server alike: known since the first connection.
     scripts: OnceLock<Vec<String>>,
     servers: ArcSwap<BTreeMap<NodeId, Arc<Server>>>,
@@ -102,6 +104,7 @@ impl OverWire {
             settings,
             named,
             only_local: false,
+            is_cut_off: AtomicBool::new(false),
             scripts: OnceLock::new(),
             servers: ArcSwap::default(),
         }
@@ -178,7 +181,8 @@ impl OverWire {
         let mut commands = Vec::with_capacity(asked.len());
         let mut is_long = false;
         let mut send = || {
-            let server = self.servers.load().get(&exchange.server).cloned().ok_or(Unanswered::Down)?;
+            let server = self.servers.load().get(&exchange.server).cloned();
+            let server = server.filter(|_| !self.is_cut_off.load(Ordering::Relaxed)).ok_or(Unanswered::Down)?;
             let scripts = match self.scripts.get() {
                 Some(scripts) => scripts,
                 // No server was ever there, and a task does not wait for one: the beat in the background does.
@@ -260,6 +264,16 @@ impl OverWire {
                 (None, None) => Err(Unanswered::Silent),
             };
         }
+    }
+}
+
+impl super::Fleet<OverWire> {
+    /// Has this process reach no server, or all again: for the tests of users. Whether it was cut off before.
+    pub async fn cut_off(&self, is_cut_off: bool) -> bool {
+        let was = self.carrier.is_cut_off.swap(is_cut_off, Ordering::Relaxed);
+        self.beat().await;
+        self.near().inspect(|near| near.forget_all());
+        was
     }
 }
 
