@@ -447,6 +447,14 @@ fn what_a_clock_stamped_before_it_was_set_back_is_sent_nowhere_and_is_to_be_made
 }
 
 #[test]
+fn a_clear_that_only_a_server_took_that_leaves_is_not_acknowledged() {
+    let (servers, client) = pair();
+    finish(client.remove_server(1)).expect("both agree");
+    servers.servers.borrow_mut()[0].is_up = false;
+    assert_eq!(finish(client.clear()), Err(Error::Quorum { required: 1, reached: 0 }));
+}
+
+#[test]
 fn a_touch_does_not_bring_back_what_was_cleared_and_the_memory_is_given_back() {
     let (servers, client) = pair();
     put(&client, "user:1", "old", 7).expect("taken");
@@ -489,9 +497,9 @@ fn a_quorum_is_asked_for_by_every_verb_and_all_are_those_that_can_be_reached() {
 /// another after a clear that neither its client nor the server had heard of, and a read just after the client had heard of
 /// servers that knew of a clear; what was known from before a clear took away what was written since;
 /// the word of a server that keys were only being handed to; what was near of one that owned it no more.
-const ONCE_BROKEN: [u64; 16] = [
+const ONCE_BROKEN: [u64; 17] = [
     46_528, 2_691, 3_026, 91_727, 147_396, 30_109_038, 20_060_612, 30_026_680, 9_107, 15_065, 22_009, 516_302,
-    1_005_824, 1_059_738, 3_450_970, 3_702_761,
+    1_005_824, 1_059_738, 3_450_970, 3_702_761, 3_209_794,
 ];
 
 #[test]

@@ -182,6 +182,7 @@ fn who_served_on_and_owns_again_still_knows_what_is_newest() {
     fill(&cache);
     let joined = cache.admit_node(None).expect("joined");
     cache.retire_node(joined.into()).expect("leaves");
+    assert!(cache.nodes()[..2].iter().all(|(_, stats)| stats.unsynced_partitions == 0), "they missed nothing");
     for _ in 0..4 {
         cache.admit_node(None).expect("joined");
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::Fleet;
 use super::ask::{AHEAD_MAX_MS, Answer, Ask, Carrier};
+use super::document::Part;
 use super::read::Found;
 use super::record::{Header, Record};
 use super::repair::Repaired;
@@ -219,7 +220,8 @@ impl<C: Carrier> Fleet<C> {
     /// process that knows.
     ///
     /// # Errors
-    /// [`Error::Closed`], and [`Error::NoLiveNode`] when no server took it: then nothing is gone.
+    /// [`Error::Closed`], and [`Error::NoLiveNode`] when no server took it: then nothing is gone. [`Error::Quorum`]
+    /// when only servers that leave took it: others may not ask those any more.
     pub async fn clear(&self) -> Result<(), Error> {
         self.begin().await?;
         for _ in 0..CHANGES_MAX {
@@ -232,12 +234,17 @@ impl<C: Carrier> Fleet<C> {
                 round.ask(standing.seat.id, 0, Ask::Clear(clear));
             }
             let told = self.carry(round).await;
+            let stays = |id| view.document.members.iter().any(|of| of.seat.id == id && of.part != Part::Leaves);
+            let is_kept = told.iter().any(|told| matches!(told.answer, Some(Answer::Cleared(_))) && stays(told.from));
             let known = told.into_iter().filter_map(|told| match told.answer {
                 Some(Answer::Cleared(known)) => Some(known),
                 _ => None,
             });
             let Some(last) = known.max_by_key(|known| known.written_ms) else { return Err(Error::NoLiveNode) };
             self.was_cleared(last);
+            if !is_kept {
+                return Err(Error::Quorum { required: 1, reached: 0 });
+            }
             // Another clear was made at this moment, and something may have been written since.
             if last == clear {
                 return Ok(());
