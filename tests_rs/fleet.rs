@@ -257,6 +257,20 @@ fn what_a_server_missed_is_brought_though_another_lost_count_of_it() {
 }
 
 #[test]
+fn an_older_copy_stays_while_who_has_the_newer_one_does_not_answer() {
+    for messages in 0..10 {
+        let (servers, client) = pair();
+        put(&client, "user:1", "old", 1).expect("taken");
+        servers.servers.borrow_mut()[0].is_up = false;
+        put(&client, "user:1", "new", 2).expect("taken");
+        servers.servers.borrow_mut()[0].is_up = true;
+        servers.leave_after(1, messages);
+        second(&client);
+        assert_eq!(servers.servers.borrow()[0].keys().count(), 1, "the other left after {messages} messages");
+    }
+}
+
+#[test]
 fn keys_are_handed_over_when_servers_join_and_leave() {
     let servers = Direct::new(2);
     let (client, other) = (connect(&servers, 1), connect(&servers, 1));

@@ -80,7 +80,7 @@ FLEET: Final = (
         "older-goes-while-newer-is-out-of-reach",
         "Rule 14: an older copy is forgotten though who has the newer one does not answer.",
         (Edit(LEVEL, "_ if !is_settled && !is_newest => drop(self.done.lacks.insert(id)),", ""),),
-        test="fleet::bad_days_break_no_promise_and_are_the_same_when_they_are_run_again",
+        test="fleet::an_older_copy_stays_while_who_has_the_newer_one_does_not_answer",
     ),
     Mutant(
         "who-came-last-decides",
