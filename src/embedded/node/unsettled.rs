@@ -194,8 +194,11 @@ impl Partition {
         let mut is_due = false;
         // What it accepted before it saw what was lost here must have arrived: it may be older.
         if self.vector.covers(theirs) && self.lost_dots().is_some_and(|dots| theirs.covers(dots)) {
-            self.unsettled().lost_known.insert(from);
-            is_due = self.find_lost();
+            let unsettled = self.unsettled();
+            // This peer may hold what was lost here. The audit does not wait for the others: one may stay away.
+            is_due = unsettled.accepted_old && !unsettled.lost_known.contains(from);
+            unsettled.lost_known.insert(from);
+            is_due |= self.find_lost();
         }
         if self.stable.covers(&self.vector) && self.vector.gaps() == 0 && !self.vector.open().any(&is_over) {
             self.end_stability_round();
