@@ -166,37 +166,91 @@ fn an_audit_waits_until_both_have_seen_the_same() {
     assert!(matches!(compared(VersionVector::new().fingerprint()), Compared::NotNow));
 }
 
-#[test]
-fn a_write_below_what_was_forgotten_is_audited_once_all_have_seen_what_that_was() {
-    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
-    let is_due = |timestamp| {
-        let mut node = node(first, &[second]);
-        meet(&mut node, &[first, second], 0);
-        // The remove of this key has not come to the other; here there is no room for this many markers.
-        write(&mut node, Write::remove(key("key"), at(500)));
-        let before = node.vector(0).expect("held").0.clone();
-        for later in 1000..1200 {
-            write(&mut node, Write::remove(key(&format!("other {later}")), at(later)));
+/// Three owners. The first has removed "key" at 500, and has lost the marker. The remove is on its way to the others.
+fn owners_of_a_lost_remove() -> ([Node; 3], Item<'static>) {
+    let all @ [first, second, third] = [peer_of(1, 0), peer_of(2, 1), peer_of(3, 2)];
+    let mut owners = [node(first, &[second, third]), Node::new(second, 64 * SMALL, 1), node(third, &[first, second])];
+    hold(&mut owners[1], &[first, third], false);
+    owners.iter_mut().for_each(|owner| meet(owner, &all, 0));
+    let remove = Write::remove(key("key"), at(500));
+    write(&mut owners[0], remove);
+    // There is no room for this many markers. They come to the others at once.
+    for counter in 2..200 {
+        let name = format!("other {counter}");
+        let other = Write::remove(key(&name), at(1000 + counter));
+        write(&mut owners[0], other);
+        for owner in &mut owners[1..] {
+            update(owner, first, other.item(dot(first, counter)), 0);
         }
-        assert_eq!(known(&mut node, "key"), Known::Nothing);
-        assert!(node.lost_watermark(0).is_some_and(|lost_watermark| lost_watermark > at(500)));
-        write(&mut node, put("key", b"value", timestamp));
-        assert!(!node.has_audit_due(second.node, 0), "the remove is still on its way");
-        let mut hear = |vector: &VersionVector| {
-            let mut begun = begin(&mut node);
-            begun.vector = vector.clone();
-            ask(&mut node, second, &begun);
-            (node.lost_watermark(0).is_some(), node.has_audit_due(second.node, 0))
-        };
-        assert_eq!(hear(&before), (true, false), "others of what was forgotten are");
-        let all = node.vector(0).expect("held").0.clone();
-        let begun = Begun { vector: all, ..begin(&mut node) };
-        ask(&mut node, second, &begun);
-        assert_eq!(node.lost_watermark(0), None);
-        node.has_audit_due(second.node, 0)
-    };
-    assert!(is_due(450), "the other may have the remove, which is newer");
-    assert!(!is_due(2000), "nothing newer was forgotten");
+    }
+    assert_eq!(known(&mut owners[0], "key"), Known::Nothing);
+    assert!(owners[0].lost_watermark(0) > Some(at(500)));
+    (owners, remove.item(dot(first, 1)))
+}
+
+/// Two exchanges with an audit: in the first the two find out, in the second it is told.
+fn gossip(one: &mut Node, other: &mut Node) {
+    for _ in 0..2 {
+        let mut exchange = AntiEntropy::new(one.peer(), other.peer(), &[0]).with_audit();
+        while let Some((to, request)) = exchange.next() {
+            let reply = if to == one.peer() { one.answer(&request) } else { other.answer(&request) };
+            exchange.reply(Ok(reply.expect("answered")));
+        }
+    }
+}
+
+#[test]
+fn a_write_below_a_lost_remove_goes_though_a_third_owner_stays_away() {
+    let ([mut first, mut second, _], remove) = owners_of_a_lost_remove();
+    let old = put("key", b"value", 450);
+    write(&mut first, old);
+    // In this order the second has no reason to think that the first lacks the remove.
+    update(&mut second, first.peer(), old.item(dot(first.peer(), 200)), 0);
+    assert_audit_removes(&mut first, &mut second, remove);
+}
+
+#[test]
+fn a_write_below_a_lost_remove_goes_though_the_other_was_known_to_have_the_remove() {
+    let ([mut first, mut second, _], remove) = owners_of_a_lost_remove();
+    update(&mut second, first.peer(), remove, 0);
+    gossip(&mut first, &mut second);
+    let old = put("key", b"value", 450);
+    write(&mut first, old);
+    // The second hears of it from a third, which lacks the remove, and then stays away.
+    let mut third = node(peer_of(3, 2), &[first.peer(), second.peer()]);
+    update(&mut third, first.peer(), old.item(dot(first.peer(), 200)), 0);
+    assert!(pull(&mut second, &mut third));
+    assert_audit_removes(&mut first, &mut second, remove);
+}
+
+#[test]
+fn a_write_below_a_lost_remove_goes_though_its_coordinator_stays_away() {
+    let ([mut first, mut second, mut third], remove) = owners_of_a_lost_remove();
+    gossip(&mut third, &mut first);
+    let old = put("key", b"value", 450);
+    write(&mut third, old);
+    for owner in [&mut first, &mut second] {
+        update(owner, third.peer(), old.item(dot(third.peer(), 1)), 0);
+    }
+    assert_audit_removes(&mut first, &mut second, remove);
+}
+
+/// The remove comes to the second. Then both have seen the same, and only an audit can take the first's value away.
+fn assert_audit_removes(first: &mut Node, second: &mut Node, remove: Item<'_>) {
+    update(second, first.peer(), remove, 0);
+    assert!(matches!(known(first, "key"), Known::Live(_)));
+    assert_eq!(first.fingerprint(&[0]), second.fingerprint(&[0]), "no pull brings anything");
+    gossip(first, second);
+    gossip(second, first);
+    assert_eq!(known(first, "key"), Known::Marker(remove.version));
+}
+
+#[test]
+fn a_write_above_all_that_was_lost_is_no_reason_to_audit() {
+    let ([mut first, second, _], _) = owners_of_a_lost_remove();
+    write(&mut first, put("key", b"value", 2000));
+    update(&mut first, second.peer(), put("another", b"value", 2000).item(dot(second.peer(), 1)), 0);
+    assert!(!first.has_audit_due(second.peer().node, 0));
 }
 
 #[test]
@@ -214,14 +268,7 @@ fn two_that_count_each_others_write_as_seen_and_never_got_it_agree_on_the_newer_
     };
     let (mut older, mut newer) = (holder(first, second, 1), holder(second, first, 2));
     assert_eq!(older.fingerprint(&[0]), newer.fingerprint(&[0]), "no pull brings anything");
-    // The first time they find out, the second time it is told.
-    for _ in 0..2 {
-        let mut exchange = AntiEntropy::new(first, second, &[0]).with_audit();
-        while let Some((to, request)) = exchange.next() {
-            let reply = if to == first { older.answer(&request) } else { newer.answer(&request) };
-            exchange.reply(Ok(reply.expect("answered")));
-        }
-    }
+    gossip(&mut older, &mut newer);
     for node in [&mut older, &mut newer] {
         assert!(matches!(known(node, "key"), Known::Live(version) if version.timestamp == at(2)));
     }

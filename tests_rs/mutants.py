@@ -414,7 +414,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "old-writes-are-no-reason",
         "Rule 12: a write is accepted below what was lost, and nobody looks whether that came to others after it.",
         (Edit(INSTALL, "if may_be_old {", "if may_be_old && false {"),),
-        test="believed::a_write_below_what_was_forgotten_is_audited_once_all_have_seen_what_that_was",
+        test="believed::a_write_below_a_lost_remove_goes_though_a_third_owner_stays_away",
+    ),
+    Mutant(
+        "old-updates-are-no-reason",
+        "Rule 12: only its coordinator audits after a write below what was lost.",
+        (Edit(REPLICATE, "if may_be_old && matches!", "if false && matches!"),),
+        test="believed::a_write_below_a_lost_remove_goes_though_its_coordinator_stays_away",
     ),
     Mutant(
         "audits-of-what-only-one-has-seen-count",
@@ -656,8 +662,8 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(
                 REPLICATE,
-                "let may_be_removed = !was_live\n",
-                "let may_be_removed = !was_live\n            && at == Some(u32::MAX)\n",
+                "let may_be_removed = !was_live",
+                "let may_be_removed = !was_live && at == Some(u32::MAX)",
             ),
         ),
     ),
@@ -728,7 +734,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(
                 UNSETTLED,
-                "        if !self.vector.covers(theirs) {\n            return is_due;\n        }\n",
+                "        if !self.vector.covers(theirs) {\n            return;\n        }\n",
                 "",
             ),
         ),

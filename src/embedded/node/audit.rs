@@ -12,9 +12,9 @@
 //!
 //! An owner that remembers the newer version re-dots it when it is sent the older one. There are three cases in which
 //! it is not sent the older one, and each is a reason to audit the partition with everybody who holds it: a pull told
-//! that the older write was seen, without bringing it; others came to hold the partition; or a write was accepted below
-//! what was forgotten, and the newer version came last. Other writes are no reason. An audit counts when both have seen
-//! the same: then neither accepts any more what the other counts as seen.
+//! that the older write was seen, without bringing it; others came to hold the partition; or a write at or below the
+//! lost watermark was taken, from a user or from a peer. Other writes are no reason. An audit counts when both have
+//! seen the same: then neither accepts any more what the other counts as seen. It needs no third node.
 //!
 //! Promise: where nothing is due, nothing is sent; and nothing falls due by writing and evicting.
 

@@ -31,9 +31,7 @@ impl Node {
     pub(super) fn hear(&mut self, place: usize, (from, epoch): Heard, vector: &VersionVector) {
         if self.is_peer(place, from) && epoch == self.epoch {
             let incarnations = &self.incarnations;
-            if self.held[place].1.heard(from.node, vector, |incarnation| is_over(incarnations, incarnation)) {
-                self.fall_due(place);
-            }
+            self.held[place].1.heard(from.node, vector, |incarnation| is_over(incarnations, incarnation));
             self.held[place].1.shed_unsettled();
             self.tidy_names(place);
             self.account(place);

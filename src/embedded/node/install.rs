@@ -30,8 +30,7 @@ impl Node {
         let place = usize::from(self.places[usize::from(partition_id)]);
         let Some((_, partition)) = self.held.get(place) else { return Ok(Written::NotHeld) };
         // What was lost here may have been newer: somebody else may know.
-        let may_be_old =
-            partition.lost_watermark().is_some_and(|lost_watermark| write.version.timestamp <= lost_watermark);
+        let may_be_old = partition.may_be_old(write.version.timestamp);
         if (!partition.has_authority() || may_be_old) && !force {
             return Ok(Written::Unsynced);
         }
@@ -71,13 +70,13 @@ impl Node {
             let bytes = entry_bytes(item.key.bytes().len(), write.value_bytes());
             return Err(Error::OutOfMemory { what: Need::Entry, bytes });
         }
+        if may_be_old {
+            self.fall_due(place);
+        }
         let incarnation = self.peer.incarnation;
         let partition = &mut self.held[place].1;
         let dot = next_dot(incarnation, &partition.vector, &self.retired, partition_id);
         partition.vector.see(dot);
-        if may_be_old {
-            partition.accept_old();
-        }
         let stable_upto = partition.stable_upto(incarnation);
         let recency = std::mem::replace(&mut partition.recency, RecencyHint::NONE);
         if !self.install(place, at, item.key, item.version, dot, held, (Room::ByEvicting, true)) {

@@ -70,8 +70,6 @@ pub(super) struct Unsettled {
     pub(super) lost_is_all: bool,
     /// Peers that are known to have seen what was lost.
     pub(super) lost_known: NodeSet,
-    /// A write that may be older than what was lost was accepted all the same.
-    pub(super) accepted_old: bool,
     /// Peers with which this partition is to be audited, and the last reason for it.
     pub(super) audits: NodeSet,
     pub(super) audits_since: u64,

@@ -179,12 +179,15 @@ impl Node {
             Via::Update(from) => Sender::Peer(from.node),
             Via::Delta(vector) => Sender::VersionVector(vector),
         };
-        let may_be_removed = !was_live
-            && partition.lost_watermark().is_some_and(|lost_watermark| item.version.timestamp <= lost_watermark)
-            && !partition.knows_lost(sender);
+        let may_be_old = partition.may_be_old(item.version.timestamp);
+        let may_be_removed = !was_live && may_be_old && !partition.knows_lost(sender);
         // Nobody needs an expired value, and nothing is evicted for it.
         let is_unfit = may_be_removed || item.version.lifetime.is_expired(self.now_ms());
         let held = if is_unfit && matches!(item.held, Held::Live(_)) { Held::Evicted } else { item.held };
+        // Another owner may hold what was lost here. The sender may stay away, and never find that out.
+        if may_be_old && matches!(held, Held::Live(_)) {
+            self.fall_due(place);
+        }
         self.stats.repairs += u64::from(matches!(via, Via::Delta(_)));
         self.install_or_mark(place, item, held, via.room());
         Received::Taken { before }
@@ -229,7 +232,7 @@ impl Node {
             let dot = partition.lengthen(self.memory.dot(at));
             let is_vague =
                 self.memory.state(at) != State::Live && (partition.is_maybe_stale() || partition.is_stable(dot));
-            let low = partition.lost_watermark().is_some_and(|lost_watermark| item.version.timestamp <= lost_watermark);
+            let low = partition.may_be_old(item.version.timestamp);
             // It gets a dot of this incarnation: the one it came with may be of an ended incarnation that counts as
             // seen whole.
             let dot = next_dot(self.peer.incarnation, &partition.vector, &self.retired, *id);

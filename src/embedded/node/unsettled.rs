@@ -20,14 +20,13 @@ impl Partition {
         self.unsettled.as_ref().and_then(|unsettled| unsettled.lost.as_ref()).map(|lost| lost.lost_watermark)
     }
 
-    /// A write at or below the lost watermark was accepted: nobody who could be asked knew anything newer.
-    pub(super) fn accept_old(&mut self) {
-        if let Some(unsettled) = self.unsettled.as_mut().filter(|unsettled| unsettled.lost.is_some()) {
-            unsettled.accepted_old = true;
-        }
+    /// Whether a version of this timestamp may be older than one whose marker was dropped.
+    #[inline]
+    pub(super) fn may_be_old(&self, timestamp: Timestamp) -> bool {
+        self.lost_watermark().is_some_and(|lost_watermark| timestamp <= lost_watermark)
     }
 
-    /// The dots of these markers; perhaps more.
+    /// The dots of the markers that were dropped; perhaps more.
     pub(super) fn lost_dots(&self) -> Option<&VersionVector> {
         let unsettled = self.unsettled.as_ref()?;
         let lost = unsettled.lost.as_ref()?;
@@ -183,29 +182,19 @@ impl Partition {
         self.shed_unsettled();
     }
 
-    /// A peer has seen all of `theirs`. `is_over` tells which incarnations are over. True when that is a reason to
-    /// audit.
-    pub(super) fn heard(
-        &mut self,
-        from: NodeId,
-        theirs: &VersionVector,
-        is_over: impl Fn(Incarnation) -> bool,
-    ) -> bool {
-        let mut is_due = false;
+    /// A peer has seen all of `theirs`. `is_over` tells which incarnations are over.
+    pub(super) fn heard(&mut self, from: NodeId, theirs: &VersionVector, is_over: impl Fn(Incarnation) -> bool) {
         // What it accepted before it saw what was lost here must have arrived: it may be older.
         if self.vector.covers(theirs) && self.lost_dots().is_some_and(|dots| theirs.covers(dots)) {
-            let unsettled = self.unsettled();
-            // This peer may hold what was lost here. The audit does not wait for the others: one may stay away.
-            is_due = unsettled.accepted_old && !unsettled.lost_known.contains(from);
-            unsettled.lost_known.insert(from);
-            is_due |= self.find_lost();
+            self.unsettled().lost_known.insert(from);
+            self.find_lost();
         }
         if self.stable.covers(&self.vector) && self.vector.gaps() == 0 && !self.vector.open().any(&is_over) {
             self.end_stability_round();
-            return is_due;
+            return;
         }
         if !self.vector.covers(theirs) {
-            return is_due;
+            return;
         }
         let vector = self.vector.clone();
         let fresh = || Box::new(StabilityRound { vector, counted: NodeSet::new() });
@@ -214,7 +203,6 @@ impl Partition {
             round.counted.insert(from);
         }
         self.conclude_stability_round(is_over);
-        is_due
     }
 
     /// When all are counted, what they all have seen is stable, and ended incarnations of which everything was seen are
@@ -254,18 +242,14 @@ impl Partition {
         }
     }
 
-    /// Once all peers have seen what was lost here, it is lost no more. True when a write that was accepted meanwhile
-    /// may be older than it: some peers may have got it after that write, and have it still.
-    pub(super) fn find_lost(&mut self) -> bool {
+    /// Once all peers have seen what was lost here, it is lost no more.
+    fn find_lost(&mut self) {
         let peers = self.peers;
         let unsettled = self.unsettled();
-        let mut accepted_old = false;
         if peers.difference(unsettled.lost_known).is_empty() {
             (unsettled.lost, unsettled.lost_is_all) = (None, false);
-            accepted_old = std::mem::replace(&mut unsettled.accepted_old, false);
         }
         self.shed_unsettled();
-        accepted_old
     }
 
     /// True when this sender is known to have seen every marker that was dropped here, or none was.
