@@ -290,20 +290,32 @@ fn who_lost_a_newer_marker_coordinates_only_if_nobody_else_can() {
 }
 
 #[test]
-fn a_late_fix_brings_no_value_to_a_marker_that_may_be_older_than_what_was_lost() {
+fn a_late_repair_leaves_a_marker_that_may_be_older_than_what_was_lost() {
     let (mut forgetful, second, _) = forgetful();
     // A marker of an older remove takes the place of the one that was lost.
     let remove = Write::remove(key("gone"), at(24));
     update(&mut forgetful, second, remove.item(Dot { incarnation: second.incarnation, counter: 1 }));
     assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(24)));
-    let mut fix = |timestamp| {
-        let mut items = Items::default();
-        items.push(put("gone", b"value", timestamp).item(Dot { incarnation: second.incarnation, counter: 2 }));
-        forgetful.answer(&Request::Repair { items: Cow::Owned(items) }).expect("answered");
-        is_live_at(&mut forgetful, "gone", timestamp)
-    };
-    assert!(!fix(26), "the lost marker is of time 50");
-    assert!(!fix(60), "and another of the same key may have been, of any time");
+    let before = (known(&mut forgetful, "gone"), forgetful.fingerprint(&[0]));
+    // The lost marker is of time 50. Under a new dot, an older version would come to owners that have forgotten it.
+    for late in [put("gone", b"value", 26), Write::remove(key("gone"), at(26)), put("gone", b"value", 60)] {
+        repair(&mut forgetful, second, late);
+        assert_eq!((known(&mut forgetful, "gone"), forgetful.fingerprint(&[0])), before);
+    }
+}
+
+#[test]
+fn a_repair_below_the_lost_watermark_takes_the_older_value_away_and_brings_none() {
+    let (mut forgetful, second, _) = forgetful();
+    forgetful.answer(&Request::Write { write: put("gone", b"value", 24), force: true }).expect("room");
+    repair(&mut forgetful, second, put("gone", b"value", 26));
+    assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(26)));
+}
+
+fn repair(node: &mut Node, from: Peer, newer: Write<'_>) {
+    let mut items = Items::default();
+    items.push(newer.item(Dot { incarnation: from.incarnation, counter: 2 }));
+    node.answer(&Request::Repair { items: Cow::Owned(items) }).expect("answered");
 }
 
 /// The partitions that a node is to audit with a partner.

@@ -62,8 +62,8 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(
                 ITEM,
-                "        Item { key: self.key, version: self.version, dot, held }",
-                "        Item { key: self.key, version: self.version.with_expiry(Lifetime::NONE), dot, held }",
+                "version: self.version, dot, held }",
+                "version: self.version.with_expiry(crate::model::lifetime::Lifetime::NONE), dot, held }",
             ),
         ),
     ),
@@ -557,8 +557,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "fixed-on-a-vague-marker",
         "Something newer than a marker counts as news although the marker may be older than what was forgotten.",
-        (Edit(REPLICATE, "let is_unfit = low || is_vague", "let is_unfit = low"),),
-        test="mistakes::a_late_fix_brings_no_value_to_a_marker_that_may_be_older_than_what_was_lost",
+        (Edit(REPLICATE, "self.memory.state(at) == State::Live &&", "", inside="repair"),),
+        test="mistakes::a_late_repair_leaves_a_marker_that_may_be_older_than_what_was_lost",
     ),
     Mutant(
         "new-holders-unaudited",
@@ -670,14 +670,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "lost-watermark-ignored-on-repair",
         "Rule 5: a repair at or below the lost watermark comes to live.",
-        (
-            Edit(
-                REPLICATE,
-                "let is_unfit = low || is_vague",
-                "let is_unfit = low && at == u32::MAX || is_vague",
-            ),
-        ),
-        unseen=("where markers were lost, a fix meets a marker that is in maybe_stale, and comes as one for that"),
+        (Edit(REPLICATE, "let is_unfit = low ||", "let is_unfit ="),),
+        test="mistakes::a_repair_below_the_lost_watermark_takes_the_older_value_away_and_brings_none",
     ),
     Mutant(
         "sender-always-knows",
@@ -1216,11 +1210,12 @@ def main() -> int:
     for number, mutant in enumerate(chosen, 1):
         print(f"[{number:>3}/{len(chosen)}] {mutant.name:<28} ", end="", flush=True)
         change(touched, changed[mutant.name])
-        if mutant.test:
-            caught = ask_test(mutant.test)
-        else:
-            seconds = min(SECONDS_EQUIVALENT, arguments.seconds) if mutant.may_survive else arguments.seconds
-            caught = ask_seeds(mutant.simulator, arguments.seeds_first, seconds)
+        try:
+            caught = ask(mutant, arguments.seeds_first, arguments.seconds)
+        except NotApplicableError as error:
+            print(error, flush=True)
+            wrong.append(mutant.name)
+            continue
         print(verdict(mutant, caught), flush=True)
         caught_by[mutant.name] = caught_how(mutant, caught)
         if bool(mutant.equivalent) if caught.is_caught else not mutant.may_survive:
@@ -1231,6 +1226,13 @@ def main() -> int:
     if wrong:
         print(f"not as they should: {', '.join(wrong)}", file=sys.stderr)
     return int(bool(wrong))
+
+
+def ask(mutant: Mutant, seed: int, seconds: float) -> Caught:
+    """Asks its test, or so many seconds of seeds from this one on."""
+    if mutant.test:
+        return ask_test(mutant.test)
+    return ask_seeds(mutant.simulator, seed, min(SECONDS_EQUIVALENT, seconds) if mutant.may_survive else seconds)
 
 
 def caught_how(mutant: Mutant, caught: Caught) -> str:

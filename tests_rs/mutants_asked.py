@@ -18,7 +18,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Final
 
-from mutant import ROOT, Texts
+from mutant import ROOT, NotApplicableError, Texts
 
 WORK: Final = ROOT / "target" / "mutants"
 CRATE: Final = WORK / "crate"
@@ -32,13 +32,11 @@ COPIED: Final = (
 
 # The interpreter that the extension is built for, unless another is named.
 BUILDING: Final = {"PYO3_PYTHON": sys.executable}
-# Tests run often and briefly: a crate that is built in a third of the time is worth that they run slower.
-QUICKLY: Final = (
-    "--profile",
-    "simulation",
-    "--config",
-    "profile.simulation.package.distributed-consistent-cache.opt-level=1",
-)
+# Small units without line numbers: of a mutant, only the unit that it changes is built again.
+OF_CRATE: Final = "--config=profile.simulation.package.distributed-consistent-cache"
+FOR_SEEDS: Final = ("--profile=simulation", f"{OF_CRATE}.codegen-units=256", f"{OF_CRATE}.debug=0")
+# A test runs briefly: to optimise it takes longer than to run it.
+FOR_TESTS: Final = (*FOR_SEEDS, f"{OF_CRATE}.opt-level=0")
 
 SEEDS_UNBROKEN: Final = 2_000
 # The first batch finds most mutants; each one after it is twice as long, so that building up costs little.
@@ -95,11 +93,11 @@ def _write(path: Path, content: bytes) -> None:
 
 
 def _built(*command: str) -> None:
-    """What cannot be built is a mistake in the list of mutants, and ends the run."""
+    """What cannot be built is a mistake in the list of mutants."""
     environment = BUILDING | os.environ | {"CARGO_TARGET_DIR": str(BUILT), "CARGO_INCREMENTAL": "1"}
     done = subprocess.run(command, cwd=CRATE, env=environment, capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        raise SystemExit(f"it does not build:\n{done.stderr}")
+        raise NotApplicableError(f"it does not build:\n{done.stderr}")
 
 
 def _notices(command: list[str], ran: str, **more: str) -> str:
@@ -134,10 +132,10 @@ def ask_test(test: str) -> Caught:
 
 
 def _ask_rust(file: str, names: list[str]) -> str:
-    _built("cargo", "build", "--quiet", *QUICKLY, "--lib")
+    _built("cargo", "build", "--quiet", *FOR_TESTS, "--lib")
     if not any(DEPS.glob("libproptest-*.rlib")):
         # What only tests use is built with the examples.
-        _built("cargo", "build", "--quiet", "--profile", "simulation", "--example", "simulate")
+        _built("cargo", "build", "--quiet", *FOR_SEEDS, "--example", "simulate")
     # Files of tests use each other's helpers: those that are needed, and no others, are one crate.
     needed, left = [], [file]
     while left:
@@ -148,7 +146,7 @@ def _ask_rust(file: str, names: list[str]) -> str:
     _write(root.relative_to(CRATE), "".join(f"mod {name};\n" for name in sorted(needed)).encode())
     runs = BUILT / f"test-{file}"
     compile_ = [
-        "rustc", "--test", "--edition", "2024", "-C", "opt-level=1", "-A", "dead_code", str(root), "-o", str(runs),
+        "rustc", "--test", "--edition", "2024", "-A", "dead_code", str(root), "-o", str(runs),
         "--extern", f"distributed_consistent_cache={BUILT / 'simulation' / 'libdistributed_consistent_cache.rlib'}",
         "-L", f"dependency={DEPS}",
     ]  # fmt: skip
@@ -163,7 +161,7 @@ def _ask_rust(file: str, names: list[str]) -> str:
 
 def _ask_beside(file: str, names: list[str]) -> str:
     module = "::".join(Path(file).with_suffix("").parts[1:]).removesuffix("::mod")
-    command = ["cargo", "test", "--quiet", *QUICKLY, "--lib"]
+    command = ["cargo", "test", "--quiet", *FOR_TESTS, "--lib"]
     _built(*command, "--no-run")
     exact = [f"{module}::tests::{name}" for name in names]
     return _notices(
@@ -214,7 +212,7 @@ def ask_unbroken(simulator: str, seed: int) -> Caught:
 
 
 def _build_simulator(simulator: str) -> None:
-    _built("cargo", "build", "--quiet", "--profile", "simulation", "--example", simulator)
+    _built("cargo", "build", "--quiet", *FOR_SEEDS, "--example", simulator)
 
 
 def _batch(simulator: str, seed: int, seeds: int) -> Caught:

@@ -221,24 +221,24 @@ impl Node {
         }
     }
 
-    /// Another owner knew these items, which are newer than what this node was sent.
+    /// Another owner knew these items, which are newer than what this node was sent. They replace older values at
+    /// once; all else is left to anti-entropy.
     pub(super) fn repair(&mut self, items: &Items) {
         for item in items.iter() {
             let Some(place) = self.place(self.partition_of(item.key)) else { continue };
             let at = self.memory.find(&self.held[place].1.table, item.key);
-            let Some(at) = at.filter(|&at| self.memory.version(at) < item.version) else { continue };
+            // Only a value tells that this is news. A marker may have come after a newer version was forgotten.
+            if !at.is_some_and(|at| self.memory.state(at) == State::Live && self.memory.version(at) < item.version) {
+                continue;
+            }
             let (id, partition) = &mut self.held[place];
-            // A marker that may be older than one that was lost does not tell whether this is news.
-            let dot = partition.lengthen(self.memory.dot(at));
-            let is_vague =
-                self.memory.state(at) != State::Live && (partition.is_maybe_stale() || partition.is_stable(dot));
             let low = partition.may_be_old(item.version.timestamp);
             // It gets a dot of this incarnation: the one it came with may be of an ended incarnation that counts as
             // seen whole.
             let dot = next_dot(self.peer.incarnation, &partition.vector, &self.retired, *id);
             partition.vector.see(dot);
             let item = Item { dot, ..item };
-            let is_unfit = low || is_vague || item.version.lifetime.is_expired(self.now_ms());
+            let is_unfit = low || item.version.lifetime.is_expired(self.now_ms());
             let held = if matches!(item.held, Held::Live(_)) && is_unfit { Held::Evicted } else { item.held };
             self.stats.fixes += 1;
             self.install_or_mark(place, item, held, Room::Free);
