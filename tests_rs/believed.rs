@@ -340,7 +340,7 @@ fn who_is_not_synced_makes_nobody_synced_but_all_of_them_together_and_in_their_p
     assert!(pull(&mut asker, &mut peer(second, &[first, third])));
     assert!(!is_synced(&asker), "one of two is not all");
     // The one that was heard begins a new incarnation: what it said in the one before does not count for this one.
-    hold(&mut asker, &[reborn, third], true);
+    hold(&mut asker, &[reborn, third], false);
     assert!(pull(&mut asker, &mut peer(third, &[first, reborn])));
     assert!(!is_synced(&asker), "the new incarnation was not heard");
     assert!(pull(&mut asker, &mut peer(reborn, &[first, third])));
@@ -474,4 +474,37 @@ fn an_update_that_comes_twice_revives_no_marker_where_others_were_lost() {
     assert!(matches!(known(&mut node, "key"), Known::Marker(_)));
     update(&mut node, second, item, 0);
     assert!(matches!(known(&mut node, "key"), Known::Marker(_)));
+}
+
+#[test]
+fn a_write_between_two_chunks_of_an_answer_does_not_count_as_seen_before_it_came() {
+    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let [mut asker, mut answerer] = [(first, second), (second, first)].map(|(this, other)| {
+        let mut node = Node::new(this, 16 << 20, 1);
+        hold(&mut node, &[other], false);
+        node
+    });
+    let names: Vec<String> = (0..30).map(|number| format!("key {number}")).collect();
+    let large = vec![0; 100_000];
+    names.iter().for_each(|name| _ = write(&mut answerer, put(name, &large, 1)));
+    let (mut exchange, mut is_overwritten) = (AntiEntropy::new(first, second, &[0]), false);
+    while let Some((to, request)) = exchange.next() {
+        if matches!(request, Request::Pull { after: Some(_), .. }) && !std::mem::replace(&mut is_overwritten, true) {
+            names.iter().for_each(|name| _ = write(&mut answerer, put(name, b"newer", 2)));
+        }
+        let reply = if to == first { asker.answer(&request) } else { answerer.answer(&request) };
+        exchange.reply(Ok(reply.expect("answered")));
+    }
+    assert!(is_overwritten && pull(&mut asker, &mut answerer));
+    for name in &names {
+        assert_eq!(known(&mut asker, name), known(&mut answerer, name), "{name}");
+    }
+}
+
+#[test]
+fn a_remove_for_whose_marker_there_is_no_room_is_remembered_as_lost() {
+    let (first, second) = (peer_of(1, 0), peer_of(2, 1));
+    let (mut node, name) = (node(first, &[second]), "k".repeat(SMALL as usize));
+    update(&mut node, second, Write::remove(key(&name), at(7)).item(dot(second, 1)), 0);
+    assert_eq!((known(&mut node, &name), node.lost_watermark(0)), (Known::Nothing, Some(at(7))));
 }

@@ -118,6 +118,23 @@ fn deciders_know_no_clock_no_thread_and_no_log() {
 }
 
 #[test]
+fn python_code_is_called_only_where_the_end_of_the_process_aborts_nothing() {
+    for (file, code) in files().iter().filter(|(file, _)| file[0] == "py") {
+        for of_pyo3 in [".call((", ".call0(", ".call1(", ".call_method", ".try_iter(", ".str()", "PyErr::warn"] {
+            assert!(!code.contains(of_pyo3), "{} has {of_pyo3}: see py/unwinding.rs", file.join("/"));
+        }
+    }
+}
+
+#[test]
+fn the_module_says_that_it_needs_the_gil() {
+    assert!(
+        code_of(&root().join("py/mod.rs")).contains("#[pymodule(gil_used = true)]"),
+        "proofs of `unsafe` rest on it"
+    );
+}
+
+#[test]
 fn every_file_says_first_what_it_is() {
     for path in sources(&root()) {
         let text = fs::read_to_string(&path).expect("a source");

@@ -190,7 +190,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "Rule 2: an item of a pull's answer is applied although its dot was seen.",
         (Edit(PULL, "if !self.held[place].1.vector.has(item.dot) {", "if item.dot.counter > 0 {"),),
         equivalent=(
-            "an answer passes_through out what the asker had seen; what it saw since it holds still, and "
+            "an answer leaves out what the asker had seen; what it saw since it holds still, and "
             "compares, or has forgotten, and then the answer is overtaken"
         ),
     ),
@@ -258,7 +258,7 @@ MUTANTS: tuple[Mutant, ...] = (
         test="believed::a_second_name_of_a_write_is_passed_on_to_who_knows_the_first",
     ),
     Mutant(
-        "revived-in-maybe_stale",
+        "revived-where-lost",
         "An update that was seen revives its evicted marker where something was lost.",
         (
             Edit(
@@ -552,6 +552,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 EXCHANGE, "pull.seen_at_first.get_or_insert(seen).clone();", "pull.seen_at_first.insert(seen).clone();"
             ),
         ),
+        test="believed::a_write_between_two_chunks_of_an_answer_does_not_count_as_seen_before_it_came",
     ),
     # ---- what was lost
     Mutant(
@@ -593,6 +594,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "refusal-not-remembered",
         "Rule 6: an item for which there is not even room for a marker is seen, and nothing remembers that.",
         (Edit(REPLICATE, "            self.held[place].1.lose(item.dot, item.version.timestamp);\n", ""),),
+        test="believed::a_remove_for_whose_marker_there_is_no_room_is_remembered_as_lost",
     ),
     Mutant(
         "unconfirmed-kept",
@@ -798,7 +800,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Edit(
                 UNSETTLED,
                 "up_to(incarnation).all(|&other| self.vector.is_same_of(other, &seen_by_all));",
-                "up_to(incarnation).all(|&other| self.vector.is_same_of(other, &seen_by_all) || other.life() > 0);",
+                "up_to(incarnation).all(|&other| self.vector.is_same_of(other, &seen_by_all) || other.number() > 0);",
             ),
         ),
         test="believed::a_life_that_is_over_is_not_closed_before_all_have_seen_all_of_it",

@@ -22,6 +22,7 @@ False
 
 try:
     from . import _verbs as _verbs
+    from . import namespace as namespace
     from ._core import (
         Advice,
         Cache,

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from ._core import CacheError, QuorumError, SerializationError
 from ._flights import Landed, Seat, flights_of, moment
 from ._plan import chance, stamp_of
+from ._text import quoted
 from ._threads import log_raised
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ class _Call:
         if old is not None:
             return self._give(old)
         raise TimeoutError(
-            f"{self.key!r} is computed by another for longer than {self.plan.timeout:g} seconds, and goes on"
+            f"{quoted(self.key)} is computed by another for longer than {self.plan.timeout:g} seconds, and goes on"
         )
 
     async def _attempt(self, seat: Seat, old: tuple[Any] | None, *, ahead: bool = False) -> tuple[Any] | None:
@@ -184,7 +185,7 @@ class _Call:
             if old is None or not self.plan.or_stale:
                 return Raised(error)
             self.flights.rest(self.key)
-            log_raised(f"{self.key!r} could not be computed; what was there is the answer")
+            log_raised(f"{quoted(self.key)} could not be computed; what was there is the answer")
             return self._give(old)
         finally:
             # A task whose event loop is gone is taken apart elsewhere.
@@ -229,7 +230,7 @@ class _Call:
         except (CacheError, MemoryError) as error:
             is_kept = False
             if self.flights.is_first(type(error)):
-                log_raised(f"{self.key!r} was computed and cannot be kept: each call computes it anew")
+                log_raised(f"{quoted(self.key)} was computed and cannot be kept: each call computes it anew")
         is_kept = is_kept and not await self._is_cleared(as_of)
         if not is_kept:
             self._count("fills_lost")
@@ -263,6 +264,6 @@ class _Call:
                 handed_out(None if computed is None else computed[0])
         except Exception:  # noqa: BLE001 - whatever it raises is nobody's but the log's
             self.flights.rest(self.key)
-            log_raised(f"{self.key!r} could not be computed ahead of its end; it is computed when it has ended")
+            log_raised(f"{quoted(self.key)} could not be computed ahead of its end; it is computed when it has ended")
         finally:
             self.flights.leave(self.key, seat)

@@ -19,6 +19,8 @@ from abc import abstractmethod
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from ._text import quoted
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from contextlib import AbstractContextManager
@@ -129,12 +131,12 @@ class Flights:
                 return True
             if within and _would_wait_for(within, seat):
                 raise RecursionError(
-                    f"to compute {key!r} needs {key!r} itself, or what waits for it; nothing was stored. (A task that "
-                    "goes on without being awaited begins with context=contextvars.Context().)"
+                    f"to compute {quoted(key)} needs {quoted(key)} itself, or what waits for it; nothing was stored. "
+                    "(A task that goes on without being awaited begins with context=contextvars.Context().)"
                 )
             if computes is not None and computes.is_of_this_loop() and not seat.is_of_this_loop():
                 raise RecursionError(
-                    f"{key!r} is computed by a task of this event loop, which this call would hold up: "
+                    f"{quoted(key)} is computed by a task of this event loop, which this call would hold up: "
                     "await AsyncCache(cache).get_or_compute(..); nothing was stored"
                 )
             for needing in within:
@@ -234,7 +236,7 @@ def _in_child() -> None:
     global _lock  # noqa: PLW0603 - whoever held it in the parent is not here
     _lock = threading.RLock()
     for flights in list(_FLIGHTS.values()):
-        flights._seats = {}
+        flights._seats, flights._ahead = {}, {}
 
 
 if sys.platform != "win32":

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, SupportsFloat, TypeAlias
 
 from ._core import SerializationError, _seconds
+from ._text import quoted
 
 if TYPE_CHECKING:
     from ._face import Face
@@ -54,7 +55,7 @@ def names_of(tags: Any) -> tuple[str, ...]:
     """Check what was given as tags. Raises TypeError: nothing was done."""
     names = tuple(tags) if isinstance(tags, Iterable) and not isinstance(tags, (str, bytes)) else (None,)
     if not all(isinstance(tag, str) for tag in names):
-        raise TypeError(f'tags is {tags!r}, but must be names, as ("products",); nothing was done')
+        raise TypeError(f'tags is {quoted(tags)}, but must be names, as ("products",); nothing was done')
     return names
 
 
@@ -87,7 +88,7 @@ class Plan(NamedTuple):
     ) -> Plan:
         """Check the arguments of `get_or_compute`. Raises TypeError or ValueError: nothing was done."""
         if on_error not in ("raise", "stale"):
-            raise ValueError(f'on_error is {on_error!r}, but must be "raise" or "stale"; nothing was done')
+            raise ValueError(f'on_error is {quoted(on_error)}, but must be "raise" or "stale"; nothing was done')
         if ttl is None and (stale is not None or refresh_ahead is not None or jitter):
             raise ValueError("stale, refresh_ahead and jitter go with a ttl; nothing was done")
         if on_error == "stale" and stale is None:
@@ -97,15 +98,15 @@ class Plan(NamedTuple):
         for name, part in (("refresh_ahead", refresh_ahead), ("jitter", jitter)):
             if part is not None and not (isinstance(part, SupportsFloat) and 0 <= float(part) < 1):
                 raise ValueError(
-                    f"{name} is {part!r}, but must be a part of the ttl: from 0 to below 1; nothing was done"
+                    f"{name} is {quoted(part)}, but must be a part of the ttl: from 0 to below 1; nothing was done"
                 )
         return cls(
             None if ttl is None else _seconds("ttl", ttl),
             0.0 if stale is None else min(_seconds("stale", stale), _STALE_SECONDS_MAX),
-            refresh_ahead,
+            None if refresh_ahead is None else float(refresh_ahead),
             on_error == "stale",
             None if timeout is None else _seconds("timeout", timeout),
-            jitter,
+            float(jitter or 0),
             None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
             names_of(tags),
         )

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from ._core import CacheError
 from ._face import OfThreads, at_once
 from ._flights import flights_of
+from ._text import quoted
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -49,7 +50,8 @@ async def _until_done(face: Face, key: str, attempt: Callable[[], Awaitable[_Res
     finally:
         flights.leave(line, seat)
     raise CacheError(
-        f"{key!r} was changed by others each time it had been read, {TRIES_MAX:,} times; this call changed nothing"
+        f"{quoted(key)} was changed by others each time it had been read, {TRIES_MAX:,} times, or was removed with a "
+        "timestamp above the clock's; this call changed nothing"
     )
 
 
@@ -83,7 +85,7 @@ async def incr(face: Face, key: str, by: Any, ttl: Any, quorum: Any) -> int:
         if timestamp < 0:
             number = 0
         elif type(number) is not int:
-            raise TypeError(f"{key!r} has a value of type {type(number).__name__}, not int; nothing changed")
+            raise TypeError(f"{quoted(key)} has a value of type {type(number).__name__}, not int; nothing changed")
         else:
             left = await face.ttl(key)
             if left == _GONE:

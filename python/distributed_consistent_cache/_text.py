@@ -2,6 +2,7 @@
 
 import json
 import re
+import reprlib
 import sys
 import textwrap
 import unicodedata
@@ -24,6 +25,14 @@ def shown(text: str, *, keep: str = "") -> str:
     return "".join(
         char if char in keep or unicodedata.category(char) not in _UNSEEN else ascii(char)[1:-1] for char in text
     )
+
+
+def quoted(given: object) -> str:
+    """A key or an argument in a message: its `repr`, cut short."""
+    short = reprlib.Repr()
+    short.maxstring = short.maxother = WIDTH
+    short.maxlevel = 1
+    return shown(short.repr(given))
 
 
 def without_passwords(text: str) -> str:

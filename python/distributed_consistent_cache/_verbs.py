@@ -9,15 +9,20 @@ They are methods of the native class `Cache`, so that every cache has them, whoe
 from __future__ import annotations
 
 import math
+import pickle  # noqa: F401 - the native module looks for it at its first put
 from typing import TYPE_CHECKING, Any
 
+# Nothing is left to the first call: a fork while another thread imports leaves that module locked in the child.
+from . import _compute, _face, _seen
 from ._core import Cache, QuorumError, SerializationError
+from ._memoize import memoizer
+from ._plan import CLEARED, Plan, key_of_tag
+from .mapping import CacheMapping
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from ._core import _Int, _Quorum, _Seconds
-    from .mapping import CacheMapping
     from .namespace import Namespace
 
 
@@ -73,9 +78,6 @@ def get_or_compute(
         found = None
     if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
         return found[0]
-    from . import _compute, _face
-    from ._plan import Plan
-
     plan = Plan.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
     answer = _compute.answer(_face.OfThreads(self), key, factory, plan, found)
     return _compute.handed_out(_face.at_once(answer))
@@ -94,8 +96,6 @@ def add(
     >>> cache.add("first", "Ada"), cache.add("first", "Bob")
     (True, False)
     """
-    from . import _seen
-
     return _seen.at_once(_seen.add(_seen.OfThreads(self), key, value, ttl, write_quorum))
 
 
@@ -110,8 +110,6 @@ def replace(
     >>> cache.replace("nobody", "Ada")
     False
     """
-    from . import _seen
-
     return _seen.at_once(_seen.replace(_seen.OfThreads(self), key, value, ttl, write_quorum))
 
 
@@ -130,8 +128,6 @@ def incr(
     >>> cache.incr("visits:today"), cache.incr("visits:today", 10)
     (1, 11)
     """
-    from . import _seen
-
     return _seen.at_once(_seen.incr(_seen.OfThreads(self), key, by, ttl, write_quorum))
 
 
@@ -146,8 +142,6 @@ def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quoru
     >>> cache.pop("job:1"), cache.pop("job:1")
     (('paint', 1), (None, -1))
     """
-    from . import _seen
-
     return _seen.at_once(_seen.pop(_seen.OfThreads(self), key, default, write_quorum))
 
 
@@ -206,8 +200,6 @@ def memoize(
     >>> square.invalidate(3)
     True
     """
-    from ._memoize import memoizer
-
     how: dict[str, Any] = {
         "ttl": ttl,
         "stale": stale,
@@ -231,8 +223,6 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
     >>> cache.clear_tag("shop"), cache.get("price:7")
     (None, (None, -1))
     """
-    from ._plan import CLEARED, key_of_tag
-
     # It is refused only below the note of a clock that was far ahead.
     if not self.put(key_of_tag(tag), CLEARED, ttl=math.inf):
         self.replace(key_of_tag(tag), CLEARED, ttl=math.inf)
@@ -255,6 +245,7 @@ def namespace(self: Cache[Any], name: str) -> Namespace[Any]:
     >>> users.get("ada")
     (None, -1)
     """
+    # It is made of these verbs, so the package loads it after this file.
     from .namespace import Namespace
 
     return Namespace(self, name)
@@ -272,8 +263,6 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
     >>> users["user:7"], "user:8" in users, users.get("user:8")
     ({'name': 'Grace'}, False, None)
     """
-    from .mapping import CacheMapping
-
     return CacheMapping(self, ttl)
 
 

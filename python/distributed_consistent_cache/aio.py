@@ -102,8 +102,10 @@ class AsyncCache(Generic[_Value]):
             raise TypeError(f"cache must be a Cache, not {type(cache).__name__}")
         self.cache = cache
         self._loops: Loops | None = None
+        # Who has no event loop need not load asyncio. But no verb is the first to import: see _verbs.py.
+        from . import _tasks  # noqa: F401
+
         if _Conversations.are_for(cache):
-            # Who has no event loop need not load what has one: it takes longer than all of this package.
             from ._conversations import loops_of
 
             self._loops = loops_of(cache)

@@ -8,10 +8,16 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ._core import Cache
+from ._text import quoted
+
 if TYPE_CHECKING:
-    from ._core import Cache, _Seconds
+    from ._core import _Seconds
 
 _Value = TypeVar("_Value")
+
+# The clock of another process may be this far ahead.
+_SKEW_MICROSECONDS = 1_000_000
 
 
 class _Items(ItemsView[str, _Value]):
@@ -56,9 +62,16 @@ class CacheMapping(MutableMapping[str, _Value]):
 
     def __setitem__(self, key: str, value: _Value) -> None:
         """Put a value. Raises ValueError if one is known whose timestamp is above the clock's: nothing changed."""
-        if not self.cache.put(key, value, ttl=self.ttl):
+        if self.cache.put(key, value, ttl=self.ttl):
+            return
+        # To lose to a write of the same moment is no error: that one came after this.
+        newest = max((owner.timestamp or 0 for owner in self.cache.explain(key).owners), default=0)
+        whole: Any = self.cache
+        while not isinstance(whole, Cache):
+            whole = whole.cache
+        if newest > whole.now() + _SKEW_MICROSECONDS:
             raise ValueError(
-                f"{key!r} has a timestamp that is above the clock's: use `put` and the next one; nothing changed"
+                f"{quoted(key)} has a timestamp that is above the clock's: use `put` and the next one; nothing changed"
             )
 
     def __delitem__(self, key: object) -> None:

@@ -101,7 +101,8 @@ def _items_named(prefix: str, items: Any) -> Any:
     if isinstance(items, (str, bytes)):
         return items
     pairs = items.items() if hasattr(items, "items") else items
-    return ((_named(prefix, item[0]), *item[1:]) for item in pairs)
+    # The cache says what is wrong with other items.
+    return ((_named(prefix, item[0]), *item[1:]) if isinstance(item, tuple) and item else item for item in pairs)
 
 
 class _OfThreads(_Space):

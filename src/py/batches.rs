@@ -67,7 +67,7 @@ impl Ending {
 pub(super) fn take_keys<'py>(keys: &mut Bound<'py, PyIterator>) -> (Vec<Bound<'py, PyString>>, Ending) {
     let mut batch = Vec::with_capacity(BATCH);
     while batch.len() < BATCH {
-        let key = match keys.next() {
+        let key = match super::unwinding::next(keys) {
             Some(Ok(key)) => key,
             Some(Err(error)) => return (batch, Ending::Source(error)),
             None => return (batch, Ending::Last),

@@ -30,6 +30,7 @@ use super::put_many::put_many;
 use super::remove_many::remove_many;
 use super::snapshot::{RestoreReport, SaveReport};
 use super::timestamps::{self, seconds_left};
+use super::unwinding::Run;
 use super::views::advice::Advice;
 use super::views::explanation::Explanation;
 use super::views::reports::{Gauges, NodeStatus, ServerStatus, SyncReport, ValueStats};
@@ -718,7 +719,7 @@ impl Cache {
     fn cut(&self, py: Python<'_>, side_a: &Bound<'_, PyAny>, side_b: &Bound<'_, PyAny>) -> PyResult<()> {
         let side = |argument, nodes: &Bound<'_, PyAny>| {
             convert::check_iterable(argument, "an iterable of int", nodes)?;
-            nodes.try_iter()?.map(|node| convert::node(self.cluster()?, &node?)).collect::<PyResult<Vec<_>>>()
+            nodes.iterate()?.map(|node| convert::node(self.cluster()?, &node?)).collect::<PyResult<Vec<_>>>()
         };
         let (a, b) = (side("side_a", side_a)?, side("side_b", side_b)?);
         self.detached(py, |cluster| cluster.cut(&a, &b))?.map_err(raise)

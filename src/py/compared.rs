@@ -6,9 +6,9 @@
 
 use pyo3::prelude::*;
 
-use super::convert;
 use super::errors::raise;
 use super::handle::Handle;
+use super::{convert, timestamps};
 use crate::model::config::Quorum;
 use crate::model::hybrid_clock::is_of_clock;
 use crate::model::version::Timestamp;
@@ -47,15 +47,22 @@ pub(super) fn compare_and_put(
             let (by_clock, timestamp) = of_put(store, only);
             let put = Write::put_expiring(key, timestamp, value, store.lifetime(ttl)).only(only);
             let outcome = store.write(cache.codec.pack(put.by_clock(by_clock))?.write(), quorum)?;
-            // A remove by a clock that is ahead is no value: the put is made again after it.
-            let is_over = outcome.newest || outcome.was_live;
-            if is_over || !matches!(store.why_refused(key, timestamp, true), Refused::ByClockAhead(_)) {
-                return Ok(outcome.newest);
+            if outcome.newest || outcome.was_live {
+                return Ok((outcome.newest, None));
+            }
+            match store.why_refused(key, timestamp, true) {
+                // A remove by a clock that is ahead is no value: the put is made again after it.
+                Refused::ByClockAhead(_) => {}
+                refused => return Ok((false, by_clock.then_some((timestamp, refused)))),
             }
         }
-        Ok(false)
+        Ok((false, None))
     };
-    py.detach(put).map_err(raise)
+    let (is_written, why_not) = py.detach(put).map_err(raise)?;
+    if let Some((tried, refused)) = why_not {
+        timestamps::tell(py, store, key, tried, true, refused)?;
+    }
+    Ok(is_written)
 }
 
 /// Removes a key, if it is as it was seen.

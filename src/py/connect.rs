@@ -20,6 +20,7 @@ use super::handle::Cache;
 use super::interrupts::interruptible;
 use super::pickle::format::Format;
 use super::timestamps;
+use super::unwinding::Run;
 use crate::fleet::over_wire::endpoint;
 use crate::fleet::servers::{Options, Servers};
 use crate::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
@@ -92,7 +93,7 @@ pub(super) fn connect_locally<'py>(
         if is_fit { Ok(bytes) } else { Err(convert::out_of_range("memory", memory, "from 8 MiB to 1 TiB")) }
     });
     let options = options.map_or_else(|| PyDict::new(py), Bound::clone);
-    py.import("distributed_consistent_cache._local")?.call_method1("connect", (name, bytes.transpose()?, options))
+    py.import("distributed_consistent_cache._local")?.run_method("connect", (name, bytes.transpose()?, options))
 }
 
 /// One URL or some, which may be the words of one str.
@@ -110,7 +111,7 @@ fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
         let text = url.cast::<PyString>().map(|text| text.to_string_lossy().into_owned());
         text.map_err(|_| convert::wrong_type("urls", "a str or an iterable of str", &url))
     };
-    let all = urls.try_iter()?.map(text).collect::<PyResult<Vec<_>>>()?;
+    let all = urls.iterate()?.map(text).collect::<PyResult<Vec<_>>>()?;
     if all.is_empty() { Err(PyValueError::new_err("urls names no server; nothing was connected")) } else { Ok(all) }
 }
 

@@ -13,6 +13,7 @@ use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyIterator, PyList, PyString,
 
 use super::errors::{made, raise};
 use super::given::{shown, type_name};
+use super::unwinding::Run;
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::config::{Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, parse_bytes};
@@ -88,7 +89,7 @@ pub(super) fn path(given: &Bound<'_, PyAny>) -> PyResult<PathBuf> {
         return Err(wrong_type("path", "str, bytes or os.PathLike", given));
     }
     // As the system's file names are decoded: any bytes come through.
-    let text = os.call_method1("fsdecode", (given,))?;
+    let text = os.run_method("fsdecode", (given,))?;
     let path: PathBuf = text.extract::<OsString>()?.into();
     if path.as_os_str().as_encoded_bytes().contains(&0) {
         return Err(out_of_range("path", &text, "without null characters"));
@@ -186,7 +187,7 @@ pub(super) fn interval(given: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
         return Ok(None);
     }
     let Some((seconds, given)) = seconds(given)? else {
-        return Err(wrong_type("gossip_interval", "float, int or None", given));
+        return Err(wrong_type("gossip_interval", "float, int, timedelta or None", given));
     };
     let wrong = || out_of_range("gossip_interval", &given, "from 0.001 to 3600 seconds, or None");
     Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| wrong())
@@ -249,7 +250,7 @@ pub(super) fn ttl(given: Option<&Bound<'_, PyAny>>) -> PyResult<Ttl> {
 /// A time to live that is not `None`.
 pub(super) fn given_ttl(argument: &'static str, given: &Bound<'_, PyAny>) -> PyResult<Ttl> {
     let Some((number, given)) = seconds(given)? else {
-        return Err(wrong_type(argument, "float, int or None", given));
+        return Err(wrong_type(argument, "float, int, timedelta or None", given));
     };
     if number == f64::INFINITY {
         return Ok(Ttl::Forever);
@@ -274,7 +275,7 @@ pub(super) fn keys<'py>(keys: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyItera
         return Err(wrong_type("keys", "an iterable of str", keys));
     }
     check_iterable("keys", "an iterable of str", keys)?;
-    keys.try_iter()
+    keys.iterate().map(|keys| keys.0)
 }
 
 /// Whether something can be iterated over. What that raises is another thing.
@@ -301,13 +302,13 @@ fn index<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> 
         return Ok(None);
     }
     let py = given.py();
-    let index = match py.import("operator")?.call_method1("index", (given,)) {
+    let index = match py.import("operator")?.run_method("index", (given,)) {
         // As an array of two numbers does.
         Err(error) if error.is_instance_of::<PyTypeError>(py) => return Ok(None),
         index => index?,
     };
     // One of a class of the user's own may say what it likes of itself.
-    py.get_type::<PyInt>().call_method1("__int__", (index,)).map(Some)
+    py.get_type::<PyInt>().run_method("__int__", (index,)).map(Some)
 }
 
 /// A number, whole or not, and what to show of it; `None` when it is none. One beyond every float, or that is no float,
@@ -323,7 +324,7 @@ fn number<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, Py
         return Ok(None);
     }
     let py = given.py();
-    match py.get_type::<PyFloat>().call1((given,)) {
+    match py.get_type::<PyFloat>().run((given,)) {
         Err(error) if error.is_instance_of::<PyTypeError>(py) => Ok(None),
         Err(error) if error.is_instance_of::<PyOverflowError>(py) || error.is_instance_of::<PyValueError>(py) => {
             Ok(Some((f64::NAN, given.clone())))
@@ -351,14 +352,14 @@ fn seconds<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, P
         if given.getattr("dtype")?.getattr("name")?.eq("timedelta64")? {
             return Ok(None);
         }
-        given.call_method1("astype", ("timedelta64[us]",))?.call_method0("item")?
+        given.run_method("astype", ("timedelta64[us]",))?.run_method("item", ())?
     } else {
         given.clone()
     };
     if !item.is_instance(&class)? {
         return Ok(None);
     }
-    let seconds = class.call_method1("total_seconds", (item,))?;
+    let seconds = class.run_method("total_seconds", (item,))?;
     Ok(Some((seconds.extract()?, seconds)))
 }
 

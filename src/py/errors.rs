@@ -25,6 +25,7 @@ use pyo3::types::{PyDict, PyTuple, PyType};
 use std::path::Path;
 
 use super::given::text_of;
+use super::unwinding::Run;
 use crate::model::error::{Error, IS_REPLACED};
 use crate::model::shown::{Shown, ShownWhole};
 
@@ -133,7 +134,7 @@ impl Kind {
             let body = PyDict::new(py);
             body.set_item("__module__", MODULE)?;
             body.set_item("__doc__", self.doc)?;
-            let class = py.get_type::<PyType>().call1((self.name, PyTuple::new(py, bases)?, body))?;
+            let class = py.get_type::<PyType>().run((self.name, PyTuple::new(py, bases)?, body))?;
             Ok::<_, PyErr>(class.cast_into::<PyType>()?.unbind())
         };
         Ok(self.class.get_or_try_init(py, make)?.bind(py))
@@ -173,7 +174,7 @@ fn internal_error(py: Python<'_>) -> PyResult<Bound<'_, PyType>> {
         "A fault in this package. What was called may be half done; the cache\n\
          goes on, and is best replaced by a new one.",
     )?;
-    let method = py.import("functools")?.getattr("partialmethod")?.call1((wrap_pyfunction!(describe, py)?,))?;
+    let method = py.import("functools")?.getattr("partialmethod")?.run((wrap_pyfunction!(describe, py)?,))?;
     class.setattr("__str__", method)?;
     Ok(class)
 }
@@ -246,7 +247,7 @@ fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> 
             // Windows has numbers of its own: from the fourth argument Python finds the `errno` and the class.
             Some(number) if cfg!(windows) => PyOSError::new_err((0, why.to_owned(), path.to_owned(), number)),
             Some(number) => {
-                let said = py.import("os").and_then(|os| os.call_method1("strerror", (number,)));
+                let said = py.import("os").and_then(|os| os.run_method("strerror", (number,)));
                 let said = said.and_then(|said| said.extract::<String>()).unwrap_or_else(|_| why.to_owned());
                 // A name that is longer names no file: it need not come back whole.
                 if path.len() > PATH_BYTES_MAX {
@@ -264,7 +265,7 @@ fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> 
 /// An error with a note: what else became of the cache. Without its note the error is still the error.
 pub(super) fn noted(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyErr {
     let error = made(py, error);
-    let _ = error.value(py).call_method1("add_note", (note.as_ref(),));
+    let _ = error.value(py).run_method("add_note", (note.as_ref(),));
     error
 }
 

@@ -18,6 +18,7 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::engine::Engine;
 use super::errors::made;
+use super::unwinding::Run;
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::ids::NodeId;
@@ -160,7 +161,7 @@ impl Listeners {
             arguments.set_item("args", (Py::new(py, feed)?,))?;
             arguments.set_item("name", "cache-events")?;
             arguments.set_item("daemon", true)?;
-            py.import("threading")?.getattr("Thread")?.call((), Some(&arguments))?.call_method0("start")?;
+            py.import("threading")?.getattr("Thread")?.run_with((), Some(&arguments))?.run_method("start", ())?;
             Ok(())
         };
         start().inspect_err(|_| self.is_running.store(false, Ordering::Release))

@@ -9,6 +9,7 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, PyTuple, PyType};
 
+use super::unwinding::Run;
 use crate::model::shown::Shown;
 
 /// An int of more bits is not written out: that takes time with the square of its length, and Python refuses it.
@@ -34,13 +35,13 @@ pub(super) fn type_name(value: &Bound<'_, PyAny>) -> String {
 
 /// What somebody else's error says; its class, where it says nothing that can be read.
 pub(super) fn text_of(error: &Bound<'_, PyAny>) -> String {
-    error.str().map_or_else(|_| type_name(error), |text| Shown(&text.to_string_lossy()).to_string())
+    error.text().map_or_else(|_| type_name(error), |text| Shown(&text.to_string_lossy()).to_string())
 }
 
 /// A value of Python's own types, or of one that is made of them, by the methods of Python's own types.
 fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
     let py = value.py();
-    let of = |class: &Bound<'py, PyType>, method: &str| class.call_method1(method, (value,));
+    let of = |class: &Bound<'py, PyType>, method: &str| class.run_method(method, (value,));
     let text =
         |said: PyResult<Bound<'_, PyAny>>| Some(said.ok()?.cast::<PyString>().ok()?.to_string_lossy().into_owned());
     if value.is_none() || value.is_instance_of::<PyBool>() {
@@ -54,7 +55,7 @@ fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
             let begun = digits.get(..LETTERS_MAX as usize).map(|begun| format!("{begun}... ({} digits)", digits.len()));
             return Some(begun.unwrap_or(digits));
         }
-        let is_negative: bool = int.call_method1("__lt__", (value, 0)).ok()?.extract().ok()?;
+        let is_negative: bool = int.run_method("__lt__", (value, 0)).ok()?.extract().ok()?;
         return Some(format!("{} of {bits} bits", if is_negative { "a negative int" } else { "an int" }));
     }
     if value.is_instance_of::<PyFloat>() {
@@ -89,9 +90,9 @@ fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
 
 /// The beginning of a text as Python writes it, and how long all of it is.
 fn cut(value: &Bound<'_, PyAny>, class: &Bound<'_, PyType>, unit: &str) -> Option<String> {
-    let length: isize = class.call_method1("__len__", (value,)).ok()?.extract().ok()?;
-    let begun = class.call_method1("__getitem__", (value, PySlice::new(value.py(), 0, LETTERS_MAX, 1))).ok()?;
-    let said = class.call_method1("__repr__", (begun,)).ok()?;
+    let length: isize = class.run_method("__len__", (value,)).ok()?.extract().ok()?;
+    let begun = class.run_method("__getitem__", (value, PySlice::new(value.py(), 0, LETTERS_MAX, 1))).ok()?;
+    let said = class.run_method("__repr__", (begun,)).ok()?;
     let said = said.cast::<PyString>().ok()?.to_string_lossy().into_owned();
     Some(if length > LETTERS_MAX { format!("{said}... ({length} {unit})") } else { said })
 }

@@ -17,6 +17,7 @@ use pyo3::prelude::*;
 
 use super::interpreter;
 use super::simulation::seeds;
+use super::unwinding::Run;
 use crate::system::lock::{Mutex, RawLock, raw};
 
 /// Records wait in this number at most: those of threads that are not Python's own are few.
@@ -71,13 +72,13 @@ pub(super) fn start(py: Python<'_>) {
 fn pass_on(py: Python<'_>) {
     let Some(raised) = PyErr::take(py) else { return };
     if raised.is_instance_of::<PyKeyboardInterrupt>(py)
-        && py.import("_thread").and_then(|thread| thread.call_method0("interrupt_main")).is_ok()
+        && py.import("_thread").and_then(|thread| thread.run_method("interrupt_main", ())).is_ok()
     {
         return;
     }
     let is_of_signal = || {
         let threads = py.import("distributed_consistent_cache._threads")?;
-        threads.call_method1("is_of_signal", (raised.value(py), raised.traceback(py)))?.is_truthy()
+        threads.run_method("is_of_signal", (raised.value(py), raised.traceback(py)))?.is_truthy()
     };
     if !is_of_signal().unwrap_or(false) {
         return raised.write_unraisable(py, None);

@@ -10,7 +10,9 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
 use pyo3::{PyTraverseError, PyVisit, intern};
 
+use super::errors::is_cache_error;
 use super::handle::Cache;
+use super::unwinding::Run;
 use crate::model::key::Key;
 
 /// What a memoized function is made of: it finds results that are at hand.
@@ -27,6 +29,7 @@ pub(super) struct Memo {
 enum Found<'py> {
     Result(Bound<'py, PyAny>),
     Nothing,
+    Raised(PyErr),
     /// Nobody has looked.
     Unknown,
 }
@@ -51,8 +54,11 @@ impl Memo {
             key.push_str(part);
         }
         let cache = self.cache.get();
-        // Errors are raised by whoever looks again.
-        let found = cache.read_here(py, cache.engine().ok()?, Key::new(key.as_bytes()).ok()?, None, None).ok()??;
+        let found = match cache.read_here(py, cache.engine().ok()?, Key::new(key.as_bytes()).ok()?, None, None) {
+            Ok(found) => found?,
+            // Whoever looks again meets the same error of the cache. But Ctrl-C, or a time limit, comes only once.
+            Err(error) => return (!is_cache_error(py, &error)).then_some(Found::Raised(error)),
+        };
         if found.is(&cache.miss) {
             return Some(Found::Nothing);
         }
@@ -85,8 +91,9 @@ impl Memo {
     ) -> PyResult<Bound<'py, PyAny>> {
         match slf.get().find(given, named).unwrap_or(Found::Unknown) {
             Found::Result(result) => Ok(result),
-            Found::Nothing => slf.call_method(intern!(slf.py(), "_missed"), given, named),
-            Found::Unknown => slf.call_method(intern!(slf.py(), "_call"), given, named),
+            Found::Raised(error) => Err(error),
+            Found::Nothing => slf.getattr(intern!(slf.py(), "_missed"))?.run_with(given, named),
+            Found::Unknown => slf.getattr(intern!(slf.py(), "_call"))?.run_with(given, named),
         }
     }
 

@@ -38,6 +38,7 @@ mod simulation;
 mod snapshot;
 mod stopped;
 mod timestamps;
+mod unwinding;
 mod views;
 
 use pyo3::prelude::*;

@@ -18,6 +18,7 @@ use pyo3::{ffi, prelude::*};
 use super::engine::Engine;
 use super::events::Listeners;
 use super::snapshot::RestoreReport;
+use super::unwinding::Run;
 use super::{interpreter, logging};
 use crate::system::fork::{self, Forked};
 use crate::system::lock::OnlyThread;
@@ -107,7 +108,7 @@ pub(super) fn watch(py: Python<'_>) -> PyResult<()> {
         fork::register(weak);
         of_module
     });
-    py.import("atexit")?.call_method1("register", (wrap_pyfunction!(at_exit, py)?,))?;
+    py.import("atexit")?.run_method("register", (wrap_pyfunction!(at_exit, py)?,))?;
     Ok(())
 }
 

@@ -7,15 +7,15 @@ use std::time::Instant;
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::{PyIterator, PyList, PyMapping, PyString, PyTuple};
+use pyo3::types::{PyDict, PyIterator, PyList, PyMapping, PyString, PyTuple};
 
 use super::batches::{BATCH, Ended, Ending, PARALLEL_FROM, TURN, Tried, check_all, each};
 use super::engine::Engine;
 use super::errors::raise;
 use super::handle::Handle;
 use super::pickle::encode::{Encoded, Later};
-use super::pickle::objects;
 use super::stopped::{Call, PUT_MANY};
+use super::unwinding::Run;
 use super::{convert, timestamps};
 use crate::fleet::awaited;
 use crate::model::config::Quorum;
@@ -57,12 +57,8 @@ impl Writes {
         // A timestamp that is wrong is wrong before anything is written.
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
         let call = Call::begin(&PUT_MANY);
-        let rows = match items.cast::<PyMapping>() {
-            Ok(mapping) if mapping.len()? <= LISTED_MAX => mapping.items()?.into_any(),
-            Ok(mapping) => mapping.call_method0("items")?,
-            Err(_) => items.clone(),
-        };
-        let (rows, refused) = (rows.try_iter()?.unbind(), PyList::empty(items.py()).unbind());
+        let rows = rows_of(items)?;
+        let (rows, refused) = (rows.iterate()?.0.unbind(), PyList::empty(items.py()).unbind());
         Ok(Self { rows, timestamp, call, refused, written: 0 })
     }
 
@@ -99,6 +95,21 @@ impl Writes {
         warned.map_err(|error| call.after(py, error, self.written))?;
         Ok(ended)
     }
+}
+
+/// The pairs of a mapping; anything else as it is.
+fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    if let Ok(dict) = items.cast_exact::<PyDict>()
+        && dict.len() <= LISTED_MAX
+    {
+        return Ok(dict.as_mapping().items()?.into_any());
+    }
+    let py = items.py();
+    if !py.get_type::<PyMapping>().run_method("__instancecheck__", (items,))?.is_truthy()? {
+        return Ok(items.clone());
+    }
+    let (len, rows) = (items.run_method("__len__", ())?.extract::<usize>()?, items.run_method("items", ())?);
+    if len <= LISTED_MAX { py.get_type::<PyList>().run((rows,)) } else { Ok(rows) }
 }
 
 pub(super) fn put_many<'py>(
@@ -281,7 +292,7 @@ fn collect<'py>(
         if batch.len() % PARALLEL_FROM == PARALLEL_FROM - 1 && turn.elapsed() > TURN {
             break;
         }
-        let row = match objects::next(rows) {
+        let row = match super::unwinding::next(rows) {
             Some(Ok(row)) => row,
             Some(Err(error)) => return (batch, Ending::Source(error)),
             None => return (batch, Ending::Last),

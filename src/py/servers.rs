@@ -11,6 +11,7 @@ use super::convert::{self, Given};
 use super::errors::raise;
 use super::handle::Cache;
 use super::interrupts::watched;
+use super::unwinding::Run;
 use super::views::reports::SyncReport;
 use crate::fleet::check::Copies;
 use crate::fleet::servers::Servers;
@@ -61,7 +62,7 @@ fn with_progress<T: Send>(
     }
     let (progress, mut told) = (progress.map(|progress| progress.clone().unbind()), 0);
     let mut tell = |py: Python<'_>, done: u32| match &progress {
-        Some(progress) if done > told => progress.call1(py, (done - std::mem::replace(&mut told, done),)).map(drop),
+        Some(progress) if done > told => progress.bind(py).run((done - std::mem::replace(&mut told, done),)).map(drop),
         _ => Ok(()),
     };
     let share = || (servers.fleet().share_compared() * 100.0) as u32;

@@ -14,6 +14,7 @@ use super::engine::Engine;
 use super::errors::{is_cache_error, raise};
 use super::stopped::saying;
 use super::timestamps;
+use super::unwinding::Run;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::snapshot::restore::{Restoring, Target};
@@ -75,7 +76,7 @@ fn restored<T: Target + Send>(py: Python<'_>, mut restoring: Restoring<T>) -> Py
                 _ => format!("{done} of {records} records were restored before that, and are in the cache"),
             };
             // Without its note the error is still the error.
-            let _ = error.value(py).call_method1("add_note", (note,));
+            let _ = error.value(py).run_method("add_note", (note,));
             return Err(error);
         }
     }
@@ -116,10 +117,10 @@ pub(super) fn load<'py>(
     if let Some(overrides) = overrides {
         arguments.update(overrides.as_mapping())?;
     }
-    let cache = class.call((), Some(&arguments))?;
-    if let Err(error) = cache.call_method1("restore", (path,)) {
+    let cache = class.run_with((), Some(&arguments))?;
+    if let Err(error) = cache.run_method("restore", (path,)) {
         // Nobody will have it.
-        cache.call_method0("close")?;
+        cache.run_method("close", ())?;
         let is_of_file = is_cache_error(py, &error) || error.is_instance_of::<PyOSError>(py);
         return Err(if is_of_file { error } else { saying(py, error, "load closed the cache that it made") });
     }
@@ -172,7 +173,7 @@ pub(super) fn verify_snapshot(
         let info = py.detach(|| verifying.step()).map_err(raise)?;
         py.check_signals()?;
         if let Some(progress) = progress {
-            progress.call1((verifying.blocks_done() - before,))?;
+            progress.run((verifying.blocks_done() - before,))?;
         }
         if let Some(info) = info {
             return Ok(info.into());

@@ -20,6 +20,7 @@ use pyo3::types::{PyDict, PyList, PyString, PyTuple, PyType};
 use super::errors::made;
 use super::given::shown;
 use super::pickle::objects::has_room;
+use super::unwinding::Run;
 
 thread_local! {
     /// Errors that this thread was told how far a call came.
@@ -151,7 +152,7 @@ impl Call {
         }
         TOLD.set(TOLD.get() + 1);
         let _ = go_on(value, text, fate);
-        let _ = value.call_method1("add_note", (note,));
+        let _ = value.run_method("add_note", (note,));
         error
     }
 }
@@ -161,7 +162,7 @@ pub(super) fn saying(py: Python<'_>, error: PyErr, text: &str) -> PyErr {
     let error = made(py, error);
     let value = error.value(py);
     if !go_on(value, text, Fate::Stays).unwrap_or_default() {
-        let _ = value.call_method1("add_note", (text,));
+        let _ = value.run_method("add_note", (text,));
     }
     error
 }
@@ -179,7 +180,7 @@ fn go_on(error: &Bound<'_, PyBaseException>, text: &str, fate: Fate) -> PyResult
     let Some((place, said)) = Place::of(error)? else { return Ok(false) };
     let longer = place.with(error, &said, text, fate)?;
     place.set(error, &longer)?;
-    if error.str()?.to_string_lossy().contains(text) {
+    if error.text()?.to_string_lossy().contains(text) {
         return Ok(true);
     }
     // It shows something else.
@@ -306,11 +307,11 @@ impl Place {
             }
             Self::Key => {
                 let class = error.py().get_type::<PyString>();
-                let key = class.call_method1("__str__", (args.get_item(0)?,))?;
+                let key = class.run_method("__str__", (args.get_item(0)?,))?;
                 if said.is_empty() {
                     return error.setattr("args", (key,));
                 }
-                let key = shown_key(error.py())?.call1((key,))?;
+                let key = shown_key(error.py())?.run((key,))?;
                 key.setattr("more", said)?;
                 error.setattr("args", (key,))
             }
@@ -325,9 +326,9 @@ fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
         let partialmethod = py.import("functools")?.getattr("partialmethod")?;
         let body = PyDict::new(py);
         body.set_item("__module__", "distributed_consistent_cache")?;
-        body.set_item("__repr__", partialmethod.call1((wrap_pyfunction!(repr_of_key, py)?,))?)?;
-        body.set_item("__reduce__", partialmethod.call1((wrap_pyfunction!(reduce_key, py)?,))?)?;
-        let class = py.get_type::<PyType>().call1(("Key", (py.get_type::<PyString>(),), body))?;
+        body.set_item("__repr__", partialmethod.run((wrap_pyfunction!(repr_of_key, py)?,))?)?;
+        body.set_item("__reduce__", partialmethod.run((wrap_pyfunction!(reduce_key, py)?,))?)?;
+        let class = py.get_type::<PyType>().run(("Key", (py.get_type::<PyString>(),), body))?;
         Ok::<_, PyErr>(class.cast_into::<PyType>()?.unbind())
     };
     Ok(CLASS.get_or_try_init(py, make)?.bind(py))
@@ -335,7 +336,7 @@ fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
 
 #[pyfunction]
 fn repr_of_key(key: &Bound<'_, PyAny>) -> PyResult<String> {
-    let plain = key.py().get_type::<PyString>().call_method1("__repr__", (key,))?;
+    let plain = key.py().get_type::<PyString>().run_method("__repr__", (key,))?;
     let more = key.getattr("more")?;
     Ok(format!("{}; {}", plain.cast::<PyString>()?.to_string_lossy(), more.cast::<PyString>()?.to_string_lossy()))
 }
@@ -343,7 +344,7 @@ fn repr_of_key(key: &Bound<'_, PyAny>) -> PyResult<String> {
 #[pyfunction]
 fn reduce_key<'py>(key: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
     let class = key.py().get_type::<PyString>();
-    let plain = class.call_method1("__str__", (key,))?;
+    let plain = class.run_method("__str__", (key,))?;
     (class, (plain,)).into_pyobject(key.py())
 }
 

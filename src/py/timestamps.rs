@@ -180,5 +180,5 @@ fn told(by: Duration) -> String {
 fn warn(py: Python<'_>, what: &str) -> PyResult<()> {
     // What is shown has no zero bytes: they are escaped.
     let what = CString::new(what).unwrap_or_default();
-    PyErr::warn(py, timestamp_warning(py)?, &what, 1)
+    super::unwinding::warn(timestamp_warning(py)?, &what)
 }

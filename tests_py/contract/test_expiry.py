@@ -127,7 +127,7 @@ def test_a_ttl_that_is_out_of_range_is_refused(cache: Cache, make_cache: MakeCac
 
 @pytest.mark.parametrize("ttl", [True, "60", b"1", [1], 1 + 0j])
 def test_a_ttl_that_is_no_number_is_refused(cache: Cache, make_cache: MakeCache, ttl: Any) -> None:
-    match = "^ttl must be float, int or None, not .+; nothing was done$"
+    match = "^ttl must be float, int, timedelta or None, not .+; nothing was done$"
     with pytest.raises(TypeError, match=match):
         cache.put("key", "value", ttl=ttl)
     with pytest.raises(TypeError, match=match):

@@ -153,7 +153,7 @@ def test_what_only_looks_like_a_number_is_none(given: Any, cache: Cache, make_ca
     before = state(cache)
     with pytest.raises(TypeError, match=r"^timestamp must be int or None, not .*; nothing was done$"):
         cache.put("key", 1, given)
-    with pytest.raises(TypeError, match=r"^ttl must be float, int or None, not .*; nothing was done$"):
+    with pytest.raises(TypeError, match=r"^ttl must be float, int, timedelta or None, not .*; nothing was done$"):
         cache.put("key", 1, ttl=given)
     with pytest.raises(TypeError, match=r"^replicas must be int, not .*; nothing was done$"):
         make_cache(replicas=given)

@@ -201,7 +201,7 @@ def test_a_default_counts_where_nothing_else_is_said() -> None:
 
 @pytest.mark.parametrize("ttl", [True, "60", b"1", [1], 1 + 0j])
 def test_a_ttl_that_is_no_number_is_refused(cache: Cache, ttl: Any) -> None:
-    with pytest.raises(TypeError, match=r"^ttl must be float, int or None, not .+; nothing was done$"):
+    with pytest.raises(TypeError, match=r"^ttl must be float, int, timedelta or None, not .+; nothing was done$"):
         cache.node(0).put("key", "value", ttl=ttl)
     assert "key" not in cache
 

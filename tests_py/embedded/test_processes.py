@@ -442,6 +442,95 @@ time.sleep(0.05)
         assert run_program(program, seconds=30) == ""
 
 
+CALLED_BACK = """
+import collections, pickle, warnings
+inside = threading.Event()
+
+def spin(*_):
+    inside.set()
+    while True:
+        time.sleep(0.0001)
+
+def spins(method, base=object):
+    return type("Spins", (base,), {method: spin})()
+
+class Unpickled:
+    def __reduce__(self):
+        return spin, ()
+
+class Ends:
+    def __del__(self, sleep=time.sleep):
+        sleep(0.05)
+
+# The end takes long enough for the thread to ask for the GIL.
+sys.modules["ends"] = Ends()
+warnings.simplefilter("always")
+warnings.showwarning = spin
+threading.Thread(target=lambda: CALL, daemon=True).start()
+assert inside.wait(20)
+"""
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "cache.memoize(ttl=9)(spin)(1)",
+        "cache.memoize(ttl=9)(lambda text: spin())('a')",
+        "cache.put('a', spins('__reduce__'))",
+        "cache.put('a', Unpickled()) and cache.get('a')",
+        "cache.put('a', [pickle.PickleBuffer(bytearray(200_000)), Unpickled()]) and cache.get('a')",
+        "cache.put('a', 1, spins('__index__'))",
+        "cache.put('a', 1, ttl=spins('__float__'))",
+        "cache.put('a', 1) and cache.put('a', 1, 1)",
+        "cache.put_many(spins('items', collections.UserDict))",
+        "cache.put_many(spins('__len__', collections.UserDict))",
+        "cache.put_many(spins('__iter__'))",
+        "cache.get_many(map(spin, 'a'))",
+        "cache.remove_many(map(spin, 'a'))",
+        "cache.cut(map(spin, 'a'), [1])",
+        "cache.save(spins('__fspath__'))",
+    ],
+)
+def test_a_process_ends_while_a_daemon_thread_runs_python_code_for(call: str, run_program: RunProgram) -> None:
+    assert run_program(START + CALLED_BACK.replace("CALL", call), seconds=30) == ""
+
+
+def test_no_verb_is_the_first_to_import_a_module_which_a_fork_would_leave_locked(run_program: RunProgram) -> None:
+    program = """
+import sys
+from distributed_consistent_cache import Cache
+before, cache = set(sys.modules), Cache()
+for part in cache, cache.namespace("users"):
+    part.get_or_compute("a", lambda: {range(3)}, ttl=9, tags=["tag"]), part.get("a"), part.pop("a"), part.incr("b")
+    part.memoize(ttl=9)(lambda number: number)(1)
+    part.mapping().update(c=1)
+print(sorted(set(sys.modules) - before))
+"""
+    assert run_program(program) == "[]\n"
+
+
+@forks
+def test_a_child_refreshes_ahead_though_its_parent_was_busy_with_that(run_program: RunProgram) -> None:
+    program = """
+def refresh(key, factory):
+    cache.put(key, 0, ttl=40)
+    cache.get_or_compute(key, factory, ttl=100, refresh_ahead=0.5)
+
+done = threading.Event()
+for number in range(20):
+    refresh(str(number), done.wait)
+called = threading.Event()
+print(in_child(lambda: (refresh("in the child", called.set), called.wait())))
+done.set()
+"""
+    assert run_program(START + program) == "0\n"
+
+
+@forks
+def test_a_child_lets_go_of_a_node_that_is_the_last_to_name_its_cache(run_program: RunProgram) -> None:
+    assert run_program(START + "last = [cache.node(0)]; del cache; print(in_child(last.clear))") == "0\n"
+
+
 @pytest.fixture
 def ctrl_c() -> Iterator[Callable[[], None]]:
     """Presses Ctrl-C after a moment, once. A test run in the background may have been told to ignore it."""

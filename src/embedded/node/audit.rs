@@ -16,7 +16,7 @@
 //! lost watermark was taken, from a user or from a peer. Other writes are no reason. An audit counts when both have
 //! seen the same: then neither accepts any more what the other counts as seen. It needs no third node.
 //!
-//! Promise: where nothing is due, nothing is sent; and nothing falls due by writing and evicting.
+//! Promise: where nothing is due, nothing is sent; while no marker is lost, nothing falls due by writing and evicting.
 
 use super::Node;
 use super::slot::At;

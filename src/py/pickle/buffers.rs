@@ -17,9 +17,10 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList, PyMemoryView};
 
-use super::objects::{LARGE_BYTES, call};
+use super::objects::LARGE_BYTES;
 use crate::model::error::Need;
 use crate::py::errors::raise;
+use crate::py::unwinding::{Run, call};
 use crate::system::shortage;
 
 /// The first byte of a pickle with buffers beside it: no pickle begins with it.
@@ -121,7 +122,7 @@ struct Aside(Mutex<Met>);
 impl Aside {
     /// True has pickle copy the buffer into the pickle.
     fn __call__(&self, buffer: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let raw = match buffer.call_method0("raw") {
+        let raw = match buffer.run_method("raw", ()) {
             Ok(raw) => raw,
             // One that is not contiguous is refused by pickle itself, which says why.
             Err(error) if error.is_instance_of::<PyBufferError>(buffer.py()) => return Ok(true),
@@ -245,8 +246,8 @@ impl Pickler {
             Bound::from_owned_ptr_or_err(py, function)?
         };
         options.set_item("write", write)?;
-        let file = file.call((), Some(&options))?;
-        let pickler = py.import("pickle")?.getattr("Pickler")?.call1((file, 5, true, &aside))?;
+        let file = file.run_with((), Some(&options))?;
+        let pickler = py.import("pickle")?.getattr("Pickler")?.run((file, 5, true, &aside))?;
         Ok(Self {
             dump: pickler.getattr("dump")?.unbind(),
             clear_memo: pickler.getattr("clear_memo")?.unbind(),
@@ -349,7 +350,7 @@ fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
     let buffer = PyUntypedBuffer::get(view)?;
     // What `cast` refuses cannot be given back: formats of several fields, or of another byte order.
     let sample = PyMemoryView::from(&PyBytes::new(py, &vec![0; buffer.item_size()]))?;
-    sample.call_method1("cast", (&format,))?;
+    sample.run_method("cast", (&format,))?;
     if buffer.len_bytes() == 0 && buffer.dimensions() != 1 {
         return Err(PyValueError::new_err("a memoryview of several dimensions, one of which is 0"));
     }
@@ -361,7 +362,7 @@ fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
     if buffer.is_c_contiguous() {
         return join_view(about.as_bytes(), Memory::of(&buffer)).map(Pickled::Joined);
     }
-    let copy = view.call_method0("tobytes")?;
+    let copy = view.run_method("tobytes", ())?;
     let memory = Memory { read_only: buffer.readonly(), ..Memory::of(&PyUntypedBuffer::get(&copy)?) };
     join_view(about.as_bytes(), memory).map(Pickled::Joined)
 }

@@ -16,7 +16,7 @@ use rayon::prelude::*;
 use super::lending;
 use super::objects::{
     BINBYTES, BINUNICODE, Copying, LARGE_BYTES, LONG1, MEMOIZE, PROTO_5, SHORT_BINBYTES, SHORT_BINUNICODE, STOP,
-    TAG_MAX, bytes_object, bytes_of, call, float_object, int_object, long, small_int, text_object,
+    TAG_MAX, bytes_object, bytes_of, float_object, int_object, long, small_int, text_object,
 };
 use super::plain;
 use crate::model::dictionary::Library;
@@ -26,6 +26,7 @@ use crate::model::known::Read;
 use crate::model::value::{Form, Value};
 use crate::model::version::{Timestamp, Version};
 use crate::py::errors::raise;
+use crate::py::unwinding::call;
 use crate::system::shortage;
 use crate::system::workers;
 use crate::values::layout::{Parts, tags_of};

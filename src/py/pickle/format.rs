@@ -15,7 +15,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use super::buffers;
 use super::decode::{Taken, Unpacker};
 use super::encode::{Encoded, encode};
-use super::objects::{TAG_MAX, byte_array, bytes_object, call};
+use super::objects::{TAG_MAX, byte_array, bytes_object};
 use crate::model::key::Key;
 use crate::model::known::Read;
 use crate::model::shown::Quoted;
@@ -23,6 +23,7 @@ use crate::model::value::Form;
 use crate::py::convert;
 use crate::py::errors::{raise, serialization};
 use crate::py::given::type_name;
+use crate::py::unwinding::call;
 use crate::values::ValueCodec;
 use crate::values::lent::BorrowedValue;
 

@@ -6,6 +6,7 @@
 use super::buffers::{Kind, READ_ONLY, TAG};
 use super::objects::{Copying, byte_array, bytes_object, bytes_of};
 use super::plain;
+use crate::py::unwinding::Run;
 use crate::values::lent::OwnedValue;
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
@@ -91,7 +92,7 @@ pub(crate) fn read<'py>(
     }
     let about = plain::decode(py, parts.pickle)?.and_then(|about| about.cast_into_exact::<PyTuple>().ok());
     let view = PyMemoryView::from(&objects.pop().ok_or_else(broken)?)?;
-    view.call_method1("cast", about.ok_or_else(broken)?)
+    view.run_method("cast", about.ok_or_else(broken)?)
 }
 
 /// A value's bytes, lent to whoever reads them as a buffer. They do not change, and stay while somebody has that buffer.
@@ -127,5 +128,5 @@ pub(crate) fn loads<'py>(
     let loads = LOADS.get_or_try_init(py, || py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
     let options = PyDict::new(py);
     options.set_item("buffers", buffers)?;
-    loads.call((bytes_of(py, &[pickle], Copying::Detached)?,), Some(&options))
+    loads.run_with((bytes_of(py, &[pickle], Copying::Detached)?,), Some(&options))
 }

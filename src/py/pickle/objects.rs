@@ -1,9 +1,8 @@
-//! What `encode`, `decode` and their neighbours share: pickle's opcodes, the plain objects they stand for, and the quickest
-//! call into Python.
+//! What `encode`, `decode` and their neighbours share: pickle's opcodes, and the plain objects they stand for.
 
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::types::{PyByteArray, PyBytes, PyIterator, PyString};
+use pyo3::types::{PyByteArray, PyBytes, PyString};
 
 /// Values of this many bytes are copied with the GIL released: a copy of 16 KiB takes about as long as letting go of
 /// it.
@@ -172,61 +171,4 @@ fn made(py: Python<'_>, object: *mut ffi::PyObject) -> Option<Bound<'_, PyAny>> 
     // Safety: it is a reference of its own, or null with an exception set.
     #[expect(unsafe_code, reason = "a new reference")]
     unsafe { Bound::from_owned_ptr_or_err(py, object) }.ok()
-}
-
-/// Calls with one argument, or none, that the caller keeps alive: under the stable ABI 10 to 30 ns quicker than `call1`.
-#[inline]
-pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &[*mut ffi::PyObject]) -> PyResult<Bound<'py, PyAny>> {
-    let nothing = std::ptr::null_mut::<ffi::PyObject>();
-    let first = arguments.first().copied().unwrap_or(nothing);
-    // Safety: callable and argument are alive, the list ends with a null pointer, and the answer is a new reference or
-    // null with an exception set.
-    #[expect(unsafe_code, reason = "the call that pickle's cost is measured with")]
-    unsafe {
-        let caught = Caught;
-        let answer = unwinding::PyObject_CallFunctionObjArgs(callable.as_ptr(), first, nothing);
-        std::mem::forget(caught);
-        Bound::from_owned_ptr_or_err(callable.py(), answer)
-    }
-}
-
-/// The next of an iterator, which may be a generator of the caller's.
-#[inline]
-pub(crate) fn next<'py>(iterator: &Bound<'py, PyIterator>) -> Option<PyResult<Bound<'py, PyAny>>> {
-    let py = iterator.py();
-    // Safety: the iterator is alive, and the answer is a new reference, or null, with an exception set unless it is at its end.
-    #[expect(unsafe_code, reason = "a call that may be ended from outside")]
-    let item = unsafe {
-        let caught = Caught;
-        let item = unwinding::PyIter_Next(iterator.as_ptr());
-        std::mem::forget(caught);
-        Bound::from_owned_ptr_or_opt(py, item)
-    };
-    match item {
-        Some(item) => Some(Ok(item)),
-        None => PyErr::take(py).map(Err),
-    }
-}
-
-/// Calls into code of the user's own. Up to 3.13, Python ends a thread that is not the main one by unwinding its stack, when
-/// the process ends and the thread comes to take the GIL.
-mod unwinding {
-    use pyo3::ffi::PyObject;
-
-    #[expect(unsafe_code, reason = "Python's functions, with the word that they may unwind")]
-    unsafe extern "C-unwind" {
-        pub(crate) fn PyObject_CallFunctionObjArgs(callable: *mut PyObject, ...) -> *mut PyObject;
-        pub(crate) fn PyIter_Next(iterator: *mut PyObject) -> *mut PyObject;
-    }
-}
-
-/// On the stack while such a call runs. Rust must not be unwound so: the thread stops here, as from 3.14 on.
-struct Caught;
-
-impl Drop for Caught {
-    fn drop(&mut self) {
-        loop {
-            std::thread::park();
-        }
-    }
 }

@@ -6,6 +6,7 @@
 use super::objects::bytes_object;
 use crate::model::error::Need;
 use crate::py::errors::raise;
+use crate::py::unwinding::Run;
 use crate::system::shortage;
 use pyo3::exceptions::PyMemoryError;
 use pyo3::ffi;
@@ -81,7 +82,7 @@ pub(super) fn long_object<'py>(py: Python<'py>, little: &[u8]) -> PyResult<Bound
 #[cold]
 pub(super) fn surrogates<'py>(py: Python<'py>, text: &[u8]) -> Result<Bound<'py, PyAny>, Stop> {
     let bytes = bytes_object(py, text).ok_or_else(no_memory)?;
-    bytes.call_method1("decode", ("utf-8", "surrogatepass")).map_err(drop_error)
+    bytes.run_method("decode", ("utf-8", "surrogatepass")).map_err(drop_error)
 }
 
 /// An error on the way, as of a key that cannot be hashed: pickle will raise it. That there is no memory is told at once.

@@ -8,6 +8,7 @@
 //! nothing but what pickle writes for it, of the same types and in the same ranges, so that no call takes longer than
 //! its arguments, and none makes an object that the class itself would not.
 
+use crate::py::unwinding::Run;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyFloat, PyInt, PyString, PyTuple, PyType};
@@ -102,7 +103,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
         }
     };
     // What goes wrong yet, as a timezone of more than a day, is told by pickle.
-    if is_written_by_pickle { callable.call1(arguments).ok() } else { None }
+    if is_written_by_pickle { callable.run(arguments).ok() } else { None }
 }
 
 /// Whether this is a number of `decimal`.

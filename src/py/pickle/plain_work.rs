@@ -18,6 +18,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyFrozenSet, PyInt, PySet, P
 
 use super::plain_slots::Slots;
 use super::plain_types;
+use crate::py::unwinding::Run;
 
 /// What is granted for each byte. Hashing a tuple of a hundred objects that is a key for the second time takes a hundred
 /// visits, and the six bytes that say so are granted 384.
@@ -226,7 +227,7 @@ impl<'py> Work<'py> {
     fn know(&mut self, container: &Bound<'py, PyAny>) -> bool {
         let set = container.cast_exact::<PySet>().ok();
         let mut slots = Slots::new(set.is_some());
-        let Ok(keys) = container.try_iter() else { return false };
+        let Ok(keys) = container.iterate() else { return false };
         let keys: Vec<_> = keys.flatten().collect();
         for key in &keys {
             let Ok(hash) = key.hash() else { return false };
@@ -372,7 +373,7 @@ impl<'py> Work<'py> {
                     if again.is_some() {
                         times = times.saturating_mul(object.len().unwrap_or(usize::MAX));
                     }
-                    way.push((object.try_iter().ok()?, times));
+                    way.push((object.iterate().ok()?, times));
                 } else if bytes > 0 && object.is_exact_instance_of::<PyInt>() {
                     let converts = bytes.saturating_mul(bytes) / SQUARED_BYTES_PER_VISIT;
                     cost.converts = cost.converts.saturating_add(converts.saturating_mul(times));
@@ -400,7 +401,7 @@ impl<'py> Work<'py> {
         } else if object.is_exact_instance_of::<PyString>() {
             object.len().unwrap_or(usize::MAX)
         } else if self.has_long_int && object.is_exact_instance_of::<PyInt>() {
-            let bits = object.call_method0("bit_length").and_then(|bits| bits.extract::<usize>());
+            let bits = object.run_method("bit_length", ()).and_then(|bits| bits.extract::<usize>());
             bits.map_or(usize::MAX, |bits| bits / 8)
         } else {
             0

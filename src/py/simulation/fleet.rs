@@ -17,6 +17,7 @@ use crate::model::value::Value;
 use crate::py::convert;
 use crate::py::errors::raise;
 use crate::py::given::shown;
+use crate::py::unwinding::Run;
 use crate::simulation;
 use crate::simulation::fleet::happening::{Comeback, Fault, Happening, Operation};
 use crate::simulation::fleet::world::World;
@@ -138,7 +139,7 @@ impl Scenario {
 /// Steps as Python gives them. What is wrong in one is raised with a note that says in which.
 fn parse(steps: &Bound<'_, PyAny>, servers: u64, clients: u64) -> PyResult<Vec<(u64, Happening)>> {
     convert::check_iterable("steps", "an iterable of steps", steps)?;
-    let rows = steps.try_iter()?.collect::<PyResult<Vec<_>>>()?;
+    let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("add").unwrap_or(false));
     let numbers = Numbers { servers: servers + rows.iter().filter(is_join).count() as u64, clients };
     if numbers.servers > SERVERS_MAX {
@@ -149,7 +150,7 @@ fn parse(steps: &Bound<'_, PyAny>, servers: u64, clients: u64) -> PyResult<Vec<(
     let one = |(number, row): (usize, &Bound<'_, PyAny>)| {
         numbers.step(row).inspect_err(|error| {
             // Without its note the error is still the error.
-            let _ = error.value(steps.py()).call_method1("add_note", (format!("in step {number}, {}", shown(row)),));
+            let _ = error.value(steps.py()).run_method("add_note", (format!("in step {number}, {}", shown(row)),));
         })
     };
     rows.iter().enumerate().map(one).collect()

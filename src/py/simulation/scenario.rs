@@ -22,6 +22,7 @@ use crate::model::value::Value;
 use crate::py::convert;
 use crate::py::errors::raise;
 use crate::py::given::shown;
+use crate::py::unwinding::Run;
 use crate::simulation::{Fault, Operation, World};
 use crate::values::lent::BorrowedValue;
 
@@ -215,7 +216,7 @@ impl Scenario {
 /// in which.
 fn parse(steps: &Bound<'_, PyAny>, nodes: usize) -> PyResult<(Vec<(u64, Step)>, Numbers)> {
     convert::check_iterable("steps", "an iterable of steps", steps)?;
-    let rows = steps.try_iter()?.collect::<PyResult<Vec<_>>>()?;
+    let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("join").unwrap_or(false));
     let numbers = Numbers { nodes, joins: rows.iter().filter(is_join).count() };
     if numbers.all() > usize::from(ids::NODES_MAX) {
@@ -226,7 +227,7 @@ fn parse(steps: &Bound<'_, PyAny>, nodes: usize) -> PyResult<(Vec<(u64, Step)>, 
     let one = |(number, row): (usize, &Bound<'_, PyAny>)| {
         numbers.step(row).inspect_err(|error| {
             // Without its note the error is still the error.
-            let _ = error.value(steps.py()).call_method1("add_note", (format!("in step {number}, {}", shown(row)),));
+            let _ = error.value(steps.py()).run_method("add_note", (format!("in step {number}, {}", shown(row)),));
         })
     };
     let steps = rows.iter().enumerate().map(one).collect::<PyResult<Vec<_>>>()?;
@@ -304,7 +305,7 @@ impl Numbers {
 
     /// One bit for each node that is named.
     fn side(&self, argument: &str, nodes: &Bound<'_, PyAny>) -> PyResult<u128> {
-        let Ok(nodes) = nodes.try_iter() else {
+        let Ok(nodes) = nodes.iterate() else {
             return Err(convert::wrong_type(argument, "an iterable of int", nodes));
         };
         let node =

@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicBool;
 use pyo3::prelude::*;
 
 use crate::py::convert;
+use crate::py::unwinding::Run;
 use crate::simulation::{self, Counts, Options};
 use crate::system::workers;
 
@@ -105,7 +106,7 @@ fn run_seeds(
         py.check_signals()?;
         let more = std::mem::take(more);
         if let Some(progress) = progress.as_ref().filter(|_| more > 0) {
-            progress.call1(py, (more,))?;
+            progress.bind(py).run((more,))?;
         }
         Ok::<(), PyErr>(())
     };

@@ -3,6 +3,7 @@
 //! ```
 //! What every `as_dict` does.
 
+use crate::py::unwinding::Run;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
@@ -28,5 +29,5 @@ fn plain(value: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyAny>> {
         }
         return Ok(plainer.into_any());
     }
-    if value.hasattr("as_dict")? { value.call_method0("as_dict") } else { Ok(value) }
+    if value.hasattr("as_dict")? { value.run_method("as_dict", ()) } else { Ok(value) }
 }
