@@ -24,7 +24,7 @@ use distributed_consistent_cache::telemetry::counters::Miss;
 
 const HOUR_MS: u64 = 3_600_000;
 
-fn connect(servers: &Direct, copies: u8) -> Fleet<Direct> {
+pub(crate) fn connect(servers: &Direct, copies: u8) -> Fleet<Direct> {
     let list = Document::first(&servers.addresses(), copies, HOUR_MS).expect("valid");
     let client = finish(Fleet::connect(servers.another(), Settings::default(), list));
     finish(client.sync()).expect("open");
@@ -32,21 +32,21 @@ fn connect(servers: &Direct, copies: u8) -> Fleet<Direct> {
 }
 
 /// Two servers that both own everything, and a client.
-fn pair() -> (Direct, Fleet<Direct>) {
+pub(crate) fn pair() -> (Direct, Fleet<Direct>) {
     let servers = Direct::new(2);
     let client = connect(&servers, 2);
     (servers, client)
 }
 
-fn key(name: &str) -> Key<'_> {
+pub(crate) fn key(name: &str) -> Key<'_> {
     Key::new(name.as_bytes()).expect("short")
 }
 
-fn at(timestamp: u64) -> Timestamp {
+pub(crate) fn at(timestamp: u64) -> Timestamp {
     Timestamp::new(timestamp).expect("small")
 }
 
-fn put(client: &Fleet<Direct>, name: &str, value: &str, timestamp: u64) -> Result<Outcome, Error> {
+pub(crate) fn put(client: &Fleet<Direct>, name: &str, value: &str, timestamp: u64) -> Result<Outcome, Error> {
     let value = Value::new(value.as_bytes()).expect("short");
     finish(client.write(Write::put(key(name), at(timestamp), value), &How::default()))
 }
@@ -56,7 +56,7 @@ fn remove(client: &Fleet<Direct>, name: &str, timestamp: u64) -> Result<Outcome,
 }
 
 /// The value, or why there is none.
-fn get(client: &Fleet<Direct>, name: &str) -> Result<String, Miss> {
+pub(crate) fn get(client: &Fleet<Direct>, name: &str) -> Result<String, Miss> {
     match finish(client.read(key(name))).expect("open") {
         Found::Value(record) => Ok(String::from_utf8(record.value.into_owned()).expect("text")),
         Found::Nothing(why) => Err(why),
@@ -64,7 +64,7 @@ fn get(client: &Fleet<Direct>, name: &str) -> Result<String, Miss> {
 }
 
 /// A second passes, and the client does what it does in the background.
-fn second(client: &Fleet<Direct>) {
+pub(crate) fn second(client: &Fleet<Direct>) {
     finish(client.carrier().rest(1_000));
     finish(client.beat());
     finish(client.tend());

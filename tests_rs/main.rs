@@ -13,6 +13,8 @@ mod event_loop;
 mod expiry;
 #[cfg(feature = "fleet")]
 mod fleet;
+#[cfg(feature = "fleet")]
+mod fleet_rules;
 #[cfg(all(feature = "fleet", unix))]
 mod fleet_servers;
 mod gauges;

@@ -1251,6 +1251,8 @@ def caught_how(mutant: Mutant, caught: Caught) -> str:
 def verdict(mutant: Mutant, caught: Caught) -> str:
     """One line of the report."""
     if mutant.test:
+        if mutant.may_survive and not caught.is_caught:
+            return f"survives {mutant.test}, and may: {mutant.may_survive}"
         took = f"after {caught.seconds:.1f} s"
         return f"caught {took} by {caught.by}" if caught.is_caught else f"SURVIVED {mutant.test}: {mutant.breaks}"
     if caught.is_caught:

@@ -367,7 +367,7 @@ BESIDE: Final[tuple[Mutant, ...]] = (
                 "self.state.swap(FREE, Ordering::Release) > WAITED_FOR",
             ),
         ),
-        test="src/system/lock.rs::one_at_a_time_has_it_and_all_have_their_turn",
+        test="src/system/lock.rs::who_is_about_to_sleep_when_it_becomes_free_is_woken",
     ),
     Mutant(
         "told-before-it-sleeps",
@@ -379,8 +379,7 @@ BESIDE: Final[tuple[Mutant, ...]] = (
                 "self.sleepers().woken.notify_one();",
             ),
         ),
-        test="src/system/lock.rs::who_waits_is_told",
-        unseen="a thread must be between two instructions when another lets go: millions of locks may pass without it",
+        test="src/system/lock.rs::who_is_about_to_sleep_when_it_becomes_free_is_woken",
     ),
     Mutant(
         "renewed-lock-is-held",

@@ -33,8 +33,7 @@ FLEET: Final = (
                 "let is_behind = |beat: &Beat| false && beat.cleared",
             ),
         ),
-        test="fleet::a_clear_is_heard_of_by_a_server_that_was_down_and_by_a_client_that_was_not_told",
-        unseen="whoever repairs tells it, too: this is only sooner",
+        test="fleet_rules::a_beat_tells_a_server_of_the_clear_that_it_missed",
     ),
     Mutant(
         "cleared-is-read",
@@ -52,11 +51,13 @@ FLEET: Final = (
         "hint-of-what-was-cleared",
         "Rule 21: the hint of a write that was cleared is taken for a newer one, and what is there now goes.",
         (Edit(LEVEL, "let known = known.filter(|known| !view.is_cleared(known));", ""),),
+        test="fleet_rules::the_hint_of_a_cleared_remove_does_not_hide_what_was_put_since",
     ),
     Mutant(
         "touch-after-clear",
         "Rule 21: a touch writes again what was cleared since it was read.",
         (Edit(VERBS, "since_ms: Some(header.written_ms)", "since_ms: None"),),
+        test="fleet_rules::a_touch_that_read_before_it_heard_of_a_clear_brings_nothing_back",
     ),
     Mutant(
         "what-was-cleared-forgets",
@@ -74,7 +75,7 @@ FLEET: Final = (
         "new-servers-are-not-asked",
         "Rule 10: servers that a newer ring document names are asked with the next beat, a second later.",
         (Edit(VIEW, "None => view.asked_us = 0,", "None => {}"),),
-        unseen="few days have it: 1 seed in 20,000 noticed",
+        test="fleet_rules::a_process_that_slept_asks_the_servers_that_joined_meanwhile_before_it_reads",
     ),
     Mutant(
         "older-goes-while-newer-is-out-of-reach",
@@ -99,6 +100,7 @@ FLEET: Final = (
         "ended-leaves-nothing",
         "Rule 3: what has ended is no tombstone: a put from before it is taken at once.",
         (Edit(RECORD, "lived_ms.clamp(ENDED_MS / 10, ENDED_MS).min(remember_ms)", "0 * lived_ms.min(ENDED_MS)"),),
+        test="fleet_rules::a_value_that_has_just_expired_refuses_an_older_put",
     ),
     # ---- who owns what
     Mutant(
@@ -116,11 +118,13 @@ FLEET: Final = (
         "few-change-the-ring",
         "Rule 5: the next ring document is made though most servers do not answer.",
         (Edit(CHANGE, "if reached < required {", "if reached == 0 {", "make_next"),),
+        test="fleet_rules::a_minority_of_servers_does_not_change_the_ring",
     ),
     Mutant(
         "turn-of-some",
         "Rule 5: a change is made though a server says that it is another's turn.",
         (Edit(CHANGE, "gave(false).is_empty() && !gave(true).is_empty()", "!gave(true).is_empty()"),),
+        test="fleet_rules::the_ring_is_not_changed_while_one_server_says_that_it_is_anothers_turn",
     ),
     # ---- writes
     Mutant(
@@ -132,6 +136,7 @@ FLEET: Final = (
         "silent-without-hint",
         "Rule 6: who turns out to be down while a write is under way is named in no hint.",
         (Edit(WRITE, "} else if self.missed.difference(self.hinted).is_empty() {", "} else if true {", "weigh"),),
+        test="fleet_rules::a_process_that_slept_hears_first_which_server_missed_writes",
     ),
     Mutant(
         "every-owner-decides",
@@ -162,6 +167,7 @@ FLEET: Final = (
         "old-news-is-used",
         "Rule 10: a process that was stopped goes on by what it knew before.",
         (Edit(BEAT, "if since_us > AGE_MAX_MS * 1000 {", "if since_us == u64::MAX {", "begin"),),
+        test="fleet_rules::a_process_that_slept_hears_first_which_server_missed_writes",
     ),
     Mutant(
         "restarted-is-believed",
@@ -173,6 +179,7 @@ FLEET: Final = (
                 "standing.beat.filled.is_none()",
             ),
         ),
+        test="fleet_rules::a_server_that_restarts_with_old_memory_is_not_believed_before_a_beat_or_after_it",
     ),
     Mutant(
         "behind-is-believed",
@@ -189,12 +196,14 @@ FLEET: Final = (
                 "Some(standing) if standing.link == link || link > 0 => standing.state,",
             ),
         ),
+        test="fleet_rules::an_answer_by_an_earlier_connection_does_not_count_though_a_beat_has_overtaken_it",
     ),
     # ---- reads
     Mutant(
         "cold-not-asked",
         "Rule 12: beside a live owner, those that lost what they knew of it are not asked.",
         (Edit(READ, "matches!(state(id), State::Unheard | State::Cold)", "matches!(state(id), State::Down)"),),
+        test="fleet::a_server_that_forgot_what_another_missed_is_asked_beside_it",
     ),
     Mutant(
         "first-answer-counts",
@@ -205,17 +214,20 @@ FLEET: Final = (
         "denied-is-found",
         "Rule 12: what only a cold server has is an answer, though a live owner has nothing.",
         (Edit(READ, "self.live.is_empty() || !self.having.is_empty()", "true", "counts"),),
+        test="fleet_rules::a_server_that_restarts_with_old_memory_is_not_believed_before_a_beat_or_after_it",
     ),
     # ---- repair
     Mutant(
         "hint-gone-unbrought",
         "Rule 14: a hint is forgotten though the server did not take what was brought.",
         (Edit(REPAIR, "leveled.has.contains(seat.id) || !needs(&key)", "leveled.has.contains(seat.id) || true"),),
+        test="fleet_rules::a_hint_stays_until_its_server_has_the_write",
     ),
     Mutant(
         "whole-too-soon",
         "Rule 15: a cold server counts as whole though not everything was compared.",
         (Edit(REPAIR, "Subject::Own(..) => repaired.complete,", "Subject::Own(..) => true,"),),
+        test="fleet_rules::a_server_stays_cold_while_it_cannot_be_compared_with_another",
     ),
     Mutant(
         "filled-once",
@@ -238,21 +250,25 @@ FLEET: Final = (
         "handed-over-unheard",
         "Rule 16: keys are handed over before every client knows of the change.",
         (Edit(REPAIR, "SETTLED_MS.saturating_sub(known_ms)", "SETTLED_MS.saturating_sub(SETTLED_MS + known_ms)"),),
+        test="fleet_rules::the_next_ring_counts_only_when_all_keys_are_handed_over_and_all_clients_know_of_it",
     ),
     Mutant(
         "handed-over-in-part",
         "Rule 16: the next ring counts though not all keys were handed over.",
         (Edit(REPAIR, "if repaired.complete && view.document.is_moving() {", "if view.document.is_moving() {"),),
+        test="fleet_rules::the_next_ring_counts_only_when_all_keys_are_handed_over_and_all_clients_know_of_it",
     ),
     Mutant(
         "older-copies-stay",
         "Rule 13: an owner that has something older is not brought the newest.",
         (Edit(LEVEL, "(is_older || held.is_none() && has_room())", "(held.is_none() && has_room())"),),
+        test="fleet::a_server_that_missed_writes_is_not_asked_until_it_has_them",
     ),
     Mutant(
         "evicted-comes-back-old",
         "Rule 14: the newest write was evicted, and what is older than it stays.",
         (Edit(LEVEL, "_ if is_older => round.ask(id, about, Ask::Forget(key, newest)),", ""),),
+        test="fleet_rules::an_older_copy_goes_when_the_write_that_it_missed_was_evicted",
     ),
     Mutant(
         "forgotten-removes-undone",
@@ -294,6 +310,7 @@ FLEET: Final = (
         "behind-is-well",
         "Rule 20: what is near is an answer for long though a server missed writes.",
         (Edit(WATCHING, "up.iter().all(|of| of.state == State::Live)", "up.iter().all(|of| of.state > State::Down)"),),
+        test="fleet_rules::what_is_near_is_an_answer_for_half_as_long_while_a_server_is_behind",
     ),
     Mutant(
         "write-tells-of-no-clear",

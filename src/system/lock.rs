@@ -252,6 +252,24 @@ mod tests {
     }
 
     #[test]
+    fn who_is_about_to_sleep_when_it_becomes_free_is_woken() {
+        let mutex = Mutex::new(());
+        let lock = raw(&mutex);
+        std::thread::scope(|scope| {
+            // The steps of `wait`, with a long pause before the sleep.
+            let passing = lock.gate.pass();
+            scope.spawn(|| {
+                let _held = mutex.lock();
+                lock.state.store(WAITED_FOR, Ordering::Relaxed);
+            });
+            std::thread::sleep(Duration::from_millis(100));
+            let (_passing, slept) =
+                lock.gate.sleepers().woken.wait_timeout(passing, Duration::from_secs(10)).expect("no panic");
+            assert!(!slept.timed_out());
+        });
+    }
+
+    #[test]
     fn who_waits_is_told() {
         let told = Arc::new((Mutex::new(0), Condvar::default()));
         let teller = Arc::clone(&told);
