@@ -508,3 +508,16 @@ fn a_remove_for_whose_marker_there_is_no_room_is_remembered_as_lost() {
     update(&mut node, second, Write::remove(key(&name), at(7)).item(dot(second, 1)), 0);
     assert_eq!((known(&mut node, &name), node.lost_watermark(0)), (Known::Nothing, Some(at(7))));
 }
+
+#[test]
+fn a_ghost_does_not_vouch_for_a_value_that_is_older_than_a_lost_remove() {
+    let ([mut first, mut second, _], _) = owners_of_a_lost_remove();
+    // This makes room for one more marker.
+    write(&mut first, put("other 199", b"value", 2000));
+    let old = put("key", b"value", 450);
+    write(&mut second, old);
+    update(&mut first, second.peer(), old.item(dot(second.peer(), 1)), 0);
+    assert_eq!(known(&mut first, "key"), Known::Marker(old.version));
+    assert!(pull(&mut second, &mut first));
+    assert_eq!(known(&mut second, "key"), Known::Nothing);
+}

@@ -617,6 +617,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 "let live = partition.table.iter();",
             ),
         ),
+        test="believed::a_ghost_does_not_vouch_for_a_value_that_is_older_than_a_lost_remove",
     ),
     Mutant(
         "loss-not-inherited",
