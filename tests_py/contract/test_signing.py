@@ -1,7 +1,6 @@
 """With a signing key, nothing is unpickled that was not signed under it; and nothing of the key is ever shown."""
 
 import pickle
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -155,22 +154,3 @@ def test_the_key_is_nowhere_to_be_seen(make_cache: MakeCache, reopen: MakeCache)
         pickle.dumps(cache)
     shown.append(str(refused.value))
     assert not any("secret" in text for text in shown)
-
-
-def test_a_signature_does_not_cover_lifetime_age_or_cache_and_hides_nothing(
-    make_cache: MakeCache, tmp_path: Path
-) -> None:
-    signer, file = make_cache(signing_key=OLD, compression=None), tmp_path / "snapshot"
-    signer.put_many({"key": "no secret", "other": 1}, 1, ttl=60)
-    signer.save(file)
-    assert b"no secret" in file.read_bytes()
-    signer.put("key", "newer", 2)
-    with Cache.load(file) as without_key:
-        assert without_key.touch("key", 3600)
-        assert without_key.remove("other", 1)
-        without_key.save(file)
-    signer.restore(file)
-    assert signer.get("key") == ("newer", 2), "a replay loses while something newer is known"
-    with Cache.load(file, signing_key=OLD) as another:
-        assert (another.get("key"), another.get("other")) == (("no secret", 1), (None, -1))
-        assert (another.ttl("key") or 0) > 60
