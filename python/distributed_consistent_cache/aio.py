@@ -12,7 +12,9 @@ import math
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
+from . import _compute, _seen
 from ._core import Cache, QuorumError, SerializationError, _Conversations
+from ._plan import CLEARED, Plan, key_of_tag
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -178,8 +180,7 @@ class AsyncCache(Generic[_Value]):
             found = None
         if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
             return found[0]
-        from . import _compute, _tasks
-        from ._plan import Plan
+        from . import _tasks
 
         plan = Plan.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
         value: _Value = _compute.handed_out(await _compute.answer(_tasks.OfTasks(self), key, factory, plan, found))
@@ -205,8 +206,6 @@ class AsyncCache(Generic[_Value]):
 
     async def clear_tag(self, tag: str) -> None:
         """See `Cache.clear_tag`."""
-        from ._plan import CLEARED, key_of_tag
-
         note: Any = CLEARED
         if not await self.put(key_of_tag(tag), note, ttl=math.inf):
             await self.replace(key_of_tag(tag), note, ttl=math.inf)
@@ -243,7 +242,7 @@ class AsyncCache(Generic[_Value]):
         self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
     ) -> bool:
         """See `Cache.add`."""
-        from . import _seen, _tasks
+        from . import _tasks
 
         return await _seen.add(_tasks.OfTasks(self), key, value, ttl, write_quorum)
 
@@ -251,7 +250,7 @@ class AsyncCache(Generic[_Value]):
         self, key: str, value: _Value, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
     ) -> bool:
         """See `Cache.replace`."""
-        from . import _seen, _tasks
+        from . import _tasks
 
         return await _seen.replace(_tasks.OfTasks(self), key, value, ttl, write_quorum)
 
@@ -259,13 +258,13 @@ class AsyncCache(Generic[_Value]):
         self, key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
     ) -> int:
         """See `Cache.incr`."""
-        from . import _seen, _tasks
+        from . import _tasks
 
         return await _seen.incr(_tasks.OfTasks(self), key, by, ttl, write_quorum)
 
     async def pop(self, key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
         """See `Cache.pop`."""
-        from . import _seen, _tasks
+        from . import _tasks
 
         found: tuple[Any, int] = await _seen.pop(_tasks.OfTasks(self), key, default, write_quorum)
         return found

@@ -61,14 +61,13 @@ class CacheMapping(MutableMapping[str, _Value]):
         raise KeyError(key)
 
     def __setitem__(self, key: str, value: _Value) -> None:
-        """Put a value. Raises ValueError if one is known whose timestamp is above the clock's: nothing changed."""
+        """Put a value. Raises ValueError if a write is known over a second ahead of the clock: nothing changed."""
         if self.cache.put(key, value, ttl=self.ttl):
             return
         # To lose to a write of the same moment is no error: that one came after this.
         newest = max((owner.timestamp or 0 for owner in self.cache.explain(key).owners), default=0)
-        whole: Any = self.cache
-        while not isinstance(whole, Cache):
-            whole = whole.cache
+        cache: Any = self.cache
+        whole = cache if isinstance(cache, Cache) else cache._root()
         if newest > whole.now() + _SKEW_MICROSECONDS:
             raise ValueError(
                 f"{quoted(key)} has a timestamp that is above the clock's: use `put` and the next one; nothing changed"

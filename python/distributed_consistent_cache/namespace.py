@@ -16,7 +16,9 @@ from uuid import uuid4
 
 from ._core import Cache, CacheError, ClosedError, SerializationError
 from ._flights import flights_of
+from ._memoize import memoizer
 from .aio import AsyncCache
+from .mapping import CacheMapping
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
@@ -79,8 +81,6 @@ class _Space:
 
     def memoize(self, **how: Any) -> Callable[[Any], Any]:
         """See `Cache.memoize`."""
-        from ._memoize import memoizer
-
         return memoizer(self._root(), self._of_threads(), **how)
 
     def __repr__(self) -> str:
@@ -170,8 +170,6 @@ class _OfThreads(_Space):
 
     def mapping(self, *, ttl: Any = None) -> Any:
         """See `Cache.mapping`."""
-        from .mapping import CacheMapping
-
         return CacheMapping(self, ttl)  # type: ignore[arg-type]
 
     def namespace(self, name: str) -> Any:
