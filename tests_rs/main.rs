@@ -32,6 +32,7 @@ mod packing;
 mod placement;
 #[cfg(all(feature = "fleet", unix))]
 mod pretenders;
+mod public_api;
 mod recency;
 #[cfg(feature = "fleet")]
 mod resp;
