@@ -33,8 +33,8 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 import capacity
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._cli.progress import Progress
 from distributed_consistent_cache._text import duration, table
-from distributed_consistent_cache.progress import Progress
 
 numpy: Any
 try:

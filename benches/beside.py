@@ -35,8 +35,8 @@ from typing import Any, Final, TypeAlias
 
 from bench import names, record, shuffled
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._cli.progress import Progress
 from distributed_consistent_cache._text import table
-from distributed_consistent_cache.progress import Progress
 
 KEYS: Final = 1_000
 PROTOCOL: Final = 5

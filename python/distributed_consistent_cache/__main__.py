@@ -1,7 +1,7 @@
 """The command line: `python -m distributed_consistent_cache <command>`, or `dccache <command>`.
 
-A command is a module with `HELP` (one line), `add_arguments(parser)` and `run(arguments) -> exit code`. To add one,
-write the module and name it in `COMMANDS`.
+A command is a module in `_cli/` with `HELP` (one line), `add_arguments(parser)` and `run(arguments) -> exit code`.
+To add one, write the module and name it in `COMMANDS`.
 """
 
 import argparse
@@ -13,7 +13,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NoReturn, Protocol, TextIO
 
-from . import __version__, _text, bench, demo, explain, fleet, local, metrics, simulate, snapshot, status, top
+from . import __version__, _text
+from ._cli import bench, demo, explain, fleet, local, metrics, simulate, snapshot, status, top
 
 
 class Command(Protocol):

@@ -13,11 +13,11 @@ from itertools import count
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
 
-from . import _compute
-from ._arguments import CHARS_MAX, Arguments
+from ._compute.call_keys import CHARS_MAX, Arguments
+from ._compute.get_or_compute import handed_out, renewed, resolve
+from ._compute.policy import Plan, names_of
+from ._compute.sync_driver import OfThreads, at_once
 from ._core import Cache, QuorumError, SerializationError, _Memo
-from ._face import OfThreads, at_once
-from ._plan import Plan, names_of
 from .aio import AsyncCache
 
 if TYPE_CHECKING:
@@ -120,8 +120,8 @@ class Memoized(_Memo, Generic[_Given, _Result]):
             next(self._misses)
         elif self._plan.is_plain:
             return found[0]
-        answer = _compute.answer(OfThreads(self._cache), key, factory, self._plan_of(key, factory), found)
-        return _compute.handed_out(at_once(answer))
+        answer = resolve(OfThreads(self._cache), key, factory, self._plan_of(key, factory), found)
+        return handed_out(at_once(answer))
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         """Return the method of an instance."""
@@ -139,8 +139,8 @@ class Memoized(_Memo, Generic[_Given, _Result]):
         """Call the function now, keep what it returns, and return that."""
         factory = functools.partial(self._function, *given, **named)
         key = self.key_for(*given, **named)
-        answer = _compute.renewed(OfThreads(self._cache), key, factory, self._plan_of(key, factory))
-        result: _Result = _compute.handed_out(at_once(answer))
+        answer = renewed(OfThreads(self._cache), key, factory, self._plan_of(key, factory))
+        result: _Result = handed_out(at_once(answer))
         return result
 
     def invalidate_all(self) -> Any:
@@ -212,11 +212,9 @@ class MemoizedCoroutine(Memoized[_Given, _Result]):
             next(self._misses)
         elif self._plan.is_plain:
             return found[0]
-        from ._tasks import OfTasks
+        from ._compute.async_driver import OfTasks
 
-        return _compute.handed_out(
-            await _compute.answer(OfTasks(self._awaited), key, factory, self._plan_of(key, factory), found)
-        )
+        return handed_out(await resolve(OfTasks(self._awaited), key, factory, self._plan_of(key, factory), found))
 
     async def invalidate(self, *given: _Given.args, **named: _Given.kwargs) -> bool:
         """See `Memoized.invalidate`."""
@@ -226,13 +224,11 @@ class MemoizedCoroutine(Memoized[_Given, _Result]):
         self, *given: _Given.args, **named: _Given.kwargs
     ) -> Any:
         """See `Memoized.refresh`."""
-        from ._tasks import OfTasks
+        from ._compute.async_driver import OfTasks
 
         factory = functools.partial(self._function, *given, **named)
         key = await self._path_awaited() + self._arguments.text(given, named)
-        return _compute.handed_out(
-            await _compute.renewed(OfTasks(self._awaited), key, factory, self._plan_of(key, factory))
-        )
+        return handed_out(await renewed(OfTasks(self._awaited), key, factory, self._plan_of(key, factory)))
 
     async def invalidate_all(self) -> int:
         """See `Memoized.invalidate_all`."""

@@ -1,7 +1,7 @@
 """Verbs of a cache that are made of others, for threads; `aio.py` has the same for tasks.
 
 cache.get_or_compute(..)   ->  a hit: the value          a miss: _compute.py
-cache.incr(..)             ->  read, and write if nothing has changed since; else again    (_seen.py)
+cache.incr(..)             ->  read, and write if nothing has changed since; else again    (cas.py)
 
 They are methods of the native class `Cache`, so that every cache has them, whoever made it.
 """
@@ -13,17 +13,18 @@ import pickle  # noqa: F401 - the native module looks for it at its first put
 from typing import TYPE_CHECKING, Any
 
 # Nothing is left to the first call: a fork while another thread imports leaves that module locked in the child.
-from . import _compute, _face, _seen
+from ._compute import cas
+from ._compute.get_or_compute import handed_out, resolve
+from ._compute.policy import CLEARED, Plan, key_of_tag
+from ._compute.sync_driver import OfThreads, at_once
 from ._core import Cache, QuorumError, SerializationError
 from ._memoize import memoizer
-from ._plan import CLEARED, Plan, key_of_tag
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from ._core import _Int, _Quorum, _Seconds
-    from .namespace import Namespace
 
 
 def get_or_compute(
@@ -79,8 +80,8 @@ def get_or_compute(
     if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
         return found[0]
     plan = Plan.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
-    answer = _compute.answer(_face.OfThreads(self), key, factory, plan, found)
-    return _compute.handed_out(_face.at_once(answer))
+    answer = resolve(OfThreads(self), key, factory, plan, found)
+    return handed_out(at_once(answer))
 
 
 def add(
@@ -96,7 +97,7 @@ def add(
     >>> cache.add("first", "Ada"), cache.add("first", "Bob")
     (True, False)
     """
-    return _seen.at_once(_seen.add(_seen.OfThreads(self), key, value, ttl, write_quorum))
+    return at_once(cas.add(OfThreads(self), key, value, ttl, write_quorum))
 
 
 def replace(
@@ -110,7 +111,7 @@ def replace(
     >>> cache.replace("nobody", "Ada")
     False
     """
-    return _seen.at_once(_seen.replace(_seen.OfThreads(self), key, value, ttl, write_quorum))
+    return at_once(cas.replace(OfThreads(self), key, value, ttl, write_quorum))
 
 
 def incr(
@@ -128,7 +129,7 @@ def incr(
     >>> cache.incr("visits:today"), cache.incr("visits:today", 10)
     (1, 11)
     """
-    return _seen.at_once(_seen.incr(_seen.OfThreads(self), key, by, ttl, write_quorum))
+    return at_once(cas.incr(OfThreads(self), key, by, ttl, write_quorum))
 
 
 def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
@@ -142,7 +143,7 @@ def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quoru
     >>> cache.pop("job:1"), cache.pop("job:1")
     (('paint', 1), (None, -1))
     """
-    return _seen.at_once(_seen.pop(_seen.OfThreads(self), key, default, write_quorum))
+    return at_once(cas.pop(OfThreads(self), key, default, write_quorum))
 
 
 def get_and_touch(self: Cache[Any], key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
@@ -228,29 +229,6 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
         self.replace(key_of_tag(tag), CLEARED, ttl=math.inf)
 
 
-def namespace(self: Cache[Any], name: str) -> Namespace[Any]:
-    """Return a part of the cache with keys of its own.
-
-    It has the verbs of a cache for entries. `clear()` of it is one write,
-    however much there is: nothing that was begun before counts, and what is
-    put from then on does, whatever its timestamp. Namespaces of one name
-    are the same, in all processes that share the cache.
-
-    Raises TypeError or ValueError for a bad name.
-
-    >>> users = cache.namespace("users")
-    >>> users.put("ada", 1815), cache.get("ada"), users.get("ada")[0]
-    (True, (None, -1), 1815)
-    >>> users.clear()
-    >>> users.get("ada")
-    (None, -1)
-    """
-    # It is made of these verbs, so the package loads it after this file.
-    from .namespace import Namespace
-
-    return Namespace(self, name)
-
-
 def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:
     """Return the cache as a dict is used: a `MutableMapping` from str.
 
@@ -266,5 +244,5 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
     return CacheMapping(self, ttl)
 
 
-for _verb in (get_or_compute, memoize, mapping, namespace, clear_tag, add, replace, incr, pop, get_and_touch):
+for _verb in (get_or_compute, memoize, mapping, clear_tag, add, replace, incr, pop, get_and_touch):
     setattr(Cache, _verb.__name__, _verb)

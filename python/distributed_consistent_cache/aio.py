@@ -12,9 +12,10 @@ import math
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
-from . import _compute, _seen
+from ._compute import cas
+from ._compute.get_or_compute import handed_out, resolve
+from ._compute.policy import CLEARED, Plan, key_of_tag
 from ._core import Cache, QuorumError, SerializationError, _Conversations
-from ._plan import CLEARED, Plan, key_of_tag
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import TypeVar as TypeVarWithDefault
 
-    from ._conversations import Loops
+    from ._aio.loop_driver import Loops
     from ._core import (
         Explanation,
         Gauges,
@@ -105,10 +106,10 @@ class AsyncCache(Generic[_Value]):
         self.cache = cache
         self._loops: Loops | None = None
         # Who has no event loop need not load asyncio. But no verb is the first to import: see _verbs.py.
-        from . import _tasks  # noqa: F401
+        from ._compute import async_driver  # noqa: F401
 
         if _Conversations.are_for(cache):
-            from ._conversations import loops_of
+            from ._aio.loop_driver import loops_of
 
             self._loops = loops_of(cache)
 
@@ -180,10 +181,10 @@ class AsyncCache(Generic[_Value]):
             found = None
         if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
             return found[0]
-        from . import _tasks
+        from ._compute import async_driver
 
         plan = Plan.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
-        value: _Value = _compute.handed_out(await _compute.answer(_tasks.OfTasks(self), key, factory, plan, found))
+        value: _Value = handed_out(await resolve(async_driver.OfTasks(self), key, factory, plan, found))
         return value
 
     def memoize(self, **how: Any) -> Callable[[Any], Any]:
@@ -210,11 +211,10 @@ class AsyncCache(Generic[_Value]):
         if not await self.put(key_of_tag(tag), note, ttl=math.inf):
             await self.replace(key_of_tag(tag), note, ttl=math.inf)
 
-    def namespace(self, name: str) -> AsyncNamespace[_Value]:
-        """See `Cache.namespace`."""
-        from .namespace import AsyncNamespace
-
-        return AsyncNamespace(self, name)
+    if TYPE_CHECKING:
+        # Added by namespace.py, which builds on this class.
+        def namespace(self, name: str) -> AsyncNamespace[_Value]:
+            """See `Cache.namespace`."""
 
     async def compare_and_put(
         self,
@@ -242,31 +242,31 @@ class AsyncCache(Generic[_Value]):
         self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
     ) -> bool:
         """See `Cache.add`."""
-        from . import _tasks
+        from ._compute import async_driver
 
-        return await _seen.add(_tasks.OfTasks(self), key, value, ttl, write_quorum)
+        return await cas.add(async_driver.OfTasks(self), key, value, ttl, write_quorum)
 
     async def replace(
         self, key: str, value: _Value, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
     ) -> bool:
         """See `Cache.replace`."""
-        from . import _tasks
+        from ._compute import async_driver
 
-        return await _seen.replace(_tasks.OfTasks(self), key, value, ttl, write_quorum)
+        return await cas.replace(async_driver.OfTasks(self), key, value, ttl, write_quorum)
 
     async def incr(
         self, key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
     ) -> int:
         """See `Cache.incr`."""
-        from . import _tasks
+        from ._compute import async_driver
 
-        return await _seen.incr(_tasks.OfTasks(self), key, by, ttl, write_quorum)
+        return await cas.incr(async_driver.OfTasks(self), key, by, ttl, write_quorum)
 
     async def pop(self, key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
         """See `Cache.pop`."""
-        from . import _tasks
+        from ._compute import async_driver
 
-        found: tuple[Any, int] = await _seen.pop(_tasks.OfTasks(self), key, default, write_quorum)
+        found: tuple[Any, int] = await cas.pop(async_driver.OfTasks(self), key, default, write_quorum)
         return found
 
     async def get_and_touch(self, key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:

@@ -14,8 +14,9 @@ import math
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from uuid import uuid4
 
+from . import _verbs  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
+from ._compute.singleflight import flights_of
 from ._core import Cache, CacheError, ClosedError, SerializationError
-from ._flights import flights_of
 from ._memoize import memoizer
 from .aio import AsyncCache
 from .mapping import CacheMapping
@@ -340,3 +341,34 @@ else:
         """The same for asyncio, as `AsyncCache.namespace` returns it."""
 
         __slots__ = ()
+
+
+def _cache_namespace(self: Cache[Any], name: str) -> Namespace[Any]:
+    """Return a part of the cache with keys of its own.
+
+    It has the verbs of a cache for entries. `clear()` of it is one write,
+    however much there is: nothing that was begun before counts, and what is
+    put from then on does, whatever its timestamp. Namespaces of one name
+    are the same, in all processes that share the cache.
+
+    Raises TypeError or ValueError for a bad name.
+
+    >>> users = cache.namespace("users")
+    >>> users.put("ada", 1815), cache.get("ada"), users.get("ada")[0]
+    (True, (None, -1), 1815)
+    >>> users.clear()
+    >>> users.get("ada")
+    (None, -1)
+    """
+    return Namespace(self, name)
+
+
+def _async_cache_namespace(self: AsyncCache[Any], name: str) -> AsyncNamespace[Any]:
+    """See `Cache.namespace`."""
+    return AsyncNamespace(self, name)
+
+
+# Namespaces are built on both classes, so the method is added from here: the imports then point one way only.
+for _class, _method in ((Cache, _cache_namespace), (AsyncCache, _async_cache_namespace)):
+    _method.__name__, _method.__qualname__ = "namespace", f"{_class.__name__}.namespace"
+    setattr(_class, _method.__name__, _method)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from opentelemetry import metrics, trace
 from opentelemetry.metrics import CallbackOptions, Observation
 
+from ._compute.singleflight import flights_of
 from ._core import CacheError, __version__
-from ._flights import flights_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -2,8 +2,8 @@
 
 from inspect import signature
 
+from distributed_consistent_cache._aio.thread_fallback import Verbs
 from distributed_consistent_cache._core import _Conversations
-from distributed_consistent_cache._in_threads import Verbs
 
 NO_VERBS = {"are_for", "are_here", "fileno", "leave", "turn"}
 

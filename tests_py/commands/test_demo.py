@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import outside
-from distributed_consistent_cache import demo_servers
+from distributed_consistent_cache._cli import demo_servers
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache"]
 

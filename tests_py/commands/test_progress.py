@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from distributed_consistent_cache.progress import Progress
+from distributed_consistent_cache._cli.progress import Progress
 
 
 class Terminal(io.StringIO):
@@ -20,7 +20,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> Terminal:
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("COLUMNS", "200")
     # Every step draws.
-    monkeypatch.setattr("distributed_consistent_cache.progress.REDRAW_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("distributed_consistent_cache._cli.progress.REDRAW_INTERVAL_SECONDS", 0.0)
     return Terminal()
 
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from distributed_consistent_cache import simulate as command
 from distributed_consistent_cache import simulation
 from distributed_consistent_cache.__main__ import main
+from distributed_consistent_cache._cli import simulate as command
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache", "simulate"]
 ROWS = [

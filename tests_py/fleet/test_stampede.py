@@ -73,8 +73,9 @@ def test_who_dies_while_it_computes_is_replaced(tmp_path: Path) -> None:
     url = servers.three()[0].url
     source = f"""
 import os, sys, time
-from distributed_consistent_cache import Cache, _compute
-_compute.LEASE_SECONDS = 1.0
+from distributed_consistent_cache import Cache
+from distributed_consistent_cache._compute import get_or_compute
+get_or_compute.LEASE_SECONDS = 1.0
 cache = Cache.connect({url!r}, prefix="dies-{time.monotonic_ns()}:", timeout=20)
 mark = {str(tmp_path / "mark")!r}
 if os.fork() == 0:

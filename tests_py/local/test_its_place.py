@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 import outside
-from distributed_consistent_cache import Cache, CacheError, _keeper, _local
+from distributed_consistent_cache import Cache, CacheError, _local
+from distributed_consistent_cache._local import supervisor
 
 needs_server = outside.needs("server")
 
@@ -18,7 +19,7 @@ needs_server = outside.needs("server")
 def setting(name: str, what: str) -> str:
     """What the server of a name says of how it is set up."""
     with Cache.local(name) as cache:
-        told = _keeper.ask(Path(cache.servers()[0].address.removeprefix("unix://")), "INFO")
+        told = supervisor.ask(Path(cache.servers()[0].address.removeprefix("unix://")), "INFO")
     return dict(line.split(":", 1) for line in (told or "").splitlines() if ":" in line)[what]
 
 

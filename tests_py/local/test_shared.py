@@ -14,7 +14,8 @@ import pytest
 
 import outside
 from conftest import RunProgram
-from distributed_consistent_cache import Cache, CacheError, _keeper, _local
+from distributed_consistent_cache import Cache, CacheError, _local
+from distributed_consistent_cache._local import supervisor
 from fleet.test_stampede import computations
 from helpers import wait_until
 
@@ -22,12 +23,12 @@ pytestmark = outside.needs("server")
 
 
 def socket_of(name: str) -> Path:
-    return _local.folder_of(name) / _keeper.SOCKET
+    return _local.folder_of(name) / supervisor.SOCKET
 
 
 def pid_of_server(name: str) -> int:
     """The process of a server; 0 if none answers."""
-    told = _keeper.ask(socket_of(name), "INFO server") or ""
+    told = supervisor.ask(socket_of(name), "INFO server") or ""
     return next((int(line.split(":")[1]) for line in told.splitlines() if line.startswith("process_id:")), 0)
 
 
@@ -191,7 +192,7 @@ def test_a_wrong_option_starts_no_server() -> None:
     for options, error in wrong:
         with pytest.raises(error):
             Cache.local("wrong", **options)
-    assert not _keeper.answers(socket_of("wrong"))
+    assert not supervisor.answers(socket_of("wrong"))
 
 
 def test_what_the_workers_of_a_host_miss_at_once_is_computed_once() -> None:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 
+from .._compute.policy import chance
 from .._core import CacheError
-from .._plan import chance
 from ._shared import Shared
 
 if TYPE_CHECKING:

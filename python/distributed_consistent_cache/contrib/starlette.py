@@ -14,10 +14,10 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from .. import _compute
+from .._compute.async_driver import OfTasks
+from .._compute.get_or_compute import handed_out, resolve
+from .._compute.policy import Plan, stamp_of
 from .._core import Cache, CacheError
-from .._plan import Plan, stamp_of
-from .._tasks import OfTasks
 from ..aio import AsyncCache
 from ._http import Page, Request
 from ._shared import Shared
@@ -124,8 +124,8 @@ class CacheMiddleware:
             # Who waited for another may know by now.
             return None if self._is_not_kept(key) else await self._make(key, call)
 
-        made = await self._asked(_compute.answer(self._turns, key, make, Plan(), None))
-        page = _compute.handed_out(made)
+        made = await self._asked(resolve(self._turns, key, make, Plan(), None))
+        page = handed_out(made)
         return None if page is None else Page(*page)
 
     async def _make(self, key: str, call: _Call) -> Page | None:

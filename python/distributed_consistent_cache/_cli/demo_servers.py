@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from . import _text
-from ._core import Cache
+from .. import _text
+from .._core import Cache
 
 if sys.platform != "win32":
-    from ._local import program
+    from .._local import program
 
 SERVERS: Final = 3
 KILLED: Final = 1

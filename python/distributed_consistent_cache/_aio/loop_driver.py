@@ -15,10 +15,10 @@ import weakref
 from asyncio import AbstractEventLoop, Future, get_running_loop
 from typing import Any, TypeVar, cast
 
-from ._core import Cache, _Answer, _Conversations
+from .._core import Cache, _Answer, _Conversations
 
 if sys.platform == "win32":
-    from ._in_threads import InThreads
+    from .thread_fallback import InThreads
 
 _Result = TypeVar("_Result")
 

@@ -19,7 +19,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from ._text import all_shown, shown
+from .._text import all_shown, shown
 
 URL_VARIABLE: Final = "DCCACHE_URL"
 # For the next bytes of an answer, and for all of it.

@@ -12,8 +12,8 @@ import sys
 import time
 from typing import Any, Final
 
-from . import remote
-from ._text import all_shown, duration, percent, shown, size, table, tables, wrapped
+from .._text import all_shown, duration, percent, shown, size, table, tables, wrapped
+from . import http_client
 from .status import copies, counted, is_on_servers, limit, nodes_table, process
 
 HELP: Final = "watch a served cache: calls a second, hits, latencies, nodes or servers"
@@ -28,7 +28,7 @@ SHOW_CURSOR: Final = "\x1b[?25h"
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare its options."""
-    remote.add_arguments(parser)
+    http_client.add_arguments(parser)
     parser.add_argument(
         "--interval",
         type=_interval,
@@ -60,7 +60,7 @@ def _count(text: str) -> int:
 
 def run(arguments: argparse.Namespace) -> int:
     """Look again and again."""
-    url = remote.address(arguments)
+    url = http_client.address(arguments)
     on_terminal = not arguments.json and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     try:
         if on_terminal:
@@ -80,14 +80,14 @@ def _watch(arguments: argparse.Namespace, url: str, *, on_terminal: bool) -> int
     looks = 0
     while True:
         try:
-            stats, looked = remote.fetch_json(url, "/api/stats.json"), time.monotonic()
-            with remote.understood(url):
+            stats, looked = http_client.fetch_json(url, "/api/stats.json"), time.monotonic()
+            with http_client.understood(url):
                 plain = page(shown(url), all_shown(stats), before, looked - looked_before)
             text = json.dumps(stats) if arguments.json else plain
-        except remote.UnreachableError as error:
+        except http_client.UnreachableError as error:
             if before is None or not on_terminal:
                 print(f"error: {error}", file=sys.stderr)
-                return remote.EXIT_UNREACHABLE
+                return http_client.EXIT_UNREACHABLE
             # Somebody is watching: it may come back.
             sys.stdout.write(f"{CLEAR}{error}\n\nlooking again every {arguments.interval:g} s; Ctrl-C ends\n")
         else:

@@ -16,8 +16,8 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
-from . import Cache, CacheError, ServerStatus, _core
-from ._text import all_shown, duration, size, tables, tell_error, wrapped
+from .. import Cache, CacheError, ServerStatus, _core
+from .._text import all_shown, duration, size, tables, tell_error, wrapped
 from .progress import Progress
 
 # What an action found, and how that is written as text. `well` says whether all is.
@@ -67,7 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Do it and report; 3 if not all is well, 1 if it cannot be done."""
     # What is wrong with a server is a part of what is printed.
-    logging.getLogger(__package__).addHandler(logging.NullHandler())
+    logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
     parser: argparse.ArgumentParser = arguments.parser
     urls = arguments.servers or os.environ.get(SERVERS_VARIABLE, "").split()
     if not urls:

@@ -12,7 +12,7 @@ import time
 from types import TracebackType
 from typing import Final, Self, TextIO
 
-from ._text import duration
+from .._text import duration
 
 COLUMNS_MAX: Final = 80
 # Ten times a second looks smooth and costs nothing that could be measured.

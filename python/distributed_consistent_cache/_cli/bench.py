@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from time import perf_counter, perf_counter_ns
 from typing import Any, Final
 
-from . import Cache
-from ._text import table
+from .. import Cache
+from .._text import table
 from .progress import Progress
 
 HELP: Final = "measure how fast it is here, beside a dict that holds pickles"

@@ -25,8 +25,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from . import _text, demo_servers
-from ._core import Cache, NodeStatus
+from .. import _text
+from .._core import Cache, NodeStatus
+from . import demo_servers
 from .progress import Progress
 
 HELP: Final = "index Python's standard library in a cache of 5 nodes and on 3 servers; fail some"

@@ -11,7 +11,7 @@ import time
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from . import SnapshotError, _core, _text
+from .. import SnapshotError, _core, _text
 from .progress import Progress
 
 HELP: Final = "say what a snapshot of a cache holds, or verify that it is whole"

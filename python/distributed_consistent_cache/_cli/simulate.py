@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from . import _core, _text, simulation
+from .. import _core, _text, simulation
 from .progress import COLUMNS_MAX, Progress
 
 HELP: Final = "simulate clusters in a bad world, one for each seed, and check every promise"
@@ -55,7 +55,7 @@ class Run:
     def replay(self, seed: int) -> str:
         """The command that runs one of its seeds again."""
         sizes = " --fleet" if self.fleet else "".join(f" --{name} {size}" for name, size in self.sizes().items())
-        return f"python -m {__package__} simulate --seeds 1 --first-seed {seed}{sizes}"
+        return f"python -m distributed_consistent_cache simulate --seeds 1 --first-seed {seed}{sizes}"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -8,13 +8,13 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, SupportsFloat, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, SupportsFloat
 
-from ._core import SerializationError, _seconds
-from ._text import quoted
+from .._core import SerializationError, _seconds
+from .._text import quoted
 
 if TYPE_CHECKING:
-    from ._face import Face
+    from .driver import Face
 
 # For ever, for what is kept beyond its ttl.
 _STALE_SECONDS_MAX: Final = 10 * 365 * 86_400.0
@@ -24,9 +24,6 @@ CLEARED: Final = "cleared"
 
 # Not the program's own: workers that all have one seed would draw the same.
 chance: Final = random.SystemRandom()
-
-# The tags of a value, and the timestamps that their entries had before it was computed.
-Stamps: TypeAlias = "list[tuple[str, int]]"
 
 
 def key_of_tag(tag: str) -> str:

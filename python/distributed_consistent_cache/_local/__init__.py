@@ -3,7 +3,7 @@ r"""`Cache.local`: the processes of one host share a server that nobody has to s
   <temporary folder>/dccache-<user>/<hash of the name>/    `users`  `keeper`  `settings`  `socket`  `log`
 
   Cache.local("shop")  ->  hold `users`  ->  does a server answer?  ->  Cache.connect("unix://../socket")
-                                                  no: start its keeper, see `_keeper.py`
+                                                  no: start its keeper, see `supervisor.py`
 
 Promise: nobody but this user can reach the server. While a cache of it is open anywhere, also in a forked child that
 did not use it yet, the server stays, and is started again when it dies.
@@ -27,12 +27,12 @@ import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from . import _keeper
-from ._core import Cache, CacheError
-from ._text import shown
+from .._core import Cache, CacheError
+from .._text import shown
+from . import supervisor
 
 if TYPE_CHECKING:
-    from ._core import Event
+    from .._core import Event
 
 SECONDS_MAX: Final = 30.0
 SECONDS_BETWEEN_TRIES: Final = 1.0
@@ -84,10 +84,10 @@ def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[
         start(user.folder)
         if bytes_max is not None:
             # It may have run before, or have been started by somebody who wanted another.
-            _keeper.ask(user.folder / _keeper.SOCKET, f"CONFIG SET maxmemory {bytes_max}")
+            supervisor.ask(user.folder / supervisor.SOCKET, f"CONFIG SET maxmemory {bytes_max}")
     except OSError as error:
         raise _error(str(error)) from error
-    cache = Cache.connect(f"unix://{user.folder / _keeper.SOCKET}", **options)
+    cache = Cache.connect(f"unix://{user.folder / supervisor.SOCKET}", **options)
     # The cache gives it back when it is closed or dropped.
     cache.on_event(user)
     return cache
@@ -117,13 +117,13 @@ class User:
     def hold(self) -> None:
         """Holds the lock of its users. Somebody may have removed the file meanwhile."""
         _make(self.folder)
-        path = self.folder / _keeper.USERS
-        if self.lock is not None and _keeper.identity(self.lock) == _keeper.identity(path):
+        path = self.folder / supervisor.USERS
+        if self.lock is not None and supervisor.identity(self.lock) == supervisor.identity(path):
             return
-        self.lock = _keeper.open_lock(path)
+        self.lock = supervisor.open_lock(path)
         weakref.finalize(self, os.close, self.lock).atexit = False
         began = time.monotonic()
-        while not _keeper.take(self.lock, fcntl.LOCK_SH):
+        while not supervisor.take(self.lock, fcntl.LOCK_SH):
             # The keeper looks whether there is anybody, or ends.
             if time.monotonic() - began > SECONDS_MAX:
                 raise _error(f"the server in {self.folder} does not end")
@@ -138,25 +138,25 @@ class User:
 
 
 def want(folder: Path, **wanted: Any) -> None:
-    """Has a server be so whenever it is started: see `_keeper.settings`."""
-    before = _keeper.settings(folder)
+    """Has a server be so whenever it is started: see `supervisor.settings`."""
+    before = supervisor.settings(folder)
     if before | wanted == before:
         return
     with tempfile.NamedTemporaryFile("w", dir=folder, encoding="utf-8", delete=False) as file:
         json.dump(before | wanted, file)
-    Path(file.name).replace(folder / _keeper.SETTINGS)
+    Path(file.name).replace(folder / supervisor.SETTINGS)
 
 
 def start(folder: Path) -> None:
     """Has a server answer. Raises `CacheError` if none can be started."""
-    if _keeper.answers(folder / _keeper.SOCKET):
+    if supervisor.answers(folder / supervisor.SOCKET):
         return
     server = program()
     if server is None:
         raise _error(HOW_TO_INSTALL)
-    _run([_python(), "-I", "-S", _keeper.__file__, str(folder), server])
-    if not _keeper.answers(folder / _keeper.SOCKET):
-        raise _error(f"{server} does not work; what it said is in {folder / _keeper.LOG}")
+    _run([_python(), "-I", "-S", supervisor.__file__, str(folder), server])
+    if not supervisor.answers(folder / supervisor.SOCKET):
+        raise _error(f"{server} does not work; what it said is in {folder / supervisor.LOG}")
 
 
 def _mend(user: "weakref.ref[User]") -> None:
@@ -168,7 +168,8 @@ def _mend(user: "weakref.ref[User]") -> None:
             start(one.folder)
             break
         except (CacheError, OSError) as error:
-            logging.getLogger(__package__).warning("the server of a local cache is down: %s", shown(str(error)))
+            logger = logging.getLogger("distributed_consistent_cache")
+            logger.warning("the server of a local cache is down: %s", shown(str(error)))
         del one
         time.sleep(pause)
         pause = min(2 * pause, SECONDS_BETWEEN_TRIES_MAX)

@@ -19,17 +19,17 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from ._core import CacheError, QuorumError, SerializationError
-from ._flights import Landed, Seat, flights_of, moment
-from ._plan import chance, stamp_of
-from ._text import quoted
-from ._threads import log_raised
+from .._core import CacheError, QuorumError, SerializationError
+from .._text import quoted
+from .._threads import log_raised
+from .policy import chance, stamp_of
+from .singleflight import Landed, Seat, flights_of, moment
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from ._face import Face
-    from ._plan import Plan, Stamps
+    from .driver import Face, Stamps
+    from .policy import Plan
 
 # Who computes among processes says so for this long. When it dies meanwhile, another begins after that; what takes
 # longer may be computed twice.
@@ -62,7 +62,7 @@ def handed_out(result: Any) -> Any:
         del result
 
 
-async def answer(face: Face, key: str, factory: Callable[[], Any], plan: Plan, found: tuple[Any, int] | None) -> Any:
+async def resolve(face: Face, key: str, factory: Callable[[], Any], plan: Plan, found: tuple[Any, int] | None) -> Any:
     """Return the value of a key of which a `get` said this, or nothing if it could not say; or `Raised`."""
     call = _Call(face, key, factory, plan)
     if found is None or found[1] == _MISS:

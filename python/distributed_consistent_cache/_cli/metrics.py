@@ -8,15 +8,15 @@ import json
 import sys
 from typing import Final
 
-from . import remote
-from ._text import shown
+from .._text import shown
+from . import http_client
 
 HELP: Final = "print the metrics of a served cache, as Prometheus scrapes them"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare its options."""
-    remote.add_arguments(parser)
+    http_client.add_arguments(parser)
     parser.add_argument(
         "--json", action="store_true", help="print one JSON object, each sample's name with its labels and its value"
     )
@@ -25,14 +25,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Ask and print."""
-    url = remote.address(arguments)
+    url = http_client.address(arguments)
     try:
-        text = remote.fetch(url, "/metrics")
-        with remote.understood(url):
+        text = http_client.fetch(url, "/metrics")
+        with http_client.understood(url):
             said = json.dumps(samples(text)) + "\n" if arguments.json else shown(text, keep="\n")
-    except remote.UnreachableError as error:
+    except http_client.UnreachableError as error:
         print(f"error: {error}", file=sys.stderr)
-        return remote.EXIT_UNREACHABLE
+        return http_client.EXIT_UNREACHABLE
     sys.stdout.write(said)
     return 0
 

@@ -17,13 +17,14 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from . import Cache, CacheError
-from ._text import all_shown, duration, size, tables, tell_error
+from .. import Cache, CacheError
+from .._text import all_shown, duration, size, tables, tell_error
 
 if sys.platform != "win32":
     import fcntl
 
-    from . import _keeper, _local
+    from .. import _local
+    from .._local import supervisor
 
 # What is printed as JSON, the same as text, and the exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
@@ -78,9 +79,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 def look(folder: Path) -> dict[str, Any]:
     """How the server of a folder is, in plain types: times in seconds, sizes in bytes."""
-    wanted = _keeper.settings(folder)
-    where = folder / _keeper.SOCKET
-    lines = (_keeper.ask(where, "INFO") or "").splitlines()
+    wanted = supervisor.settings(folder)
+    where = folder / supervisor.SOCKET
+    lines = (supervisor.ask(where, "INFO") or "").splitlines()
     told = dict(line.split(":", 1) for line in lines if ":" in line)
     said = {"name": str(wanted.get("name", "")), "runs": bool(told), "stays": wanted.get("stays") is True}
     if told:
@@ -88,7 +89,7 @@ def look(folder: Path) -> dict[str, Any]:
             "url": f"unix://{where}",
             "version": f"{told.get('server_name', 'redis')} {told.get('valkey_version') or told.get('redis_version')}",
             "seconds": int(told["uptime_in_seconds"]),
-            "caches": _keeper.clients(where),
+            "caches": supervisor.clients(where),
             "bytes_used": int(told["used_memory"]),
             "bytes_max": int(told["maxmemory"]),
             "evicted": int(told["evicted_keys"]),
@@ -97,7 +98,7 @@ def look(folder: Path) -> dict[str, Any]:
 
 
 def _list(_: argparse.Namespace) -> Said:
-    folders = sorted(_local.home().glob(f"*/{_keeper.SETTINGS}"))
+    folders = sorted(_local.home().glob(f"*/{supervisor.SETTINGS}"))
     servers = [server for server in (look(path.parent) for path in folders) if server["runs"]]
     return {"servers": servers}, list_text(all_shown(servers)), 0
 
@@ -139,28 +140,28 @@ def _start(arguments: argparse.Namespace) -> Said:
 
 def _stop(arguments: argparse.Namespace) -> Said:
     folder = _local.folder_of(arguments.name)
-    if (folder / _keeper.SETTINGS).exists():
+    if (folder / supervisor.SETTINGS).exists():
         _local.want(folder, stays=False)
         _end(folder)
     server = look(folder)
     if server["runs"]:
-        return server, f"It is used, and ends {_keeper.SECONDS_ALONE:g} seconds after its last user.", EXIT_NOT_SO
+        return server, f"It is used, and ends {supervisor.SECONDS_ALONE:g} seconds after its last user.", EXIT_NOT_SO
     return server | {"name": arguments.name}, "It does not run.", 0
 
 
 def _end(folder: Path) -> None:
     """Ends a server, unless it is used."""
-    users = _keeper.open_lock(folder / _keeper.USERS)
+    users = supervisor.open_lock(folder / supervisor.USERS)
     try:
-        is_used = not _keeper.take(users, fcntl.LOCK_EX) or _keeper.clients(folder / _keeper.SOCKET) > 0
+        is_used = not supervisor.take(users, fcntl.LOCK_EX) or supervisor.clients(folder / supervisor.SOCKET) > 0
     finally:
         # Its keeper looks again before it goes.
         os.close(users)
     if is_used:
         return
-    _keeper.ask(folder / _keeper.SOCKET, "SHUTDOWN NOSAVE")
+    supervisor.ask(folder / supervisor.SOCKET, "SHUTDOWN NOSAVE")
     began = time.monotonic()
-    while _keeper.answers(folder / _keeper.SOCKET) and time.monotonic() - began < SECONDS_TO_END:
+    while supervisor.answers(folder / supervisor.SOCKET) and time.monotonic() - began < SECONDS_TO_END:
         time.sleep(0.01)
 
 

@@ -7,7 +7,7 @@ from asyncio import to_thread
 from collections.abc import Awaitable
 from typing import Any, Self
 
-from ._core import Cache
+from .._core import Cache
 
 
 class Verbs:

@@ -19,13 +19,13 @@ from abc import abstractmethod
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from ._text import quoted
+from .._text import quoted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from contextlib import AbstractContextManager
 
-    from ._core import Cache
+    from .._core import Cache
 
 # So many values are computed ahead of their end at once; the others have time yet. What takes longer does not count.
 REFRESHES_MAX: Final = 16

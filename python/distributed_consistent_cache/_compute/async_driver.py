@@ -7,18 +7,33 @@ from __future__ import annotations
 
 import asyncio
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
-from ._flights import Seat
+from .singleflight import Seat
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from ._plan import Stamps
-    from .aio import AsyncCache
+    from .._core import Cache
+    from .driver import Stamps
 
 # An event loop alone does not keep its tasks.
 _REFRESHES: set[asyncio.Task[None]] = set()
+
+
+class AsyncOperations(Protocol):
+    """The part of `AsyncCache` that the driver calls. `aio.py` imports this module, so it cannot be named here."""
+
+    cache: Cache[Any]
+
+    async def get(self, key: str, *, read_quorum: Any) -> tuple[Any, int]: ...
+    async def ttl(self, key: str) -> float | None: ...
+    async def contains(self, key: str) -> bool: ...
+    async def put(self, key: str, value: Any, timestamp: int, *, ttl: Any) -> bool: ...
+    async def compare_and_put(self, key: str, value: Any, expected: int, *, ttl: Any, write_quorum: Any) -> bool: ...
+    async def compare_and_remove(self, key: str, expected: int, *, write_quorum: Any) -> bool: ...
+    async def _put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: Stamps) -> bool: ...
+    async def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]: ...
 
 
 class _TaskSeat(Seat):
@@ -72,7 +87,7 @@ class _TaskSeat(Seat):
 class OfTasks:
     """A cache as the tasks of event loops use it."""
 
-    def __init__(self, awaited: AsyncCache[Any]) -> None:
+    def __init__(self, awaited: AsyncOperations) -> None:
         """For this one."""
         self.awaited, self.cache = awaited, awaited.cache
 

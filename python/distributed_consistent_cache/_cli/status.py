@@ -6,8 +6,8 @@
 import argparse
 from typing import Any, Final
 
-from . import remote
-from ._text import duration, percent, size, tables, wrapped
+from .._text import duration, percent, size, tables, wrapped
+from . import http_client
 
 HELP: Final = "tell how a served cache is: its nodes or servers, what they hold, what was found"
 
@@ -16,7 +16,7 @@ EXIT_NODE_DOWN: Final = 3
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare its options."""
-    remote.add_arguments(parser)
+    http_client.add_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
         "Exit code: 0 if every node or server answers, 3 if one is down, 1 if no cache answers, 2 for wrong usage, "
@@ -30,7 +30,7 @@ def run(arguments: argparse.Namespace) -> int:
     def code(stats: dict[str, Any]) -> int:
         return 0 if all(node["live"] for node in stats["nodes"]) else EXIT_NODE_DOWN
 
-    return remote.ask(arguments, "/api/stats.json", summary, code)
+    return http_client.ask(arguments, "/api/stats.json", summary, code)
 
 
 def summary(stats: dict[str, Any]) -> str:

@@ -6,8 +6,8 @@
 import argparse
 from typing import Any, Final
 
-from . import remote
-from ._text import duration, size, tables, wrapped
+from .._text import duration, size, tables, wrapped
+from . import http_client
 
 HELP: Final = "tell why a served cache finds a key or not: what each of its owners knows"
 
@@ -18,7 +18,7 @@ EXIT_MISS: Final = 3
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare its options."""
     parser.add_argument("key", metavar="KEY", help="the key")
-    remote.add_arguments(parser)
+    http_client.add_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
         "It is no use of the key and changes nothing. Exit code: 0 if a get would find it, 3 if not, 1 if no cache "
@@ -36,7 +36,7 @@ def run(arguments: argparse.Namespace) -> int:
     def code(explained: dict[str, Any]) -> int:
         return 0 if explained["hit"] else EXIT_MISS
 
-    return remote.ask(arguments, "/api/explain.json", summary, code, key=arguments.key)
+    return http_client.ask(arguments, "/api/explain.json", summary, code, key=arguments.key)
 
 
 def summary(explained: dict[str, Any]) -> str:

@@ -10,17 +10,14 @@ import contextlib
 from operator import index
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from ._core import CacheError
-from ._face import OfThreads, at_once
-from ._flights import flights_of
-from ._text import quoted
+from .._core import CacheError
+from .._text import quoted
+from .singleflight import flights_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from ._face import Face
-
-__all__ = ["OfThreads", "add", "at_once", "incr", "pop", "replace"]
+    from .driver import Face
 
 # Who is refused has read before somebody else wrote: that one went on.
 TRIES_MAX: Final = 1_000

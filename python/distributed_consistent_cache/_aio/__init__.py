@@ -1,0 +1,1 @@
+"""How `AsyncCache` waits for servers: on the event loop (`loop_driver`), or in threads (`thread_fallback`)."""

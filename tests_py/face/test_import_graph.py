@@ -1,0 +1,105 @@
+"""The package has no import cycle, the library does not import the command line, and released module names import."""
+
+import ast
+import graphlib
+import importlib
+import importlib.util
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import distributed_consistent_cache
+
+PACKAGE = distributed_consistent_cache.__name__
+ROOT = Path(distributed_consistent_cache.__file__).parent
+COMMAND_LINE = {"__main__", "_cli", "_compat"}
+
+# The released name of each module of the command line, and its name in `_cli/`.
+ALIASES = {"remote": "http_client"} | {
+    name: name
+    for name in (
+        *("bench", "demo", "demo_servers", "explain", "fleet", "local", "metrics"),
+        *("progress", "simulate", "snapshot", "status", "top"),
+    )
+}
+
+
+def import_statements(node, *, with_types):
+    """Yield the imports at any depth, including those in functions. with_types: also those under TYPE_CHECKING."""
+    if isinstance(node, ast.Import | ast.ImportFrom):
+        yield node
+    is_skipped = not with_types and isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING")
+    for child in node.orelse if is_skipped else ast.iter_child_nodes(node):
+        yield from import_statements(child, with_types=with_types)
+
+
+def import_graph(root, *, with_types):
+    """Map each module of the package at `root` to the modules of that package that it imports."""
+    files = {
+        ".".join(path.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__"): path
+        for path in root.rglob("*.py")
+    }
+    graph = {}
+    for module, path in files.items():
+        package = ".".join(path.parent.relative_to(root.parent).parts)
+        imported = set()
+        for statement in import_statements(ast.parse(path.read_bytes()), with_types=with_types):
+            if isinstance(statement, ast.Import):
+                imported.update(alias.name for alias in statement.names)
+                continue
+            source = importlib.util.resolve_name("." * statement.level + (statement.module or ""), package)
+            for alias in statement.names:
+                # `from package import name` is a submodule, or else something that the package defines.
+                submodule = f"{source}.{alias.name}"
+                imported.add(submodule if submodule in files else source)
+        graph[module] = imported & files.keys()
+    return graph
+
+
+def find_cycle(graph):
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        return error.args[1]
+    return None
+
+
+def is_command_line(module):
+    return not COMMAND_LINE.isdisjoint(module.split(".")[1:2])
+
+
+def test_no_modules_import_each_other():
+    graph = import_graph(ROOT, with_types=False)
+    assert f"{PACKAGE}._compute.async_driver" in graph[f"{PACKAGE}.aio"], "imports in functions are included"
+    assert find_cycle(graph) is None
+
+
+def test_a_cycle_through_a_function_is_found(tmp_path):
+    (tmp_path / "__init__.py").write_text("")
+    (tmp_path / "first.py").write_text("from .second import call")
+    (tmp_path / "second.py").write_text("def call():\n    from . import first")
+    cycle = find_cycle(import_graph(tmp_path, with_types=False))
+    assert {module.rpartition(".")[2] for module in cycle} == {"first", "second"}
+
+
+def test_the_library_does_not_import_the_command_line():
+    graph = import_graph(ROOT, with_types=True)
+    importers = {module for module, imported in graph.items() if any(map(is_command_line, imported))}
+    assert f"{PACKAGE}.__main__" in importers
+    assert [module for module in importers if not is_command_line(module)] == []
+
+
+def test_importing_the_package_loads_neither_asyncio_nor_the_command_line():
+    program = f"import sys, {PACKAGE}; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+    assert PACKAGE in loaded
+    assert {"asyncio", f"{PACKAGE}._cli"}.isdisjoint(loaded)
+
+
+@pytest.mark.parametrize(("released", "current"), ALIASES.items())
+def test_a_released_module_name_gives_the_module_in_cli(released, current):
+    module = importlib.import_module(f"{PACKAGE}._cli.{current}")
+    assert importlib.import_module(f"{PACKAGE}.{released}") is module
+    assert getattr(distributed_consistent_cache, released) is module
