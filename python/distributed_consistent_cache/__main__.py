@@ -1,7 +1,7 @@
 """The command line: `python -m distributed_consistent_cache <command>`, or `dccache <command>`.
 
-A command is a module in `_cli/` with `HELP` (one line), `add_arguments(parser)` and `run(arguments) -> exit code`.
-To add one, write the module and name it in `COMMANDS`.
+A command is a module in `_cli/` with `HELP` (one line), `add_arguments(parser)` and `run(arguments) -> exit code`. To
+add one, write the module and list it in `COMMANDS`.
 """
 
 import argparse
@@ -18,15 +18,15 @@ from ._cli import bench, demo, explain, fleet, local, metrics, simulate, snapsho
 
 
 class Command(Protocol):
-    """What a module must have to be a command."""
+    """The interface of a command module."""
 
     HELP: str
 
     def add_arguments(self, parser: argparse.ArgumentParser, /) -> None:
-        """Declare the command's own options."""
+        """Declare the command's options."""
 
     def run(self, arguments: argparse.Namespace, /) -> int:
-        """Do the work; 0 is success."""
+        """Run the command and return its exit code."""
         ...
 
 
@@ -49,13 +49,13 @@ EXIT_PIPE_CLOSED: Final = 141  # 128 + SIGPIPE
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code: 0 done, 1 failed, 2 wrong usage, 130 interrupted, 141 nobody reads."""
-    _have_streams()
+    """Run a command and return the exit code: 0 success, 1 failure, 2 usage error, 130 interrupt, 141 broken pipe."""
+    _prepare_streams()
     try:
         return _run(_parser().parse_args(argv))
     finally:
-        # Also when the usage was wrong, or --help was asked for.
-        _give_up_unwritten()
+        # Also runs after a usage error or --help.
+        _discard_unwritable_output()
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -64,35 +64,34 @@ def _run(arguments: argparse.Namespace) -> int:
         sys.stdout.flush()
     except KeyboardInterrupt:
         code = EXIT_INTERRUPTED
-        _say("interrupted")
+        _print_error("interrupted")
     except BrokenPipeError:
         code = EXIT_PIPE_CLOSED
     except OSError as error:
-        # A full disk, of what is printed or of what a command writes.
+        # For example a full disk, under stdout or under a file that the command writes.
         code = EXIT_FAILED
-        _say(f"error: {_text.shown(str(error))}")
+        _print_error(f"error: {_text.shown(str(error))}")
     return code
 
 
-def _have_streams() -> None:
-    """A stream that was closed by whoever started this reads and writes nothing. One that cannot write a character
-    writes it as in Python's source."""
+def _prepare_streams() -> None:
+    """Replace closed standard streams with the null device, and escape characters that a stream cannot encode."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         stream: TextIO | None = getattr(sys, name)
         if stream is None:
-            setattr(sys, name, Path(os.devnull).open(mode, encoding="utf-8"))  # noqa: SIM115 - while the process lives
+            setattr(sys, name, Path(os.devnull).open(mode, encoding="utf-8"))  # noqa: SIM115 - open until the process exits
         elif mode == "w" and isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
 
 
-def _say(text: str) -> None:
-    # Where nobody reads what goes wrong, nobody can be told.
+def _print_error(text: str) -> None:
+    # If stderr is broken too, there is nowhere to report it.
     with contextlib.suppress(OSError):
         print(text, file=sys.stderr, flush=True)
 
 
-def _give_up_unwritten() -> None:
-    """What cannot be written any more goes nowhere, or Python would complain about it at its end."""
+def _discard_unwritable_output() -> None:
+    """Redirect a stream that cannot be flushed to the null device, or Python would report the error at exit."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -102,7 +101,7 @@ def _give_up_unwritten() -> None:
 
 
 class _Parser(argparse.ArgumentParser):
-    """One that prints nothing raw of what it was given. The parsers of its commands are of this class, too."""
+    """Escapes control characters and hides passwords in usage errors. Subparsers use this class too."""
 
     def error(self, message: str) -> NoReturn:
         super().error(_text.without_passwords(_text.shown(message)))

@@ -13,10 +13,10 @@ from itertools import count
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
 
-from ._compute.call_keys import CHARS_MAX, Arguments
-from ._compute.get_or_compute import handed_out, renewed, resolve
-from ._compute.policy import Plan, names_of
-from ._compute.sync_driver import OfThreads, at_once
+from ._compute.call_keys import CHARS_MAX, KeyBuilder
+from ._compute.get_or_compute import recompute, resolve, unwrap
+from ._compute.policy import Policy, parse_tags
+from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, QuorumError, SerializationError, _Memo
 from .aio import AsyncCache
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from .namespace import Namespace
 
-_Given = ParamSpec("_Given")
+_Params = ParamSpec("_Params")
 _Result = TypeVar("_Result")
 
 # An hour: who computes for longer may store what was read before `invalidate_all`.
@@ -41,106 +41,106 @@ class MemoizeInfo(NamedTuple):
     """Calls that were not: they computed, or waited for who did."""
 
 
-class Memoized(_Memo, Generic[_Given, _Result]):
+class Memoized(_Memo, Generic[_Params, _Result]):
     """A function whose results are kept in a cache. It is called as before.
 
     What else it has takes the arguments of a call: `key_for`, `invalidate`
     and `refresh`; and none: `invalidate_all`, `cache_info`.
     """
 
-    __wrapped__: Callable[_Given, _Result]
+    __wrapped__: Callable[_Params, _Result]
 
     def __new__(
         cls,
         cache: Cache[Any],
-        function: Callable[_Given, _Result],
-        arguments: Arguments,
-        plan: Plan,
-        space: Namespace[Any] | None = None,
+        function: Callable[_Params, _Result],
+        key_builder: KeyBuilder,
+        policy: Policy,
+        namespace: Namespace[Any] | None = None,
     ) -> Self:
         """See `memoized`."""
-        is_simple = len(arguments.endings) > 1 and plan.is_plain and space is None
-        ending = arguments.endings[1] if is_simple else None
-        room = CHARS_MAX - 2 - len(ending or "")
+        is_simple = len(key_builder.default_suffixes) > 1 and policy.serves_any_hit and namespace is None
+        suffix = key_builder.default_suffixes[1] if is_simple else None
+        room = CHARS_MAX - 2 - len(suffix or "")
         # The most usual call, with one short text, is told apart there.
-        return super().__new__(cls, cache, arguments.opening, None if ending is None else f"{ending})", max(0, room))
+        return super().__new__(cls, cache, key_builder.prefix, None if suffix is None else f"{suffix})", max(0, room))
 
     def __init__(
         self,
         cache: Cache[Any],
-        function: Callable[_Given, _Result],
-        arguments: Arguments,
-        plan: Plan,
-        space: Namespace[Any] | None = None,
+        function: Callable[_Params, _Result],
+        key_builder: KeyBuilder,
+        policy: Policy,
+        namespace: Namespace[Any] | None = None,
     ) -> None:
         functools.update_wrapper(self, function)
-        self._cache, self._function, self._arguments, self._space = cache, function, arguments, space
-        self._cleared = f"{arguments.name}!"
-        self._plan = plan._replace(cleared=self._cleared)
+        self._cache, self._function, self._key_builder, self._namespace = cache, function, key_builder, namespace
+        self._cleared = f"{key_builder.name}!"
+        self._policy = policy._replace(cleared=self._cleared)
         self._calls, self._misses = count(), count()
         # Makes the tags of a result from the arguments of its call.
         self._tags_of: Callable[..., Any] | None = None
 
     if TYPE_CHECKING:
 
-        def __call__(self, /, *given: _Given.args, **named: _Given.kwargs) -> _Result:
+        def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
             """Return what the function returned for these arguments, or call it."""
 
     def _path(self) -> str:
         """Return how its keys begin: those of a namespace have a name before them."""
-        return "" if self._space is None else self._space.path()
+        return "" if self._namespace is None else self._namespace.path()
 
-    def _key(self, given: tuple[Any, ...], named: dict[str, Any]) -> str:
-        text = self._arguments.text(given, named)
-        return text if self._space is None else self._path() + text
+    def _key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        text = self._key_builder.text(args, kwargs)
+        return text if self._namespace is None else self._path() + text
 
-    def _plan_of(self, key: str, factory: functools.partial[Any]) -> Plan:
+    def _policy_of(self, key: str, factory: functools.partial[Any]) -> Policy:
         """Return how the result of this call is computed."""
-        plan = self._plan
-        if self._space is not None:
-            plan = plan._replace(cleared=key[: key.index(self._arguments.opening)] + self._cleared)
+        policy = self._policy
+        if self._namespace is not None:
+            policy = policy._replace(cleared=key[: key.index(self._key_builder.prefix)] + self._cleared)
         if self._tags_of is not None:
-            plan = plan._replace(tags=names_of(self._tags_of(*factory.args, **factory.keywords)))
-        return plan
+            policy = policy._replace(tags=parse_tags(self._tags_of(*factory.args, **factory.keywords)))
+        return policy
 
-    def _call(self, /, *given: _Given.args, **named: _Given.kwargs) -> Any:
-        key = self._key(given, named)
+    def _call(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
+        key = self._key(args, kwargs)
         try:
             found = self._cache.get(key)
         except (SerializationError, QuorumError):
             found = None
-        return self._end(key, found, functools.partial(self._function, *given, **named))
+        return self._resolve(key, found, functools.partial(self._function, *args, **kwargs))
 
-    def _missed(self, /, *given: _Given.args, **named: _Given.kwargs) -> Any:
-        return self._end(self._key(given, named), None, functools.partial(self._function, *given, **named))
+    def _missed(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
+        return self._resolve(self._key(args, kwargs), None, functools.partial(self._function, *args, **kwargs))
 
-    def _end(self, key: str, found: tuple[Any, int] | None, factory: functools.partial[Any]) -> Any:
+    def _resolve(self, key: str, found: tuple[Any, int] | None, factory: functools.partial[Any]) -> Any:
         next(self._calls)
         if found is None or found[1] < 0:
             next(self._misses)
-        elif self._plan.is_plain:
+        elif self._policy.serves_any_hit:
             return found[0]
-        answer = resolve(OfThreads(self._cache), key, factory, self._plan_of(key, factory), found)
-        return handed_out(at_once(answer))
+        coroutine = resolve(SyncDriver(self._cache), key, factory, self._policy_of(key, factory), found)
+        return unwrap(run_sync(coroutine))
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         """Return the method of an instance."""
         return self if instance is None else BoundMemoized(self, instance)
 
-    def key_for(self, *given: _Given.args, **named: _Given.kwargs) -> str:
+    def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
         """Return the key of a call: the same in every process."""
-        return self._key(given, named)
+        return self._key(args, kwargs)
 
-    def invalidate(self, *given: _Given.args, **named: _Given.kwargs) -> Any:
+    def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
         """Forget the result of a call. Returns whether there was one. What is being computed meanwhile is not kept."""
-        return self._cache.remove(self.key_for(*given, **named))
+        return self._cache.remove(self.key_for(*args, **kwargs))
 
-    def refresh(self, *given: _Given.args, **named: _Given.kwargs) -> _Result:
+    def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """Call the function now, keep what it returns, and return that."""
-        factory = functools.partial(self._function, *given, **named)
-        key = self.key_for(*given, **named)
-        answer = renewed(OfThreads(self._cache), key, factory, self._plan_of(key, factory))
-        result: _Result = handed_out(at_once(answer))
+        factory = functools.partial(self._function, *args, **kwargs)
+        key = self.key_for(*args, **kwargs)
+        coroutine = recompute(SyncDriver(self._cache), key, factory, self._policy_of(key, factory))
+        result: _Result = unwrap(run_sync(coroutine))
         return result
 
     def invalidate_all(self) -> Any:
@@ -151,16 +151,16 @@ class Memoized(_Memo, Generic[_Given, _Result]):
         before, path = self._cache.now(), self._path()
         # Whoever computes now finds this when it has put its result, or is found here.
         self._cache.put(path + self._cleared, True, before, ttl=_CLEARED_SECONDS)
-        opening = path + self._arguments.opening
-        return self._cache.remove_many((key for key in self._cache if key.startswith(opening)), before)
+        prefix = path + self._key_builder.prefix
+        return self._cache.remove_many((key for key in self._cache if key.startswith(prefix)), before)
 
     def cache_info(self) -> MemoizeInfo:
         """Return how many calls of this process found a result, and how many did not."""
-        calls, misses = (_counted(counter) for counter in (self._calls, self._misses))
+        calls, misses = (_peek(counter) for counter in (self._calls, self._misses))
         return MemoizeInfo(self._hits + max(0, calls - misses), misses)
 
     def __repr__(self) -> str:
-        return f"<{self._arguments.name}, memoized>"
+        return f"<{self._key_builder.name}, memoized>"
 
     def __copy__(self) -> Self:
         return self
@@ -173,69 +173,71 @@ class Memoized(_Memo, Generic[_Given, _Result]):
         return self._function.__qualname__
 
 
-def _counted(counter: count[int]) -> int:
+def _peek(counter: count[int]) -> int:
     # What it would say next. Counting with it is one step, whatever other threads do.
     return int(repr(counter)[len("count(") : -1])
 
 
-class MemoizedCoroutine(Memoized[_Given, _Result]):
+class MemoizedCoroutine(Memoized[_Params, _Result]):
     """The same of a coroutine function: `invalidate`, `refresh` and `invalidate_all` are awaited, too."""
 
     def __init__(
         self,
         cache: Cache[Any],
         function: Any,
-        arguments: Arguments,
-        plan: Plan,
-        space: Namespace[Any] | None = None,
+        key_builder: KeyBuilder,
+        policy: Policy,
+        namespace: Namespace[Any] | None = None,
     ) -> None:
-        super().__init__(cache, function, arguments, plan, space)
-        self._awaited = AsyncCache(cache)
-        self._awaited_space = None if space is None else space.awaited(self._awaited)
+        super().__init__(cache, function, key_builder, policy, namespace)
+        self._async_cache = AsyncCache(cache)
+        self._async_namespace = None if namespace is None else namespace.awaited(self._async_cache)
         _mark_coroutine_function(self)
 
-    def __call__(self, /, *given: _Given.args, **named: _Given.kwargs) -> Any:
+    def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
         """Return a coroutine for the result."""
-        return self._await(self._arguments.text(given, named), functools.partial(self._function, *given, **named))
+        return self._await(self._key_builder.text(args, kwargs), functools.partial(self._function, *args, **kwargs))
 
-    async def _path_awaited(self) -> str:
-        return "" if self._awaited_space is None else await self._awaited_space.path()
+    async def _async_path(self) -> str:
+        return "" if self._async_namespace is None else await self._async_namespace.path()
 
     async def _await(self, text: str, factory: functools.partial[Any]) -> Any:
-        key = await self._path_awaited() + text
+        key = await self._async_path() + text
         next(self._calls)
         try:
-            found = await self._awaited.get(key)
+            found = await self._async_cache.get(key)
         except (SerializationError, QuorumError):
             found = None
         if found is None or found[1] < 0:
             next(self._misses)
-        elif self._plan.is_plain:
+        elif self._policy.serves_any_hit:
             return found[0]
-        from ._compute.async_driver import OfTasks
+        from ._compute.async_driver import AsyncDriver
 
-        return handed_out(await resolve(OfTasks(self._awaited), key, factory, self._plan_of(key, factory), found))
+        return unwrap(await resolve(AsyncDriver(self._async_cache), key, factory, self._policy_of(key, factory), found))
 
-    async def invalidate(self, *given: _Given.args, **named: _Given.kwargs) -> bool:
+    async def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
         """See `Memoized.invalidate`."""
-        return await self._awaited.remove(await self._path_awaited() + self._arguments.text(given, named))
+        return await self._async_cache.remove(await self._async_path() + self._key_builder.text(args, kwargs))
 
     async def refresh(  # type: ignore[override]
-        self, *given: _Given.args, **named: _Given.kwargs
+        self, *args: _Params.args, **kwargs: _Params.kwargs
     ) -> Any:
         """See `Memoized.refresh`."""
-        from ._compute.async_driver import OfTasks
+        from ._compute.async_driver import AsyncDriver
 
-        factory = functools.partial(self._function, *given, **named)
-        key = await self._path_awaited() + self._arguments.text(given, named)
-        return handed_out(await renewed(OfTasks(self._awaited), key, factory, self._plan_of(key, factory)))
+        factory = functools.partial(self._function, *args, **kwargs)
+        key = await self._async_path() + self._key_builder.text(args, kwargs)
+        return unwrap(await recompute(AsyncDriver(self._async_cache), key, factory, self._policy_of(key, factory)))
 
     async def invalidate_all(self) -> int:
         """See `Memoized.invalidate_all`."""
-        before, path = self._cache.now(), await self._path_awaited()
-        await self._awaited.put(path + self._cleared, True, before, ttl=_CLEARED_SECONDS)
-        opening = path + self._arguments.opening
-        return await self._awaited.remove_many([key async for key in self._awaited if key.startswith(opening)], before)
+        before, path = self._cache.now(), await self._async_path()
+        await self._async_cache.put(path + self._cleared, True, before, ttl=_CLEARED_SECONDS)
+        prefix = path + self._key_builder.prefix
+        return await self._async_cache.remove_many(
+            [key async for key in self._async_cache if key.startswith(prefix)], before
+        )
 
 
 def _mark_coroutine_function(function: Any) -> None:
@@ -264,18 +266,18 @@ class BoundMemoized:
         if isinstance(memoized, MemoizedCoroutine):
             _mark_coroutine_function(self)
 
-    def __call__(self, /, *given: Any, **named: Any) -> Any:
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """See `Memoized`; and so all others."""
-        return self._memoized(self.__self__, *given, **named)
+        return self._memoized(self.__self__, *args, **kwargs)
 
-    def key_for(self, *given: Any, **named: Any) -> str:
-        return self._memoized.key_for(self.__self__, *given, **named)
+    def key_for(self, *args: Any, **kwargs: Any) -> str:
+        return self._memoized.key_for(self.__self__, *args, **kwargs)
 
-    def invalidate(self, *given: Any, **named: Any) -> Any:
-        return self._memoized.invalidate(self.__self__, *given, **named)
+    def invalidate(self, *args: Any, **kwargs: Any) -> Any:
+        return self._memoized.invalidate(self.__self__, *args, **kwargs)
 
-    def refresh(self, *given: Any, **named: Any) -> Any:
-        return self._memoized.refresh(self.__self__, *given, **named)
+    def refresh(self, *args: Any, **kwargs: Any) -> Any:
+        return self._memoized.refresh(self.__self__, *args, **kwargs)
 
     def invalidate_all(self) -> Any:
         return self._memoized.invalidate_all()
@@ -304,19 +306,19 @@ class _ClassMethod(classmethod):  # type: ignore[type-arg]
 
 def memoizer(
     cache: Cache[Any],
-    space: Namespace[Any] | None = None,
+    namespace: Namespace[Any] | None = None,
     *,
     key: Any = None,
     version: object = None,
     tags: Any = (),
-    **how: Any,
+    **kwargs: Any,
 ) -> Callable[[Any], Any]:
     """Return what `Cache.memoize` does; with a namespace, for its keys."""
     if key is not None and not callable(key):
         raise TypeError(f"key must be a function of the same arguments, not {type(key).__name__}; nothing was done")
-    plan = Plan.of(**how, tags=() if callable(tags) else tags)
+    policy = Policy.of(**kwargs, tags=() if callable(tags) else tags)
     tags_of = tags if callable(tags) else None
-    return lambda function: memoized(cache, function, version, key, plan, tags_of, space)
+    return lambda function: memoized(cache, function, version, key, policy, tags_of, namespace)
 
 
 def memoized(
@@ -324,14 +326,14 @@ def memoized(
     function: Any,
     version: object,
     key: Callable[..., object] | None,
-    plan: Plan,
+    policy: Policy,
     tags_of: Callable[..., Any] | None,
-    space: Namespace[Any] | None,
+    namespace: Namespace[Any] | None,
 ) -> Any:
     """Return the function with its results kept. Raises TypeError for what returns no result to keep."""
     if isinstance(function, (classmethod, staticmethod)):
         kind_of_method = _ClassMethod if isinstance(function, classmethod) else staticmethod
-        return kind_of_method(memoized(cache, function.__func__, version, key, plan, tags_of, space))
+        return kind_of_method(memoized(cache, function.__func__, version, key, policy, tags_of, namespace))
     if not callable(function):
         raise TypeError(
             f"memoize is for functions, not {type(function).__name__}: write @cache.memoize(ttl=60) above a def"
@@ -344,8 +346,8 @@ def memoized(
         raise TypeError(
             f"{function.__qualname__} is a generator, which can be read once: return a list to have it memoized"
         )
-    arguments = Arguments(function, version, key)
+    key_builder = KeyBuilder(function, version, key)
     kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized
-    kept = kind(cache, function, arguments, plan, space)
-    kept._tags_of = tags_of
-    return kept
+    wrapper = kind(cache, function, key_builder, policy, namespace)
+    wrapper._tags_of = tags_of
+    return wrapper

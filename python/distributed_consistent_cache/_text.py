@@ -27,12 +27,12 @@ def shown(text: str, *, keep: str = "") -> str:
     )
 
 
-def quoted(given: object) -> str:
+def quoted(value: object) -> str:
     """A key or an argument in a message: its `repr`, cut short."""
     short = reprlib.Repr()
     short.maxstring = short.maxother = WIDTH
     short.maxlevel = 1
-    return shown(short.repr(given))
+    return shown(short.repr(value))
 
 
 def without_passwords(text: str) -> str:

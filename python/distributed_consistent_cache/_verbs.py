@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 # Nothing is left to the first call: a fork while another thread imports leaves that module locked in the child.
 from ._compute import cas
-from ._compute.get_or_compute import handed_out, resolve
-from ._compute.policy import CLEARED, Plan, key_of_tag
-from ._compute.sync_driver import OfThreads, at_once
+from ._compute.get_or_compute import resolve, unwrap
+from ._compute.policy import CLEARED, Policy, tag_key
+from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, QuorumError, SerializationError
 from ._memoize import memoizer
 from .mapping import CacheMapping
@@ -79,9 +79,9 @@ def get_or_compute(
         found = None
     if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
         return found[0]
-    plan = Plan.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
-    answer = resolve(OfThreads(self), key, factory, plan, found)
-    return handed_out(at_once(answer))
+    policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
+    coroutine = resolve(SyncDriver(self), key, factory, policy, found)
+    return unwrap(run_sync(coroutine))
 
 
 def add(
@@ -97,7 +97,7 @@ def add(
     >>> cache.add("first", "Ada"), cache.add("first", "Bob")
     (True, False)
     """
-    return at_once(cas.add(OfThreads(self), key, value, ttl, write_quorum))
+    return run_sync(cas.add(SyncDriver(self), key, value, ttl, write_quorum))
 
 
 def replace(
@@ -111,7 +111,7 @@ def replace(
     >>> cache.replace("nobody", "Ada")
     False
     """
-    return at_once(cas.replace(OfThreads(self), key, value, ttl, write_quorum))
+    return run_sync(cas.replace(SyncDriver(self), key, value, ttl, write_quorum))
 
 
 def incr(
@@ -129,7 +129,7 @@ def incr(
     >>> cache.incr("visits:today"), cache.incr("visits:today", 10)
     (1, 11)
     """
-    return at_once(cas.incr(OfThreads(self), key, by, ttl, write_quorum))
+    return run_sync(cas.incr(SyncDriver(self), key, by, ttl, write_quorum))
 
 
 def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
@@ -143,7 +143,7 @@ def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quoru
     >>> cache.pop("job:1"), cache.pop("job:1")
     (('paint', 1), (None, -1))
     """
-    return at_once(cas.pop(OfThreads(self), key, default, write_quorum))
+    return run_sync(cas.pop(SyncDriver(self), key, default, write_quorum))
 
 
 def get_and_touch(self: Cache[Any], key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
@@ -201,14 +201,14 @@ def memoize(
     >>> square.invalidate(3)
     True
     """
-    how: dict[str, Any] = {
+    options: dict[str, Any] = {
         "ttl": ttl,
         "stale": stale,
         "refresh_ahead": refresh_ahead,
         "on_error": on_error,
         "timeout": timeout,
     }
-    return memoizer(self, key=key, version=version, jitter=jitter, negative_ttl=negative_ttl, tags=tags, **how)
+    return memoizer(self, key=key, version=version, jitter=jitter, negative_ttl=negative_ttl, tags=tags, **options)
 
 
 def clear_tag(self: Cache[Any], tag: str) -> None:
@@ -225,8 +225,8 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
     (None, (None, -1))
     """
     # It is refused only below the note of a clock that was far ahead.
-    if not self.put(key_of_tag(tag), CLEARED, ttl=math.inf):
-        self.replace(key_of_tag(tag), CLEARED, ttl=math.inf)
+    if not self.put(tag_key(tag), CLEARED, ttl=math.inf):
+        self.replace(tag_key(tag), CLEARED, ttl=math.inf)
 
 
 def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:
@@ -244,5 +244,5 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
     return CacheMapping(self, ttl)
 
 
-for _verb in (get_or_compute, memoize, mapping, clear_tag, add, replace, incr, pop, get_and_touch):
-    setattr(Cache, _verb.__name__, _verb)
+for _method in (get_or_compute, memoize, mapping, clear_tag, add, replace, incr, pop, get_and_touch):
+    setattr(Cache, _method.__name__, _method)

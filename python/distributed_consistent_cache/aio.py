@@ -13,8 +13,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
 from ._compute import cas
-from ._compute.get_or_compute import handed_out, resolve
-from ._compute.policy import CLEARED, Plan, key_of_tag
+from ._compute.get_or_compute import resolve, unwrap
+from ._compute.policy import CLEARED, Policy, tag_key
 from ._core import Cache, QuorumError, SerializationError, _Conversations
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import TypeVar as TypeVarWithDefault
 
-    from ._aio.loop_driver import Loops
+    from ._aio.loop_driver import LoopDrivers
     from ._core import (
         Explanation,
         Gauges,
@@ -44,23 +44,23 @@ else:
 
 _Default = TypeVar("_Default")
 _Result = TypeVar("_Result")
-_Given = ParamSpec("_Given")
+_Params = ParamSpec("_Params")
 
 # So many keys are looked up before other tasks have a turn.
 _KEYS_AT_ONCE = 1000
 
 
-async def _in_thread(call: Callable[_Given, _Result], *given: _Given.args, **named: _Given.kwargs) -> _Result:
+async def _in_thread(call: Callable[_Params, _Result], *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
     """Call what takes long in a thread, while other tasks go on."""
     from asyncio import to_thread
 
-    return await to_thread(call, *given, **named)
+    return await to_thread(call, *args, **kwargs)
 
 
-def _connecting(connect: Callable[_Given, Cache[Any]]) -> Callable[_Given, Coroutine[Any, Any, AsyncCache[Any]]]:
+def _connecting(connect: Callable[_Params, Cache[Any]]) -> Callable[_Params, Coroutine[Any, Any, AsyncCache[Any]]]:
     @functools.wraps(connect)
-    async def connecting(*given: _Given.args, **named: _Given.kwargs) -> AsyncCache[Any]:
-        return AsyncCache(await _in_thread(connect, *given, **named))
+    async def connecting(*args: _Params.args, **kwargs: _Params.kwargs) -> AsyncCache[Any]:
+        return AsyncCache(await _in_thread(connect, *args, **kwargs))
 
     connecting.__doc__ = f"See `Cache.{connect.__name__}`. Returns an AsyncCache."
     return connecting
@@ -94,7 +94,7 @@ class AsyncCache(Generic[_Value]):
     ({'name': 'Ada'}, 1)
     """
 
-    __slots__ = ("__weakref__", "_loops", "cache")
+    __slots__ = ("__weakref__", "_drivers", "cache")
 
     cache: Cache[_Value]
     """The cache itself."""
@@ -104,14 +104,14 @@ class AsyncCache(Generic[_Value]):
         if not isinstance(cache, Cache):
             raise TypeError(f"cache must be a Cache, not {type(cache).__name__}")
         self.cache = cache
-        self._loops: Loops | None = None
+        self._drivers: LoopDrivers | None = None
         # Who has no event loop need not load asyncio. But no verb is the first to import: see _verbs.py.
         from ._compute import async_driver  # noqa: F401
 
         if _Conversations.are_for(cache):
-            from ._aio.loop_driver import loops_of
+            from ._aio.loop_driver import drivers_of
 
-            self._loops = loops_of(cache)
+            self._drivers = drivers_of(cache)
 
     connect = staticmethod(_connecting(Cache.connect))
     local = staticmethod(_connecting(Cache.local))
@@ -129,10 +129,10 @@ class AsyncCache(Generic[_Value]):
     async def get(self, key: str, default: Any = None, *, read_quorum: _Quorum | None = None) -> tuple[Any, int]:
         """See `Cache.get`."""
         found = self.cache._get_here(key, default, read_quorum)
-        if found is not None or self._loops is None:
+        if found is not None or self._drivers is None:
             return found
-        here = self._loops.here()
-        return await here.end(here.native.get(self.cache, key, default, read_quorum))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.get(self.cache, key, default, read_quorum))
 
     async def put(
         self,
@@ -144,17 +144,17 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> bool:
         """See `Cache.put`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.put(key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
-        here = self._loops.here()
-        return await here.end(here.native.put(self.cache, key, value, timestamp, ttl, write_quorum))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.put(self.cache, key, value, timestamp, ttl, write_quorum))
 
     async def remove(self, key: str, timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.remove`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.remove(key, timestamp, write_quorum=write_quorum)
-        here = self._loops.here()
-        return await here.end(here.native.remove(self.cache, key, timestamp, write_quorum))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.remove(self.cache, key, timestamp, write_quorum))
 
     async def get_or_compute(
         self,
@@ -183,24 +183,24 @@ class AsyncCache(Generic[_Value]):
             return found[0]
         from ._compute import async_driver
 
-        plan = Plan.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
-        value: _Value = handed_out(await resolve(async_driver.OfTasks(self), key, factory, plan, found))
+        policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
+        value: _Value = unwrap(await resolve(async_driver.AsyncDriver(self), key, factory, policy, found))
         return value
 
-    def memoize(self, **how: Any) -> Callable[[Any], Any]:
+    def memoize(self, **kwargs: Any) -> Callable[[Any], Any]:
         """See `Cache.memoize`, which is for coroutine functions, too."""
-        return self.cache.memoize(**how)
+        return self.cache.memoize(**kwargs)
 
     async def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache._lease_fill(key, holder, ms)
-        here = self._loops.here()
-        return await here.end(here.native.lease_fill(self.cache, key, holder, ms))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.lease_fill(self.cache, key, holder, ms))
 
     async def _put_tagged(
         self, key: str, value: _Value, timestamp: int, ttl: float | None, tags: list[tuple[str, int]]
     ) -> bool:
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache._put_tagged(key, value, timestamp, ttl, tags)
         # What was computed took longer than a thread does.
         return await _in_thread(self.cache._put_tagged, key, value, timestamp, ttl, tags)
@@ -208,8 +208,8 @@ class AsyncCache(Generic[_Value]):
     async def clear_tag(self, tag: str) -> None:
         """See `Cache.clear_tag`."""
         note: Any = CLEARED
-        if not await self.put(key_of_tag(tag), note, ttl=math.inf):
-            await self.replace(key_of_tag(tag), note, ttl=math.inf)
+        if not await self.put(tag_key(tag), note, ttl=math.inf):
+            await self.replace(tag_key(tag), note, ttl=math.inf)
 
     if TYPE_CHECKING:
         # Added by namespace.py, which builds on this class.
@@ -226,17 +226,17 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> bool:
         """See `Cache.compare_and_put`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=write_quorum)
-        here = self._loops.here()
-        return await here.end(here.native.compare_and_put(self.cache, key, value, expected, ttl, write_quorum))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.compare_and_put(self.cache, key, value, expected, ttl, write_quorum))
 
     async def compare_and_remove(self, key: str, expected: _Int, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.compare_and_remove`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.compare_and_remove(key, expected, write_quorum=write_quorum)
-        here = self._loops.here()
-        return await here.end(here.native.compare_and_remove(self.cache, key, expected, write_quorum))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.compare_and_remove(self.cache, key, expected, write_quorum))
 
     async def add(
         self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
@@ -244,7 +244,7 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.add`."""
         from ._compute import async_driver
 
-        return await cas.add(async_driver.OfTasks(self), key, value, ttl, write_quorum)
+        return await cas.add(async_driver.AsyncDriver(self), key, value, ttl, write_quorum)
 
     async def replace(
         self, key: str, value: _Value, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
@@ -252,7 +252,7 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.replace`."""
         from ._compute import async_driver
 
-        return await cas.replace(async_driver.OfTasks(self), key, value, ttl, write_quorum)
+        return await cas.replace(async_driver.AsyncDriver(self), key, value, ttl, write_quorum)
 
     async def incr(
         self, key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
@@ -260,13 +260,13 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.incr`."""
         from ._compute import async_driver
 
-        return await cas.incr(async_driver.OfTasks(self), key, by, ttl, write_quorum)
+        return await cas.incr(async_driver.AsyncDriver(self), key, by, ttl, write_quorum)
 
     async def pop(self, key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
         """See `Cache.pop`."""
         from ._compute import async_driver
 
-        found: tuple[Any, int] = await cas.pop(async_driver.OfTasks(self), key, default, write_quorum)
+        found: tuple[Any, int] = await cas.pop(async_driver.AsyncDriver(self), key, default, write_quorum)
         return found
 
     async def get_and_touch(self, key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
@@ -278,24 +278,24 @@ class AsyncCache(Generic[_Value]):
 
     async def touch(self, key: str, ttl: _Seconds | None) -> bool:
         """See `Cache.touch`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.touch(key, ttl)
-        here = self._loops.here()
-        return await here.end(here.native.touch(self.cache, key, ttl))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.touch(self.cache, key, ttl))
 
     async def ttl(self, key: str) -> float | None:
         """See `Cache.ttl`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.ttl(key)
-        here = self._loops.here()
-        return await here.end(here.native.ttl(self.cache, key))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.ttl(self.cache, key))
 
     async def contains(self, key: str) -> bool:
         """Return whether `get` would find the key. It does not count as a use."""
-        if self._loops is None:
+        if self._drivers is None:
             return key in self.cache
-        here = self._loops.here()
-        return await here.end(here.native.contains(self.cache, key))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.contains(self.cache, key))
 
     @overload
     async def get_many(
@@ -307,10 +307,10 @@ class AsyncCache(Generic[_Value]):
     ) -> dict[str, tuple[_Value | SerializationError, int]]: ...
     async def get_many(self, keys: Iterable[str], *, on_error: Any = "raise", read_quorum: Any = None) -> Any:
         """See `Cache.get_many`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.get_many(keys, on_error=on_error, read_quorum=read_quorum)
-        here = self._loops.here()
-        return await here.end(here.native.get_many(self.cache, keys, on_error, read_quorum))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.get_many(self.cache, keys, on_error, read_quorum))
 
     async def put_many(
         self,
@@ -321,19 +321,19 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> list[str]:
         """See `Cache.put_many`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.put_many(items, timestamp, ttl=ttl, write_quorum=write_quorum)
-        here = self._loops.here()
-        return await here.end(here.native.put_many(self.cache, items, timestamp, ttl, write_quorum))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.put_many(self.cache, items, timestamp, ttl, write_quorum))
 
     async def remove_many(
         self, keys: Iterable[str], timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None
     ) -> int:
         """See `Cache.remove_many`."""
-        if self._loops is None:
+        if self._drivers is None:
             return self.cache.remove_many(keys, timestamp, write_quorum=write_quorum)
-        here = self._loops.here()
-        return await here.end(here.native.remove_many(self.cache, keys, timestamp, write_quorum))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.remove_many(self.cache, keys, timestamp, write_quorum))
 
     async def clear(self, timestamp: _Int | None = None) -> int | None:
         """See `Cache.clear`."""
@@ -380,8 +380,8 @@ class AsyncCache(Generic[_Value]):
     async def close(self) -> None:
         """See `Cache.close`: it ends the `Cache` itself, for all who use it."""
         await _in_thread(self.cache.close)
-        if self._loops is not None:
-            self._loops.leave()
+        if self._drivers is not None:
+            self._drivers.detach()
 
     async def __aenter__(self) -> Self:
         self.cache.__enter__()

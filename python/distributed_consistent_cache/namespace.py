@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from uuid import uuid4
 
 from . import _verbs  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
-from ._compute.singleflight import flights_of
+from ._compute.singleflight import singleflight_of
 from ._core import Cache, CacheError, ClosedError, SerializationError
 from ._memoize import memoizer
 from .aio import AsyncCache
@@ -27,21 +27,21 @@ if TYPE_CHECKING:
 _Value = TypeVar("_Value")
 
 # What has a key as its first argument, and says nothing of it.
-_OF_ONE_KEY: Final = (
+_SINGLE_KEY_METHODS: Final = (
     *("get", "put", "remove", "touch", "ttl", "get_or_compute", "add", "replace", "incr", "pop", "get_and_touch"),
     *("compare_and_put", "compare_and_remove", "explain"),
 )
 _READS: Final = {"get", "ttl", "explain"}
 
 
-def _fresh() -> str:
+def _new_generation() -> str:
     return uuid4().hex[:16]
 
 
-class _Space:
+class _NamespaceBase:
     """What a namespace is, for threads and for tasks."""
 
-    __slots__ = ("__weakref__", "_at", "cache", "name")
+    __slots__ = ("__weakref__", "_generation_key", "cache", "name")
 
     def __init__(self, cache: Any, name: str) -> None:
         """cache: whose keys they are. name: of the namespace. Raises TypeError or ValueError for a bad name."""
@@ -49,7 +49,7 @@ class _Space:
             raise TypeError(f"name must be a str, not {type(name).__name__}")
         if not name:
             raise ValueError("a namespace needs a name")
-        self.cache, self.name, self._at = cache, name, f"dcc:namespace:{name}"
+        self.cache, self.name, self._generation_key = cache, name, f"dcc:namespace:{name}"
 
     def _prefix(self, generation: object) -> str:
         return f"{self.name}:{generation}:"
@@ -57,56 +57,56 @@ class _Space:
     def _root(self) -> Any:
         """Return the `Cache` that it is a part of."""
         cache = self.cache
-        while isinstance(cache, (_Space, AsyncCache)):
+        while isinstance(cache, (_NamespaceBase, AsyncCache)):
             cache = cache.cache
         return cache
 
-    def _place(self) -> str:
+    def _full_generation_key(self) -> str:
         outer = self.cache
-        return (outer._place() if isinstance(outer, _Space) else "") + self._at
+        return (outer._full_generation_key() if isinstance(outer, _NamespaceBase) else "") + self._generation_key
 
-    def _fresh(self) -> str:
+    def _pending_generation(self) -> str:
         """Return a generation for a namespace that has none: for all who ask until it is kept, the same."""
-        return flights_of(self._root()).generations.setdefault(self._place(), _fresh())
+        return singleflight_of(self._root()).generations.setdefault(self._full_generation_key(), _new_generation())
 
-    def _forget_fresh(self) -> None:
-        flights_of(self._root()).generations.pop(self._place(), None)
+    def _drop_pending_generation(self) -> None:
+        singleflight_of(self._root()).generations.pop(self._full_generation_key(), None)
 
     def clear_tag(self, tag: str) -> Any:
         """See `Cache.clear_tag`: a tag is the same in all namespaces."""
         return self.cache.clear_tag(tag)
 
-    def _of_threads(self) -> Any:
+    def _as_sync(self) -> Any:
         outer = self.cache
-        return Namespace(outer._of_threads() if isinstance(outer, _Space) else self._root(), self.name)
+        return Namespace(outer._as_sync() if isinstance(outer, _NamespaceBase) else self._root(), self.name)
 
-    def memoize(self, **how: Any) -> Callable[[Any], Any]:
+    def memoize(self, **kwargs: Any) -> Callable[[Any], Any]:
         """See `Cache.memoize`."""
-        return memoizer(self._root(), self._of_threads(), **how)
+        return memoizer(self._root(), self._as_sync(), **kwargs)
 
     def __repr__(self) -> str:
         return f"<{self.name!r} of {self.cache!r}>"
 
 
-def _named(prefix: str, key: Any) -> Any:
+def _prefixed(prefix: str, key: Any) -> Any:
     # The cache says what is wrong with other keys.
     return prefix + key if isinstance(key, str) else key
 
 
-def _keys_named(prefix: str, keys: Any) -> Any:
+def _prefixed_keys(prefix: str, keys: Any) -> Any:
     # One text is not many keys: the cache says so.
-    return keys if isinstance(keys, (str, bytes)) else (_named(prefix, key) for key in keys)
+    return keys if isinstance(keys, (str, bytes)) else (_prefixed(prefix, key) for key in keys)
 
 
-def _items_named(prefix: str, items: Any) -> Any:
+def _prefixed_items(prefix: str, items: Any) -> Any:
     if isinstance(items, (str, bytes)):
         return items
     pairs = items.items() if hasattr(items, "items") else items
     # The cache says what is wrong with other items.
-    return ((_named(prefix, item[0]), *item[1:]) if isinstance(item, tuple) and item else item for item in pairs)
+    return ((_prefixed(prefix, item[0]), *item[1:]) if isinstance(item, tuple) and item else item for item in pairs)
 
 
-class _OfThreads(_Space):
+class _SyncNamespace(_NamespaceBase):
     __slots__ = ()
 
     def prefix(self, *, only_reads: bool = False) -> str:
@@ -115,40 +115,40 @@ class _OfThreads(_Space):
         If the note of that was signed with a key that is dropped, it is cleared; who only reads has SerializationError.
         """
         try:
-            generation, timestamp = self.cache.get(self._at)
+            generation, timestamp = self.cache.get(self._generation_key)
         except SerializationError:
             if only_reads:
                 raise
             self.clear()
-            generation, timestamp = self.cache.get(self._at)
+            generation, timestamp = self.cache.get(self._generation_key)
         if timestamp < 0:
-            generation = self._fresh()
+            generation = self._pending_generation()
             try:
-                if not self.cache.add(self._at, generation, ttl=math.inf):
-                    generation = self.cache.get(self._at, generation)[0]
+                if not self.cache.add(self._generation_key, generation, ttl=math.inf):
+                    generation = self.cache.get(self._generation_key, generation)[0]
             except ClosedError:
                 raise
             except CacheError:
                 # It stays the same until somebody can keep it.
                 return self._prefix(generation)
-            self._forget_fresh()
+            self._drop_pending_generation()
         return self._prefix(generation)
 
-    def get_many(self, keys: Iterable[str], **how: Any) -> dict[str, Any]:
+    def get_many(self, keys: Iterable[str], **kwargs: Any) -> dict[str, Any]:
         """See `Cache.get_many`."""
         prefix = self.prefix(only_reads=True)
-        found = self.cache.get_many(_keys_named(prefix, keys), **how)
+        found = self.cache.get_many(_prefixed_keys(prefix, keys), **kwargs)
         return {key[len(prefix) :]: value for key, value in found.items()}
 
-    def put_many(self, items: Any, timestamp: Any = None, **how: Any) -> list[str]:
+    def put_many(self, items: Any, timestamp: Any = None, **kwargs: Any) -> list[str]:
         """See `Cache.put_many`."""
         prefix = self.prefix()
-        return [key[len(prefix) :] for key in self.cache.put_many(_items_named(prefix, items), timestamp, **how)]
+        return [key[len(prefix) :] for key in self.cache.put_many(_prefixed_items(prefix, items), timestamp, **kwargs)]
 
-    def remove_many(self, keys: Iterable[str], timestamp: Any = None, **how: Any) -> int:
+    def remove_many(self, keys: Iterable[str], timestamp: Any = None, **kwargs: Any) -> int:
         """See `Cache.remove_many`."""
         prefix = self.prefix()
-        removed: int = self.cache.remove_many(_keys_named(prefix, keys), timestamp, **how)
+        removed: int = self.cache.remove_many(_prefixed_keys(prefix, keys), timestamp, **kwargs)
         return removed
 
     def clear(self, timestamp: Any = None) -> int | None:
@@ -156,17 +156,17 @@ class _OfThreads(_Space):
         if timestamp is not None:
             return self.remove_many(iter(self), timestamp)
         # It is refused only below the note of a clock that was far ahead.
-        if not self.cache.put(self._at, _fresh(), ttl=math.inf):
-            self.cache.replace(self._at, _fresh(), ttl=math.inf)
+        if not self.cache.put(self._generation_key, _new_generation(), ttl=math.inf):
+            self.cache.replace(self._generation_key, _new_generation(), ttl=math.inf)
         return None
 
     def path(self) -> str:
         """Return the same as the keys of the cache itself begin."""
-        return (self.cache.path() if isinstance(self.cache, _OfThreads) else "") + self.prefix()
+        return (self.cache.path() if isinstance(self.cache, _SyncNamespace) else "") + self.prefix()
 
     def awaited(self, cache: Any) -> Any:
         """Return the same for tasks, of this `AsyncCache`."""
-        outer = self.cache.awaited(cache) if isinstance(self.cache, _OfThreads) else cache
+        outer = self.cache.awaited(cache) if isinstance(self.cache, _SyncNamespace) else cache
         return AsyncNamespace(outer, self.name)
 
     def mapping(self, *, ttl: Any = None) -> Any:
@@ -183,7 +183,7 @@ class _OfThreads(_Space):
         return now
 
     def __contains__(self, key: object) -> bool:
-        return _named(self.prefix(only_reads=True), key) in self.cache
+        return _prefixed(self.prefix(only_reads=True), key) in self.cache
 
     def __iter__(self) -> Iterator[str]:
         prefix = self.prefix(only_reads=True)
@@ -196,59 +196,61 @@ class _OfThreads(_Space):
         return True
 
 
-class _OfTasks(_Space):
+class _AsyncNamespace(_NamespaceBase):
     __slots__ = ()
 
     async def prefix(self, *, only_reads: bool = False) -> str:
         """See `Namespace.prefix`."""
         try:
-            generation, timestamp = await self.cache.get(self._at)
+            generation, timestamp = await self.cache.get(self._generation_key)
         except SerializationError:
             if only_reads:
                 raise
             await self.clear()
-            generation, timestamp = await self.cache.get(self._at)
+            generation, timestamp = await self.cache.get(self._generation_key)
         if timestamp < 0:
-            generation = self._fresh()
+            generation = self._pending_generation()
             try:
-                if not await self.cache.add(self._at, generation, ttl=math.inf):
-                    generation = (await self.cache.get(self._at, generation))[0]
+                if not await self.cache.add(self._generation_key, generation, ttl=math.inf):
+                    generation = (await self.cache.get(self._generation_key, generation))[0]
             except ClosedError:
                 raise
             except CacheError:
                 return self._prefix(generation)
-            self._forget_fresh()
+            self._drop_pending_generation()
         return self._prefix(generation)
 
-    async def get_many(self, keys: Iterable[str], **how: Any) -> dict[str, Any]:
+    async def get_many(self, keys: Iterable[str], **kwargs: Any) -> dict[str, Any]:
         """See `Cache.get_many`."""
         prefix = await self.prefix(only_reads=True)
-        found = await self.cache.get_many(_keys_named(prefix, keys), **how)
+        found = await self.cache.get_many(_prefixed_keys(prefix, keys), **kwargs)
         return {key[len(prefix) :]: value for key, value in found.items()}
 
-    async def put_many(self, items: Mapping[str, Any] | Iterable[Any], timestamp: Any = None, **how: Any) -> list[str]:
+    async def put_many(
+        self, items: Mapping[str, Any] | Iterable[Any], timestamp: Any = None, **kwargs: Any
+    ) -> list[str]:
         """See `Cache.put_many`."""
         prefix = await self.prefix()
-        refused = await self.cache.put_many(_items_named(prefix, items), timestamp, **how)
+        refused = await self.cache.put_many(_prefixed_items(prefix, items), timestamp, **kwargs)
         return [key[len(prefix) :] for key in refused]
 
-    async def remove_many(self, keys: Iterable[str], timestamp: Any = None, **how: Any) -> int:
+    async def remove_many(self, keys: Iterable[str], timestamp: Any = None, **kwargs: Any) -> int:
         """See `Cache.remove_many`."""
         prefix = await self.prefix()
-        removed: int = await self.cache.remove_many(_keys_named(prefix, keys), timestamp, **how)
+        removed: int = await self.cache.remove_many(_prefixed_keys(prefix, keys), timestamp, **kwargs)
         return removed
 
     async def clear(self, timestamp: Any = None) -> int | None:
         """See `Namespace.clear`."""
         if timestamp is not None:
             return await self.remove_many([key async for key in self], timestamp)
-        if not await self.cache.put(self._at, _fresh(), ttl=math.inf):
-            await self.cache.replace(self._at, _fresh(), ttl=math.inf)
+        if not await self.cache.put(self._generation_key, _new_generation(), ttl=math.inf):
+            await self.cache.replace(self._generation_key, _new_generation(), ttl=math.inf)
         return None
 
     async def path(self) -> str:
         """See `Namespace.path`."""
-        outer = await self.cache.path() if isinstance(self.cache, _OfTasks) else ""
+        outer = await self.cache.path() if isinstance(self.cache, _AsyncNamespace) else ""
         return f"{outer}{await self.prefix()}"
 
     def namespace(self, name: str) -> Any:
@@ -257,7 +259,7 @@ class _OfTasks(_Space):
 
     async def contains(self, key: str) -> bool:
         """See `AsyncCache.contains`."""
-        there: bool = await self.cache.contains(_named(await self.prefix(only_reads=True), key))
+        there: bool = await self.cache.contains(_prefixed(await self.prefix(only_reads=True), key))
         return there
 
     async def count(self) -> int:
@@ -271,33 +273,33 @@ class _OfTasks(_Space):
                 yield key[len(prefix) :]
 
 
-def _verb_of_threads(verb: Any) -> Any:
-    name = verb.__name__
+def _sync_method(method: Any) -> Any:
+    name = method.__name__
 
-    @functools.wraps(verb, assigned=("__name__", "__doc__"))
-    def call(self: _OfThreads, key: str, *given: Any, **named: Any) -> Any:
-        return getattr(self.cache, name)(_named(self.prefix(only_reads=name in _READS), key), *given, **named)
+    @functools.wraps(method, assigned=("__name__", "__doc__"))
+    def call(self: _SyncNamespace, key: str, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self.cache, name)(_prefixed(self.prefix(only_reads=name in _READS), key), *args, **kwargs)
 
-    call.__signature__ = inspect.signature(verb)  # type: ignore[attr-defined]
+    call.__signature__ = inspect.signature(method)  # type: ignore[attr-defined]
     return call
 
 
-def _verb_of_tasks(verb: Any) -> Any:
-    name = verb.__name__
+def _async_method(method: Any) -> Any:
+    name = method.__name__
 
-    @functools.wraps(verb, assigned=("__name__", "__doc__"))
-    async def call(self: _OfTasks, key: str, *given: Any, **named: Any) -> Any:
+    @functools.wraps(method, assigned=("__name__", "__doc__"))
+    async def call(self: _AsyncNamespace, key: str, *args: Any, **kwargs: Any) -> Any:
         return await getattr(self.cache, name)(
-            _named(await self.prefix(only_reads=name in _READS), key), *given, **named
+            _prefixed(await self.prefix(only_reads=name in _READS), key), *args, **kwargs
         )
 
-    call.__signature__ = inspect.signature(verb)  # type: ignore[attr-defined]
+    call.__signature__ = inspect.signature(method)  # type: ignore[attr-defined]
     return call
 
 
-for _name in _OF_ONE_KEY:
-    setattr(_OfThreads, _name, _verb_of_threads(getattr(Cache, _name)))
-    setattr(_OfTasks, _name, _verb_of_tasks(getattr(AsyncCache, _name)))
+for _name in _SINGLE_KEY_METHODS:
+    setattr(_SyncNamespace, _name, _sync_method(getattr(Cache, _name)))
+    setattr(_AsyncNamespace, _name, _async_method(getattr(AsyncCache, _name)))
 
 
 if TYPE_CHECKING:
@@ -307,27 +309,27 @@ if TYPE_CHECKING:
 
         def __init__(self, cache: Any, name: str) -> None: ...
         def prefix(self) -> str:
-            """See `_OfThreads`."""
+            """See `_SyncNamespace`."""
 
         def path(self) -> str:
-            """See `_OfThreads`."""
+            """See `_SyncNamespace`."""
 
         def awaited(self, cache: AsyncCache[Any]) -> AsyncNamespace[Any]:
-            """See `_OfThreads`."""
+            """See `_SyncNamespace`."""
 
     class AsyncNamespace(AsyncCache[_Value]):
         """See below."""
 
         def __init__(self, cache: Any, name: str) -> None: ...
         async def prefix(self) -> str:
-            """See `_OfTasks`."""
+            """See `_AsyncNamespace`."""
 
         async def path(self) -> str:
-            """See `_OfTasks`."""
+            """See `_AsyncNamespace`."""
 
 else:
 
-    class Namespace(_OfThreads, Generic[_Value]):
+    class Namespace(_SyncNamespace, Generic[_Value]):
         """Keys of a cache under a name of their own, as `Cache.namespace` returns them.
 
         It has the verbs of a `Cache` for entries. `clear` is one write,
@@ -337,7 +339,7 @@ else:
 
         __slots__ = ()
 
-    class AsyncNamespace(_OfTasks, Generic[_Value]):
+    class AsyncNamespace(_AsyncNamespace, Generic[_Value]):
         """The same for asyncio, as `AsyncCache.namespace` returns it."""
 
         __slots__ = ()

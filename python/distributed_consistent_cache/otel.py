@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from opentelemetry import metrics, trace
 from opentelemetry.metrics import CallbackOptions, Observation
 
-from ._compute.singleflight import flights_of
+from ._compute.singleflight import singleflight_of
 from ._core import CacheError, __version__
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _SCOPE: Final = "distributed_consistent_cache"
 # The instruments of one collection are read one after the other.
-_SAME_SECONDS: Final = 0.5
+_STATS_CACHE_SECONDS: Final = 0.5
 
 # An attribute, and the counter of `Stats` for each of its values.
 _REQUESTS: Final = {
@@ -46,7 +46,7 @@ _FILLS: Final = {
 }
 
 
-class _Watched:
+class _CachedStats:
     """A cache whose statistics are read at most twice a second, and which is not kept alive."""
 
     def __init__(self, cache: Cache[Any]) -> None:
@@ -63,7 +63,7 @@ class _Watched:
                 self._stats = None if cache is None else cache.stats()
             except CacheError:
                 self._stats = None
-            self._until = now + _SAME_SECONDS
+            self._until = now + _STATS_CACHE_SECONDS
         return self._stats
 
 
@@ -85,7 +85,7 @@ def instrument(
     (`cache.result`), cache.evictions, cache.entry.count, cache.memory.usage
     and cache.memory.limit in bytes. Call it once for a cache.
     """
-    watched, meter = _Watched(cache), metrics.get_meter(_SCOPE, __version__, meter_provider)
+    watched, meter = _CachedStats(cache), metrics.get_meter(_SCOPE, __version__, meter_provider)
 
     def observe(read: Callable[[Stats], Iterable[tuple[int, dict[str, str]]]]) -> Any:
         def callback(_: CallbackOptions) -> Iterable[Observation]:
@@ -115,6 +115,6 @@ def instrument(
     meter.create_observable_up_down_counter("cache.memory.limit", total("bytes_max"), "By", "Bytes that may be used")
     if spans:
         tracer = trace.get_tracer(_SCOPE, __version__, tracer_provider)
-        flights_of(cache).span = lambda key: tracer.start_as_current_span(
+        singleflight_of(cache).span = lambda key: tracer.start_as_current_span(
             "cache.compute", attributes={"cache.name": name, "cache.key": key}
         )

@@ -2,7 +2,7 @@
 
 from inspect import signature
 
-from distributed_consistent_cache._aio.thread_fallback import Verbs
+from distributed_consistent_cache._aio.thread_fallback import ThreadedCalls
 from distributed_consistent_cache._core import _Conversations
 
 NO_VERBS = {"are_for", "are_here", "fileno", "leave", "turn"}
@@ -15,4 +15,4 @@ def arguments(kind: type) -> dict[str, list[str]]:
 
 
 def test_threads_have_the_verbs_of_a_loop_with_the_same_arguments() -> None:
-    assert arguments(Verbs) == arguments(_Conversations)
+    assert arguments(ThreadedCalls) == arguments(_Conversations)

@@ -19,7 +19,7 @@ needs_server = outside.needs("server")
 def setting(name: str, what: str) -> str:
     """What the server of a name says of how it is set up."""
     with Cache.local(name) as cache:
-        told = supervisor.ask(Path(cache.servers()[0].address.removeprefix("unix://")), "INFO")
+        told = supervisor.send_command(Path(cache.servers()[0].address.removeprefix("unix://")), "INFO")
     return dict(line.split(":", 1) for line in (told or "").splitlines() if ":" in line)[what]
 
 

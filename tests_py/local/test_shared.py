@@ -28,7 +28,7 @@ def socket_of(name: str) -> Path:
 
 def pid_of_server(name: str) -> int:
     """The process of a server; 0 if none answers."""
-    told = supervisor.ask(socket_of(name), "INFO server") or ""
+    told = supervisor.send_command(socket_of(name), "INFO server") or ""
     return next((int(line.split(":")[1]) for line in told.splitlines() if line.startswith("process_id:")), 0)
 
 
@@ -192,7 +192,7 @@ def test_a_wrong_option_starts_no_server() -> None:
     for options, error in wrong:
         with pytest.raises(error):
             Cache.local("wrong", **options)
-    assert not supervisor.answers(socket_of("wrong"))
+    assert not supervisor.is_ready(socket_of("wrong"))
 
 
 def test_what_the_workers_of_a_host_miss_at_once_is_computed_once() -> None:

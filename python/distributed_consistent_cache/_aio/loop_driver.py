@@ -1,10 +1,9 @@
-"""What the tasks of an event loop and the servers of a cache have to say to each other.
+"""Drives the server requests of an `AsyncCache` from the event loop, without a thread.
 
-task  begins a conversation, and sleeps               loop  watches one descriptor, which stands for all connections
- ^                                                     |
- +---- is woken when its answer is there  <--  a turn: sends what tasks have left, reads what has arrived
+A task starts a request and sleeps. The loop watches one file descriptor that stands for all connections. Each poll
+sends the queued requests, reads the replies, and wakes the tasks whose replies have arrived.
 
-A loop has connections of its own, and no thread. They end with it, and with the cache.
+Each loop has its own connections. They close with the loop or with the cache.
 """
 
 from __future__ import annotations
@@ -18,109 +17,108 @@ from typing import Any, TypeVar, cast
 from .._core import Cache, _Answer, _Conversations
 
 if sys.platform == "win32":
-    from .thread_fallback import InThreads
+    from .thread_fallback import ThreadFallback
 
 _Result = TypeVar("_Result")
 
 
-class Conversations:
-    """Those of one event loop with the servers of one cache. The loop keeps them, for as long as it is open."""
+class LoopDriver:
+    """The requests of one event loop to the servers of one cache. The loop keeps it alive until it closes."""
 
     def __init__(self, loop: AbstractEventLoop) -> None:
-        """For this loop, which runs."""
+        """loop: the running event loop."""
         self.native = _Conversations()
         self.loop = weakref.ref(loop)
-        # Tasks, by the numbers of their answers.
-        self._sleeping: dict[int, Future[None]] = {}
-        self._is_turn_due = self._is_timed = self._is_ending = False
-        loop.add_reader(self.native.fileno(), self._turn)
+        # The futures of the waiting tasks, by request number.
+        self._waiting: dict[int, Future[None]] = {}
+        self._is_poll_scheduled = self._is_timer_set = self._is_detaching = False
+        loop.add_reader(self.native.fileno(), self._poll)
 
-    async def end(self, answer: _Answer[_Result]) -> _Result:
-        """Return what a call came to, as soon as it is there."""
+    async def wait(self, answer: _Answer[_Result]) -> _Result:
+        """Wait for a request to finish, and return its result."""
         while True:
             if answer.number is not None:
-                await self._until_there(answer.number)
+                await self._wait_for_reply(answer.number)
             result = answer.take()
             if not isinstance(result, _Answer):
                 return result
-            # Of many entries some are done.
+            # A bulk call has finished one batch; wait for the next.
             answer = result
 
-    async def _until_there(self, number: int) -> None:
+    async def _wait_for_reply(self, number: int) -> None:
         loop = self.loop()
-        assert loop is not None, "it runs"
-        if not self._is_turn_due:
-            # What other tasks begin until then leaves together with this.
-            self._is_turn_due = True
-            loop.call_soon(self._turn)
-        self._sleeping[number] = future = loop.create_future()
+        assert loop is not None, "the loop is running"
+        if not self._is_poll_scheduled:
+            # Requests that other tasks start before the poll are pipelined with this one.
+            self._is_poll_scheduled = True
+            loop.call_soon(self._poll)
+        self._waiting[number] = future = loop.create_future()
         try:
             await future
         except BaseException:
-            self._sleeping.pop(number, None)
+            self._waiting.pop(number, None)
             self.native.leave(number)
             raise
 
-    def _turn(self) -> None:
-        self._is_turn_due = False
+    def _poll(self) -> None:
+        self._is_poll_scheduled = False
         answered, due = self.native.turn()
         for number in answered:
-            future = self._sleeping.pop(number, None)
+            future = self._waiting.pop(number, None)
             if future is not None and not future.done():
                 future.set_result(None)
-        if due is not None and not self._is_timed:
-            self._is_timed = True
-            get_running_loop().call_later(due, self._turn_in_time)
-        if self._is_ending:
-            self.leave()
+        if due is not None and not self._is_timer_set:
+            self._is_timer_set = True
+            get_running_loop().call_later(due, self._poll_on_timer)
+        if self._is_detaching:
+            self.detach()
 
-    def _turn_in_time(self) -> None:
-        self._is_timed = False
-        self._turn()
+    def _poll_on_timer(self) -> None:
+        self._is_timer_set = False
+        self._poll()
 
-    def leave(self) -> None:
-        """Have the loop forget them, as soon as no task sleeps."""
-        self._is_ending = True
+    def detach(self) -> None:
+        """Unregister from the loop as soon as no task is waiting."""
+        self._is_detaching = True
         loop = self.loop()
-        if not self._sleeping and loop is not None:
+        if not self._waiting and loop is not None:
             loop.remove_reader(self.native.fileno())
 
 
-class Loops:
-    """The event loops in which a cache is used."""
+class LoopDrivers:
+    """The drivers of one cache: one for each event loop that uses it."""
 
     def __init__(self) -> None:
-        """None yet."""
-        # By the ids of the loops.
-        self._all: weakref.WeakValueDictionary[int, Conversations] = weakref.WeakValueDictionary()
+        # By `id()` of the loop.
+        self._by_loop: weakref.WeakValueDictionary[int, LoopDriver] = weakref.WeakValueDictionary()
 
-    def here(self) -> Conversations:
-        """Return the conversations of the loop that runs."""
+    def current(self) -> LoopDriver:
+        """Return the driver of the running loop, creating it on first use."""
         loop = get_running_loop()
-        known = self._all.get(id(loop))
-        if known is None or known.loop() is not loop or not known.native.are_here:
-            known = self._all[id(loop)] = Conversations(loop)
-        return known
+        driver = self._by_loop.get(id(loop))
+        if driver is None or driver.loop() is not loop or not driver.native.are_here:
+            driver = self._by_loop[id(loop)] = LoopDriver(loop)
+        return driver
 
-    def leave(self) -> None:
-        """Have all loops forget the cache."""
-        for known in list(self._all.values()):
-            loop = known.loop()
-            if loop is not None and known.native.are_here:
-                # It may be closed.
+    def detach(self) -> None:
+        """Unregister from all loops."""
+        for driver in list(self._by_loop.values()):
+            loop = driver.loop()
+            if loop is not None and driver.native.are_here:
+                # The loop may be closed.
                 with contextlib.suppress(RuntimeError):
-                    loop.call_soon_threadsafe(known.leave)
+                    loop.call_soon_threadsafe(driver.detach)
 
 
-_LOOPS: weakref.WeakKeyDictionary[Cache[Any], Loops] = weakref.WeakKeyDictionary()
+_BY_CACHE: weakref.WeakKeyDictionary[Cache[Any], LoopDrivers] = weakref.WeakKeyDictionary()
 
 
-def loops_of(cache: Cache[Any]) -> Loops:
-    """Return the loops in which a cache is used: the same, however often it is asked."""
+def drivers_of(cache: Cache[Any]) -> LoopDrivers:
+    """Return the drivers of a cache, creating the collection on first use."""
     if sys.platform == "win32":
-        return cast("Loops", InThreads())
-    known = _LOOPS.get(cache)
-    if known is None:
-        known = _LOOPS.setdefault(cache, Loops())
-        weakref.finalize(cache, known.leave).atexit = False
-    return known
+        return cast("LoopDrivers", ThreadFallback())
+    drivers = _BY_CACHE.get(cache)
+    if drivers is None:
+        drivers = _BY_CACHE.setdefault(cache, LoopDrivers())
+        weakref.finalize(cache, drivers.detach).atexit = False
+    return drivers

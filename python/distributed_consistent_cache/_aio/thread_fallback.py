@@ -1,6 +1,6 @@
-"""What stands in for `_conversations.py` on Windows, where an event loop cannot watch the connections of a cache.
+"""Replaces `loop_driver.py` on Windows, where an event loop cannot watch the connections of a cache.
 
-task  --sleeps-->  a thread of the loop's executor calls the `Cache`, and waits for its servers
+Each request is a blocking `Cache` call in a thread of the loop's executor.
 """
 
 from asyncio import to_thread
@@ -10,8 +10,8 @@ from typing import Any, Self
 from .._core import Cache
 
 
-class Verbs:
-    """Those of `_Conversations`, with their arguments."""
+class ThreadedCalls:
+    """The request methods of the native `_Conversations`, with the same arguments."""
 
     async def get(self, cache: Cache, key: str, default: Any, quorum: Any) -> Any:
         return await to_thread(cache.get, key, default, read_quorum=quorum)
@@ -50,18 +50,18 @@ class Verbs:
         return await to_thread(cache.remove_many, keys, timestamp, write_quorum=quorum)
 
 
-class InThreads:
-    """`Loops` and their `Conversations` in one: no loop has anything of its own."""
+class ThreadFallback:
+    """Stands in for both `LoopDrivers` and `LoopDriver`, since there is no state per loop."""
 
-    native = Verbs()
+    native = ThreadedCalls()
 
-    def here(self) -> Self:
-        """Return the same for every loop."""
+    def current(self) -> Self:
+        """Return this object, which serves every loop."""
         return self
 
-    async def end(self, answer: Awaitable[Any]) -> Any:
-        """Return what a call came to, as soon as it is there."""
+    async def wait(self, answer: Awaitable[Any]) -> Any:
+        """Wait for a request to finish, and return its result."""
         return await answer
 
-    def leave(self) -> None:
-        """No loop has anything to forget."""
+    def detach(self) -> None:
+        """Do nothing: no loop has a registration."""

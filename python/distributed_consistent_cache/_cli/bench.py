@@ -1,6 +1,6 @@
-"""The `bench` command: how fast is it here, in a few seconds.
+"""The `bench` command: a benchmark of a few seconds that compares the cache with a dict of pickles.
 
-the cache, a dict that holds pickles  --in turns-->  nanoseconds a call, and how many times the dict's
+It reports nanoseconds per call for both, and their ratio.
 """
 
 import argparse
@@ -25,7 +25,7 @@ SECONDS: Final = 3.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its options."""
+    """Declare the command's options."""
     parser.add_argument(
         "--seconds",
         type=_seconds,
@@ -48,14 +48,14 @@ def _seconds(text: str) -> float:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Measure and report."""
+    """Run the benchmark and print the results."""
     parts = measurements()
     results: list[dict[str, Any]] = []
     each = arguments.seconds / (len(parts) + 1)
 
     def measure(step: Callable[[], object]) -> tuple[float, float]:
         for what, sides in parts.items():
-            cache_ns, dict_ns = _in_turns(each, *sides)
+            cache_ns, dict_ns = _fastest_of_interleaved(each, *sides)
             results.append({"what": what, "cache_ns": cache_ns, "dict_ns": dict_ns, "ratio": cache_ns / dict_ns})
             step()
         rates = threads_rates(each)
@@ -89,7 +89,7 @@ Side = Callable[[], float]
 
 
 def measurements() -> dict[str, tuple[Side, Side]]:
-    """What is measured: the cache's side and the dict's, each giving nanoseconds a call."""
+    """Return the benchmarks by name: functions for the cache and the dict that give nanoseconds per call."""
     values: dict[str, list[Any]] = {
         "get, int": list(range(KEYS)),
         "get, 100 bytes": [f"{index:0100d}".encode() for index in range(KEYS)],
@@ -108,17 +108,17 @@ def measurements() -> dict[str, tuple[Side, Side]]:
 
 
 def names() -> list[str]:
-    """The keys."""
+    """Return the keys of the benchmark."""
     return [f"key:{index}" for index in range(KEYS)]
 
 
 def record(index: int) -> dict[str, Any]:
-    """A small record."""
+    """Return a small record to use as a value."""
     return {"id": index, "name": f"user {index}", "mail": f"user{index}@example.org", "age": index % 90, "active": True}
 
 
 def filled(values: Sequence[Any]) -> tuple[Cache, dict[str, bytes]]:
-    """A cache and a dict that hold these values."""
+    """Return a cache and a dict that both hold these values."""
     cache = Cache(3, 2, "64MiB", gossip_interval=None)
     cache.put_many(zip(names(), values, strict=True))
     return cache, {key: pickle.dumps(value, PROTOCOL) for key, value in zip(names(), values, strict=True)}
@@ -173,8 +173,8 @@ def _dumps(data: dict[str, bytes], pairs: Sequence[tuple[str, bytes]]) -> Side:
     return side
 
 
-def _in_turns(seconds: float, *sides: Side) -> list[float]:
-    """The fastest round of each side."""
+def _fastest_of_interleaved(seconds: float, *sides: Side) -> list[float]:
+    """Run the sides in alternating rounds, and return the fastest round of each."""
     fastest = [float("inf")] * len(sides)
     ends = perf_counter() + seconds
     while True:
@@ -185,7 +185,7 @@ def _in_turns(seconds: float, *sides: Side) -> list[float]:
 
 
 def threads_rates(seconds: float) -> tuple[float, float]:
-    """Calls a second of some threads on the cache, and on the dict."""
+    """Return the calls per second of several threads on the cache, and on the dict."""
     cache, data = filled([record(index) for index in range(KEYS)])
     keys, dumps, loads = names(), pickle.dumps, pickle.loads
     order = random.Random(1).choices(keys, k=KEYS)

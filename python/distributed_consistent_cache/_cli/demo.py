@@ -1,13 +1,12 @@
-r"""The `demo` command: the cache's main job on real input, with every claim checked before it is printed.
-`demo_servers` is its end.
+r"""The `demo` command: runs the cache on real input, and checks every claim before it prints it.
 
-It keeps an index of Python's standard library, path -> what the module defines, with the time at which the file was
-modified as timestamp:
+It caches an index of Python's standard library: for each path, what the module defines. The file's modification time is
+the timestamp of its entry:
 
-    file changed at 10:00 --stat--> 10:00 --get--> nothing, or older ---> parse, put(path, index, 10:00)
-                                              \--> from 10:00       ---> a hit: nothing to parse
+    file modified at 10:00 --get--> miss, or an older entry ---> parse, put(path, index, 10:00)
+                                \--> entry from 10:00        ---> hit: no parsing
 
-It never writes to the standard library: what it modifies are copies in a temporary folder.
+It never writes to the standard library; it modifies copies in a temporary folder. `demo_servers` is its last part.
 """
 
 import argparse
@@ -34,38 +33,38 @@ HELP: Final = "index Python's standard library in a cache of 5 nodes and on 3 se
 
 NODES: Final = 5
 REPLICAS: Final = 3
-# Some three times what a node needs here, also while one of the others is down: nothing has to be evicted.
+# About three times what a node needs, even while another node is down, so that nothing is evicted.
 NODE_CAPACITY: Final = "4MiB"
 FAILING_NODE: Final = 2
 TOUCHED_FILES: Final = 100
 TOUCHED_FUNCTION: Final = "touched_by_the_demo"
-# Packages that were installed later are not part of the standard library.
+# Installed packages are not part of the standard library.
 FOREIGN_FOLDERS: Final = {"site-packages", "dist-packages"}
 
-# What a module defines, and what the cache answers for it: that and its timestamp.
+# Index: what a module defines. Known: the expected result of `get` for each key.
 Index: TypeAlias = dict[str, Any]
 Known: TypeAlias = Mapping[str, tuple[Index, int]]
 
 
 class ClaimError(Exception):
-    """Something that the demo says about the cache is not true."""
+    """A claim that the demo makes about the cache is false."""
 
 
 @dataclass(frozen=True)
 class Module:
-    """A source file: its key in the cache, and where it lies."""
+    """A source file: its cache key and its path."""
 
     key: str
     path: Path
 
     def timestamp(self) -> int:
-        """When it was modified, in microseconds since 1970."""
+        """Return the modification time, in microseconds since 1970."""
         return max(0, self.path.stat().st_mtime_ns // 1000)
 
 
 @dataclass(frozen=True)
 class Pass:
-    """What came out of looking up every module once."""
+    """The result of looking up every module once."""
 
     known: dict[str, tuple[Index, int]]
     hits: int
@@ -73,14 +72,14 @@ class Pass:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """It takes no options."""
+    """Describe the exit codes. The command has no options."""
     parser.epilog = "Exit code: 0 if every claim it makes holds, 1 if one does not, 130 if interrupted."
 
 
 def run(_: argparse.Namespace) -> int:
-    """Show everything; 1 if a claim does not hold."""
+    """Run the demo. Returns 1 if a claim is false."""
     try:
-        # The background exchange is off, so that every exchange happens where the demo shows and times it.
+        # Background gossip is off, so that nodes synchronize only where the demo shows and times it.
         with (
             Cache(NODES, REPLICAS, NODE_CAPACITY, gossip_interval=None) as cache,
             tempfile.TemporaryDirectory(prefix="dccache-demo-") as folder,
@@ -94,7 +93,7 @@ def run(_: argparse.Namespace) -> int:
 
 
 class _Demo:
-    """The story, chapter by chapter."""
+    """The steps of the demo."""
 
     def __init__(self, cache: Cache, folder: Path) -> None:
         self.cache = cache
@@ -102,7 +101,7 @@ class _Demo:
         self.claims = 0
 
     def run(self) -> None:
-        """Tell it from the first page to the last."""
+        """Run all steps in order."""
         modules = standard_library()
         self.claim(bool(modules), "the source of Python's standard library is on this machine", quiet=True)
         print(f"An index of the standard library of Python {platform.python_version()}: {len(modules):,} source files.")
@@ -117,7 +116,7 @@ class _Demo:
         print(f"\nAll {self.claims} claims hold.")
 
     def fill(self, modules: Sequence[Module]) -> Pass:
-        """Read and parse everything once, then find everything in the cache."""
+        """Parse every module into the cache, then read them all back."""
         heading("Cold pass: the cache is empty, so every file is read and parsed")
         cold = self.look_up(modules, "cold pass")
         unparsed = sum("error" in index for index, _ in cold.known.values())
@@ -136,7 +135,7 @@ class _Demo:
         return cold
 
     def fail(self, modules: Sequence[Module], known: Known) -> None:
-        """Lose a node with its memory, and with it a copy of many entries."""
+        """Fail a node and drop its memory, which loses one replica of many entries."""
         heading(f"Node {FAILING_NODE} fails and loses its memory")
         held = self.status(FAILING_NODE).entries
         self.cache.fail_node(FAILING_NODE)
@@ -148,7 +147,7 @@ class _Demo:
         self.claim_copies(known, f"the other nodes stand in: {REPLICAS} copies of everything again")
 
     def touch(self, modules: Sequence[Module], known: Known) -> tuple[list[Module], Known]:
-        """Modify copies of some files; the newer index must win, and the older one be refused when it comes late."""
+        """Modify copies of some files. The newer index must win, and a late write of the older one must be rejected."""
         parsed = [module for module in modules if "error" not in known[module.key][0]]
         step = max(1, len(parsed) // TOUCHED_FILES)
         touched = {module.key: self.modified_copy(module) for module in parsed[::step][:TOUCHED_FILES]}
@@ -168,7 +167,7 @@ class _Demo:
         return modules, now.known
 
     def recover(self, modules: Sequence[Module], known: Known) -> None:
-        """Bring the node back empty, and have it learn what it missed."""
+        """Recover the node with empty memory, and let it resynchronize."""
         heading(f"Node {FAILING_NODE} comes back with an empty memory")
         started = time.perf_counter()
         self.cache.recover_node(FAILING_NODE)
@@ -190,7 +189,7 @@ class _Demo:
         self.claim(found.hits == len(modules) and found.known == known, "every module was a hit, in its newest version")
 
     def look_at_nodes(self) -> None:
-        """The nodes as they are at the end."""
+        """Print and check the final state of the nodes."""
         heading("The nodes")
         nodes = self.cache.nodes()
         print(indented(nodes_table(nodes)))
@@ -199,7 +198,7 @@ class _Demo:
         self.claim(all(node.bytes_used <= node.bytes_max for node in nodes), "no node is above its capacity")
 
     def look_up(self, modules: Sequence[Module], label: str) -> Pass:
-        """The index of every module: from the cache if the file has not changed since, else parsed and put."""
+        """Get the index of every module: from the cache if the file is unchanged, or else parse and store it."""
         known = {}
         hits = 0
         started = time.perf_counter()
@@ -219,17 +218,17 @@ class _Demo:
         return Pass(known, hits, seconds)
 
     def modified_copy(self, module: Module) -> Module:
-        """The same module in a newer file, with one function more."""
+        """Return a newer copy of a module, with one more function."""
         path = self.folder / module.key
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(module.path.read_bytes() + f"\n\ndef {TOUCHED_FUNCTION}(): pass\n".encode())
-        # Newer by at least a second, whatever the clocks of this machine and of the one that packed Python say.
+        # At least a second newer, even if the original's modification time is ahead of this machine's clock.
         modified_ns = max(time.time_ns(), module.path.stat().st_mtime_ns + 1_000_000_000)
         os.utime(path, ns=(modified_ns, modified_ns))
         return replace(module, path=path)
 
     def sync(self) -> None:
-        """Have the nodes exchange what they have not seen, and say what it took."""
+        """Synchronize the nodes and print the cost."""
         report = self.cache.sync()
         rounds = "round" if report.rounds == 1 else "rounds"
         print(
@@ -239,11 +238,11 @@ class _Demo:
         self.claim(report.converged, "the nodes have converged")
 
     def status(self, node: int) -> NodeStatus:
-        """What one node is and holds."""
+        """Return the status of one node."""
         return next(status for status in self.cache.nodes() if status.id == node)
 
     def claim_copies(self, known: Known, text: str) -> None:
-        """Ask every owner of every module by itself."""
+        """Check every replica of every module separately."""
         owners = {key: set(self.cache.owners(key)) for key in known}
         self.claim(
             all(
@@ -254,7 +253,7 @@ class _Demo:
         )
 
     def claim(self, holds: bool, text: str, *, quiet: bool = False) -> None:
-        """Print what has just been found true; end the demo if it is not."""
+        """Print a claim if it holds. Raises ClaimError otherwise."""
         if not holds:
             raise ClaimError(text)
         if not quiet:
@@ -263,7 +262,7 @@ class _Demo:
 
 
 def standard_library() -> list[Module]:
-    """Every source file of the standard library, its tests included, in the order of their paths."""
+    """Return every source file of the standard library, including its tests, sorted by path."""
     root = Path(sysconfig.get_path("stdlib"))
     files = (path.relative_to(root) for path in sorted(root.rglob("*.py")))
     return [
@@ -274,10 +273,10 @@ def standard_library() -> list[Module]:
 
 
 def describe(source: bytes) -> Index:
-    """What a module defines at its top level; of a file that is not valid Python, the error."""
+    """Return a module's top-level definitions, or the error if the source is not valid Python."""
     lines = source.count(b"\n")
     try:
-        with warnings.catch_warnings(action="ignore"):  # the library's own business
+        with warnings.catch_warnings(action="ignore"):  # warnings about the parsed source are irrelevant here
             tree = ast.parse(source)
     except (SyntaxError, ValueError, RecursionError) as error:
         return {"error": str(error), "lines": lines}
@@ -306,7 +305,7 @@ def _assigned(body: Iterable[ast.stmt]) -> list[str]:
 
 
 def nodes_table(nodes: Iterable[NodeStatus]) -> str:
-    """One line a node: what it is, and how full."""
+    """Return a table with the state and memory use of each node."""
     headers = ["node", "state", "entries", "used", "capacity", "full", "markers", "evictions"]
     rows = [
         [
@@ -325,10 +324,10 @@ def nodes_table(nodes: Iterable[NodeStatus]) -> str:
 
 
 def indented(text: str) -> str:
-    """Every line two columns further right."""
+    """Indent every line by two columns."""
     return "\n".join(f"  {line}" for line in text.splitlines())
 
 
 def heading(text: str) -> None:
-    """The title of a chapter."""
+    """Print the title of a step."""
     print(f"\n{text}", flush=True)

@@ -1,8 +1,6 @@
-r"""The end of the `demo` command: the same cache on three servers, shared by four processes, while a server is killed.
+"""The last part of the `demo` command: four processes share a cache on three servers while one server is killed.
 
-worker 0  worker 1  worker 2  worker 3      each reads the index, and writes keys of its own
-     \        |        |        /
-  server 0    server 1 (killed)    server 2     each entry is on two of them
+Each worker reads the index and writes its own keys. Each entry has two replicas.
 """
 
 import contextlib
@@ -25,9 +23,9 @@ if sys.platform != "win32":
 SERVERS: Final = 3
 KILLED: Final = 1
 WORKERS: Final = 4
-# Workers go on for so long before and after the kill.
+# How long the workers run before the kill, and again after it.
 SECONDS: Final = 1.0
-# A server takes a moment to start, and more on a busy machine.
+# How long to wait for servers to start, which is slow on a busy machine.
 SECONDS_MAX: Final = 30.0
 
 NO_SERVER: Final = """\
@@ -36,7 +34,7 @@ NO_SERVER: Final = """\
 
 
 def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[bool, str], None]) -> None:
-    """Tell the story with these entries, and claim what is true. Every process that it starts ends with it."""
+    """Run this part of the demo with these entries. Every process that it starts is stopped before it returns."""
     if sys.platform == "win32":
         print("  Left out: no server is started on Windows.")
         return
@@ -44,7 +42,7 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
     if found is None:
         print(NO_SERVER)
         return
-    # That a server is gone is told here, and need not be a warning as well.
+    # The demo reports the killed server itself, so suppress the warning.
     logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
     with contextlib.ExitStack() as stack:
         sockets = [folder / f"server-{number}" for number in range(SERVERS)]
@@ -78,7 +76,7 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
 
 
 def work(urls: list[str], number: int) -> None:
-    """What a worker does until its stdin ends: it reads entries, and writes others. Then it says how that was."""
+    """Run a worker: read and write entries until stdin closes, then print the counts as JSON."""
     over = threading.Thread(target=sys.stdin.read, daemon=True)
     over.start()
     reads = misses = writes = 0
@@ -98,12 +96,12 @@ def work(urls: list[str], number: int) -> None:
 
 
 def _connect(urls: list[str]) -> Cache[Any]:
-    # Seven processes begin at once here: nobody is given up for being slow.
+    # Seven processes start at once, so use a long timeout: a slow server must not be marked as down.
     return Cache.connect(urls, replicas=2, prefix="demo:", timeout=5)
 
 
 def _are_live(cache: Cache[Any]) -> bool:
-    """Whether all servers are there and have what they should, as soon as that is so."""
+    """Wait until all servers are up and in sync. Returns False on timeout."""
     began = time.monotonic()
     while not all(server.state == "live" for server in cache.servers()):
         if time.monotonic() - began > SECONDS_MAX:
@@ -124,7 +122,7 @@ def _worker(urls: list[str], number: int) -> contextlib.AbstractContextManager[s
 
 @contextlib.contextmanager
 def _process(*command: str) -> Iterator[subprocess.Popen[str]]:
-    """Runs until the end of the block at most. It does not hear the Ctrl-C that ends the demo."""
+    """Run a process, and kill it at the end of the block. It does not receive the Ctrl-C that stops the demo."""
     process = subprocess.Popen(
         command,
         stdin=subprocess.PIPE,

@@ -1,7 +1,4 @@
-"""The `explain` command: why a served cache finds a key, or not.
-
-/api/explain.json?key=..  -->  what each owner knows, and what a get answers
-"""
+"""The `explain` command: shows why a key is a hit or a miss, from `/api/explain.json` of a served cache."""
 
 import argparse
 from typing import Any, Final
@@ -16,7 +13,7 @@ EXIT_MISS: Final = 3
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its options."""
+    """Declare the command's options."""
     parser.add_argument("key", metavar="KEY", help="the key")
     http_client.add_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
@@ -27,7 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask and report."""
+    """Fetch and print the explanation."""
     try:
         arguments.key.encode()
     except UnicodeEncodeError:
@@ -40,7 +37,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def summary(explained: dict[str, Any]) -> str:
-    """What a get answers, and what each owner knows."""
+    """Format the result of a get, and the state of each replica."""
     headers = ["node", "state", "synced", "knows", "timestamp", "value", "age", "ttl", "idle"]
     rows = [
         [

@@ -1,11 +1,11 @@
-"""The `fleet` command: looks after the servers of a cache on Valkey or Redis servers.
+"""The `fleet` command: administration of a cache on Valkey or Redis servers.
 
-    status       how each server is, and what is wrong with how it is set up
-    add, remove  who belongs to it; then keys are handed over
-    check        do all copies of all keys agree?
-    repair       has them agree
+    status       the state and the configuration problems of each server
+    add, remove  change the membership, then rebalance
+    check        compare the replicas of all keys
+    repair       reconcile the replicas
 
-Promise: no password is printed, and nothing raw of what servers say. Ctrl-C ends it at any time and breaks nothing.
+Invariant: no password is printed, and text from servers is escaped. Ctrl-C is safe at any time.
 """
 
 import argparse
@@ -20,7 +20,7 @@ from .. import Cache, CacheError, ServerStatus, _core
 from .._text import all_shown, duration, size, tables, tell_error, wrapped
 from .progress import Progress
 
-# What an action found, and how that is written as text. `well` says whether all is.
+# The result of an action, and the function that formats it as text. Its `well` field decides the exit code.
 Said: TypeAlias = tuple[dict[str, Any], Callable[[dict[str, Any]], str]]
 
 HELP: Final = "look after the servers of a cache on Valkey or Redis servers"
@@ -33,7 +33,7 @@ EXIT_NOT_ALL_WELL: Final = 3
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its actions and their options."""
+    """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
     for action, what in (
         ("status", "tell how each server is, and what is wrong with how it is set up"),
@@ -42,12 +42,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("repair", "bring every server what it lacks"),
         ("check", "compare the copies of all keys; changes nothing"),
     ):
-        of_action = actions.add_parser(action, help=what, description=what)
+        subparser = actions.add_parser(action, help=what, description=what)
         if action == "add":
-            of_action.add_argument("url", metavar="URL", help="where it is; one logs in there as at the others")
+            subparser.add_argument("url", metavar="URL", help="where it is; one logs in there as at the others")
         if action == "remove":
-            of_action.add_argument("server", metavar="ID", type=int, help="its number in `status`")
-        of_action.add_argument(
+            subparser.add_argument("server", metavar="ID", type=int, help="its number in `status`")
+        subparser.add_argument(
             "--server",
             action="append",
             dest="servers",
@@ -55,9 +55,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             help="a server of the cache, as for Cache.connect; may be given more than once. Without one, those that "
             f"${SERVERS_VARIABLE} names, with spaces between: nobody else sees the passwords in them there",
         )
-        of_action.add_argument("--prefix", help=f"that of the cache; ${PREFIX_VARIABLE}, or dcc: if that is not set")
-        of_action.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
-        of_action.set_defaults(parser=of_action)
+        subparser.add_argument("--prefix", help=f"that of the cache; ${PREFIX_VARIABLE}, or dcc: if that is not set")
+        subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
+        subparser.set_defaults(parser=subparser)
     parser.epilog = (
         "Exit code: 0 if all is well, 3 if a server is not live or copies do not agree, 1 if no server answers or "
         "there is no such cache, 2 for wrong usage, 130 if interrupted."
@@ -65,8 +65,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Do it and report; 3 if not all is well, 1 if it cannot be done."""
-    # What is wrong with a server is a part of what is printed.
+    """Run the action and print its result. Returns 3 if the cache is unhealthy, 1 if the action fails."""
+    # Server problems are part of the output, so do not log them too.
     logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
     parser: argparse.ArgumentParser = arguments.parser
     urls = arguments.servers or os.environ.get(SERVERS_VARIABLE, "").split()
@@ -74,7 +74,7 @@ def run(arguments: argparse.Namespace) -> int:
         parser.error(f"say where a server of the cache is: --server URL, or set {SERVERS_VARIABLE}")
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE, "dcc:")
     try:
-        # Also how it is told that there is no such cache, before one is made.
+        # For every action: this fails if the cache does not exist, where `connect` would create it.
         with _core.look_at_servers(urls, prefix=prefix) as cache:
             if arguments.action in LOOKS:
                 return _report(arguments, *LOOKS[arguments.action](arguments, cache))
@@ -88,7 +88,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _report(arguments: argparse.Namespace, said: dict[str, Any], text: Callable[[dict[str, Any]], str]) -> int:
-    # JSON has no character that a terminal obeys.
+    # JSON escapes control characters itself.
     print(json.dumps(said) if arguments.json else text(all_shown(said)))
     return 0 if said["well"] else EXIT_NOT_ALL_WELL
 
@@ -100,13 +100,13 @@ def _status(_: argparse.Namespace, cache: Cache[Any]) -> Said:
 
 
 def as_json(server: ServerStatus) -> dict[str, Any]:
-    """What is known of a server in plain types: times in seconds, sizes in bytes."""
+    """Return a server's status as plain types, with times in seconds and sizes in bytes."""
     names = "id address state trouble round_trip version bytes_used bytes_max policy missed advice"
     return {name: getattr(server, name) for name in names.split()}
 
 
 def status_text(said: dict[str, Any]) -> str:
-    """A table, and below it where each server is and what is wrong there."""
+    """Format a table of the servers, followed by the address and the problems of each."""
     servers = said["servers"]
     unwell = sum(server["state"] != "live" for server in servers)
     rows = [
@@ -145,7 +145,7 @@ def _counted(count: int, what: str) -> str:
 
 
 def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
-    found = _compared(arguments, lambda progress: _core.check_servers(cache, progress=progress))
+    found = _with_progress(arguments, lambda progress: _core.check_servers(cache, progress=progress))
     counts = {what: found[what] for what in ("agree", "missing", "older", "unknown")}
     keys = sum(counts.values())
     named = [{"key": key, "is": what, "on": servers} for key, what, servers in found["named"]]
@@ -153,7 +153,7 @@ def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
 
 
 def check_text(said: dict[str, Any]) -> str:
-    """How many keys agree, and some that do not."""
+    """Format the number of consistent keys, and a sample of the inconsistent ones."""
     if said["well"]:
         return f"{_counted(said['keys'], 'key')}: all copies agree"
     width = len(f"{said['keys']:,}")
@@ -173,7 +173,7 @@ HOW_TO_MEND: Final = "`dccache fleet repair` brings them what they lack, if they
 
 
 def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
-    report = _compared(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
+    report = _with_progress(arguments, lambda progress: _core.repair_servers(cache, progress=progress))
     servers = [as_json(server) for server in cache.servers()]
     said = {"well": report.converged, "replicas": cache.replicas, "servers": servers}
     return said, lambda said: f"{ENDS[said['well']]}\n\n{status_text(said)}"
@@ -187,15 +187,15 @@ ENDS: Final[Mapping[bool, str]] = {
 
 def _add(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     cache.add_server(arguments.url)
-    return _hand_over(arguments, cache)
+    return _rebalance(arguments, cache)
 
 
 def _remove(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     cache.remove_server(arguments.server)
-    return _hand_over(arguments, cache)
+    return _rebalance(arguments, cache)
 
 
-def _hand_over(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
+def _rebalance(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     try:
         return _repair(arguments, cache)
     except KeyboardInterrupt:
@@ -206,9 +206,9 @@ def _hand_over(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
         raise
 
 
-def _compared(arguments: argparse.Namespace, work: Callable[[Callable[[int], None] | None], Any]) -> Any:
-    """Runs what compares all keys, with a bar for whoever waits."""
-    # Whatever reads the result sees nothing else; a person who waits for it does.
+def _with_progress(arguments: argparse.Namespace, work: Callable[[Callable[[int], None] | None], Any]) -> Any:
+    """Run a comparison of all keys, with a progress bar if the output is a terminal."""
+    # With --json, stdout carries only the result, so the bar goes to stderr.
     stream = sys.stderr if arguments.json else sys.stdout
     if not stream.isatty():
         return work(None)

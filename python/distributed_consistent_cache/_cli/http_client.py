@@ -1,8 +1,8 @@
-"""What commands share that look at a served cache: where it is, and what it says.
+"""The HTTP client of the commands that query a served cache: `status`, `top`, `explain` and `metrics`.
 
-URL --GET--> JSON or text      it does not answer  -->  one line that says so, and exit code 1
+If the cache does not respond, a command prints a one-line error and exits with code 1.
 
-Promise: what answers may be anything. It is given so much time and room, and nothing that it says is printed raw.
+Invariant: responses are untrusted. Their time and size are limited, and their text is escaped before it is printed.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from typing import Any, Final
 from .._text import all_shown, shown
 
 URL_VARIABLE: Final = "DCCACHE_URL"
-# For the next bytes of an answer, and for all of it.
+# The timeout of each read, and the deadline of the whole response.
 TIMEOUT_SECONDS: Final = 5.0
 ANSWER_SECONDS_MAX: Final = 20.0
 # The report of 100 nodes takes 100 KiB.
@@ -32,11 +32,11 @@ EXIT_UNREACHABLE: Final = 1
 
 
 class UnreachableError(Exception):
-    """No cache answers there, or what answers is none."""
+    """The URL does not respond, or the response is not from a cache."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare where the cache is."""
+    """Declare the `--url` option."""
     parser.add_argument(
         "--url",
         type=_url,
@@ -44,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="URL",
         help=f"where Cache.serve said that it serves, as http://127.0.0.1:8080; ${URL_VARIABLE} if not given",
     )
-    # For wrong usage that is found later.
+    # For usage errors that are detected after parsing.
     parser.set_defaults(parser=parser)
 
 
@@ -53,12 +53,12 @@ def _url(text: str) -> str:
     try:
         parts = urllib.parse.urlsplit(text)
         if "@" in parts.netloc:
-            # It is not printed: it may hold a password.
+            # Do not print the URL: it may contain a password.
             why = "a served cache asks for no user and no password: leave them out of the URL"
             raise argparse.ArgumentTypeError(why)
         is_url = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
     except ValueError as error:
-        # A port, or brackets, that make no sense.
+        # An invalid port, or invalid brackets.
         raise wrong from error
     if not is_url:
         raise wrong
@@ -66,18 +66,18 @@ def _url(text: str) -> str:
 
 
 def address(arguments: argparse.Namespace) -> str:
-    """Where the cache is; wrong usage if nobody said."""
+    """Return the URL of the cache. Exits with a usage error if none was given."""
     parser: argparse.ArgumentParser = arguments.parser
     if not arguments.url:
         parser.error(f"say where the cache is: --url URL, or set {URL_VARIABLE}")
     try:
-        return _asked_at(_url(arguments.url).rstrip("/"))
+        return _connectable(_url(arguments.url).rstrip("/"))
     except argparse.ArgumentTypeError as error:
         parser.error(f"{URL_VARIABLE}: {error}")
 
 
-def _asked_at(url: str) -> str:
-    """The same cache, where it answers: 0.0.0.0 is no name of this machine, and what listens there has others."""
+def _connectable(url: str) -> str:
+    """Replace a wildcard address such as 0.0.0.0 with loopback: the cache does not accept it as a host name."""
     parts = urllib.parse.urlsplit(url)
     try:
         ip = ipaddress.ip_address(parts.hostname or "")
@@ -96,17 +96,17 @@ def ask(
     code: Callable[[dict[str, Any]], int],
     **query: str,
 ) -> int:
-    """Print what is served there, as JSON if that is wanted or as its summary, and return its exit code.
+    """Fetch a path and print the response, as JSON with `--json` and otherwise as `summary`.
 
-    1 if there is no cache that says it.
+    Returns the exit code from `code`, or 1 if no cache responds.
     """
     url = address(arguments)
     try:
-        said = fetch_json(url, path, **query)
+        result = fetch_json(url, path, **query)
         with understood(url):
-            # In this order: nothing is printed of what makes no sense. JSON has no character that a terminal obeys.
-            exit_code, plain = code(said), summary(all_shown(said))
-        print(json.dumps(said) if arguments.json else plain)
+            # Format first, so that a malformed response prints nothing. JSON escapes control characters itself.
+            exit_code, plain = code(result), summary(all_shown(result))
+        print(json.dumps(result) if arguments.json else plain)
     except UnreachableError as error:
         print(f"error: {error}", file=sys.stderr)
         return EXIT_UNREACHABLE
@@ -115,7 +115,7 @@ def ask(
 
 @contextlib.contextmanager
 def understood(url: str) -> Iterator[None]:
-    """Around what reads an answer: one that is not as a cache's is raises UnreachableError."""
+    """Turn the errors that a malformed response causes inside the block into UnreachableError."""
     try:
         yield
     except (AttributeError, LookupError, TypeError, ValueError, ArithmeticError, RecursionError) as error:
@@ -123,18 +123,18 @@ def understood(url: str) -> Iterator[None]:
 
 
 def fetch(url: str, path: str, **query: str) -> str:
-    """What is served there.
+    """Return the body of the response to a GET request.
 
-    Raises UnreachableError with one line that says why there is nothing.
+    Raises UnreachableError, with a one-line reason.
     """
-    # As UTF-8 with nothing left out: keys may have any character.
+    # Percent-encoded UTF-8, because a key may contain any character.
     encoded = f"?{urllib.parse.urlencode(query)}" if query else ""
     where = shown(url)
     try:
         with _opener(url).open(f"{url}{path}{encoded}", timeout=TIMEOUT_SECONDS) as answer:
             return _read(answer).decode()
     except urllib.error.HTTPError as error:
-        # It is an answer, which holds a socket.
+        # An HTTPError is a response, and holds a socket.
         error.close()
         raise UnreachableError(f"{where} answers {error.code} {shown(str(error.reason))} to {path}") from error
     except UnicodeDecodeError as error:
@@ -145,10 +145,9 @@ def fetch(url: str, path: str, **query: str) -> str:
 
 
 def _opener(url: str) -> urllib.request.OpenerDirector:
-    """Whatever asks there: directly, if it is this machine, whose loopback addresses no proxy can reach; and it never
-    asks elsewhere because an answer says so."""
-    is_here = _is_loopback(urllib.parse.urlsplit(url).hostname or "")
-    proxies = [urllib.request.ProxyHandler({})] if is_here else []
+    """Return an opener that follows no redirects, and uses no proxy for loopback addresses, which none can reach."""
+    is_loopback = _is_loopback(urllib.parse.urlsplit(url).hostname or "")
+    proxies = [urllib.request.ProxyHandler({})] if is_loopback else []
     return urllib.request.build_opener(_NoRedirects, *proxies)
 
 
@@ -158,7 +157,7 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 
 
 def _is_loopback(host: str) -> bool:
-    """Whether a host is this machine: "localhost", a name below it, or a loopback address."""
+    """Return whether a host is "localhost", a subdomain of it, or a loopback address."""
     name = host.rstrip(".").lower()
     if name == "localhost" or name.endswith(".localhost"):
         return True
@@ -171,7 +170,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _read(answer: Any) -> bytes:
-    """All of an answer, if it comes in time and is not too long."""
+    """Read a whole response, within the limits on time and size."""
     parts: list[bytes] = []
     room, until = ANSWER_BYTES_MAX, time.monotonic() + ANSWER_SECONDS_MAX
     while part := answer.read1(min(room + 1, 65_536)):
@@ -187,9 +186,9 @@ def _read(answer: Any) -> bytes:
 
 
 def fetch_json(url: str, path: str, **query: str) -> dict[str, Any]:
-    """What is served there, as the object that it is, with every text as it came: see `all_shown`.
+    """Return the response as a JSON object. Its strings are not escaped yet: see `all_shown`.
 
-    Raises UnreachableError, also for what is no such object.
+    Raises UnreachableError, also if the response is not a JSON object.
     """
     text = fetch(url, path, **query)
     try:

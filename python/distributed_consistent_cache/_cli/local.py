@@ -1,11 +1,11 @@
-"""The `local` command: the servers that `Cache.local` starts for this user on this host.
+"""The `local` command: manages the servers that `Cache.local` starts for this user on this host.
 
-    list     which run
-    status   how one is
-    start    have one run also while nobody uses it, and say what memory it has
-    stop     take that back, and end it if nobody uses it
+    list     the running servers
+    status   the state of one server
+    start    keep a server running even without users, and set its memory limit
+    stop     undo `start`, and stop the server if it has no users
 
-Promise: a server that is used is never ended.
+Invariant: a server that is in use is never stopped.
 """
 
 import argparse
@@ -26,7 +26,7 @@ if sys.platform != "win32":
     from .. import _local
     from .._local import supervisor
 
-# What is printed as JSON, the same as text, and the exit code.
+# The result of an action: as JSON, as text, and its exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
 
 HELP: Final = "look after the servers that Cache.local starts on this host"
@@ -38,7 +38,7 @@ SECONDS_TO_END: Final = 10.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its actions and their options."""
+    """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
     for action, what in (
         ("list", "tell which servers run"),
@@ -46,15 +46,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("start", "have one run until `stop`, also while nobody uses it"),
         ("stop", "end one that nobody uses; one that is used ends after its last user"),
     ):
-        of_action = actions.add_parser(action, help=what, description=what)
+        subparser = actions.add_parser(action, help=what, description=what)
         if action != "list":
-            of_action.add_argument("name", metavar="NAME", help="as for Cache.local")
+            subparser.add_argument("name", metavar="NAME", help="as for Cache.local")
         if action == "start":
-            of_action.add_argument(
+            subparser.add_argument(
                 "--memory", metavar="SIZE", help="what it may use, such as 1GiB; else 256MiB, or as it is"
             )
-        of_action.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
-        of_action.set_defaults(parser=of_action)
+        subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
+        subparser.set_defaults(parser=subparser)
     parser.epilog = (
         "Exit code: 0 if it is so, 3 if the server of `status` does not run or that of `stop` is used, 1 if it cannot "
         "be done, 2 for wrong usage, 130 if interrupted."
@@ -62,39 +62,39 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Do it and report."""
+    """Run the action and print its result."""
     parser: argparse.ArgumentParser = arguments.parser
     try:
         if sys.platform == "win32":
             raise CacheError("Cache.local is not for Windows: run a server, and use Cache.connect and `dccache fleet`")
-        said, text, code = ACTIONS[arguments.action](arguments)
+        result, text, code = ACTIONS[arguments.action](arguments)
     except ValueError as error:
         parser.error(str(error))
     except CacheError as error:
         tell_error(error, as_json=arguments.json)
         return EXIT_FAILED
-    print(json.dumps(said) if arguments.json else text)
+    print(json.dumps(result) if arguments.json else text)
     return code
 
 
 def look(folder: Path) -> dict[str, Any]:
-    """How the server of a folder is, in plain types: times in seconds, sizes in bytes."""
-    wanted = supervisor.settings(folder)
+    """Return the status of a folder's server as plain types, with times in seconds and sizes in bytes."""
+    settings = supervisor.settings(folder)
     where = folder / supervisor.SOCKET
-    lines = (supervisor.ask(where, "INFO") or "").splitlines()
-    told = dict(line.split(":", 1) for line in lines if ":" in line)
-    said = {"name": str(wanted.get("name", "")), "runs": bool(told), "stays": wanted.get("stays") is True}
-    if told:
-        said |= {
+    lines = (supervisor.send_command(where, "INFO") or "").splitlines()
+    info = dict(line.split(":", 1) for line in lines if ":" in line)
+    result = {"name": str(settings.get("name", "")), "runs": bool(info), "stays": settings.get("stays") is True}
+    if info:
+        result |= {
             "url": f"unix://{where}",
-            "version": f"{told.get('server_name', 'redis')} {told.get('valkey_version') or told.get('redis_version')}",
-            "seconds": int(told["uptime_in_seconds"]),
-            "caches": supervisor.clients(where),
-            "bytes_used": int(told["used_memory"]),
-            "bytes_max": int(told["maxmemory"]),
-            "evicted": int(told["evicted_keys"]),
+            "version": f"{info.get('server_name', 'redis')} {info.get('valkey_version') or info.get('redis_version')}",
+            "seconds": int(info["uptime_in_seconds"]),
+            "caches": supervisor.count_clients(where),
+            "bytes_used": int(info["used_memory"]),
+            "bytes_max": int(info["maxmemory"]),
+            "evicted": int(info["evicted_keys"]),
         }
-    return said
+    return result
 
 
 def _list(_: argparse.Namespace) -> Said:
@@ -104,7 +104,7 @@ def _list(_: argparse.Namespace) -> Said:
 
 
 def list_text(servers: list[dict[str, Any]]) -> str:
-    """A table of those that run."""
+    """Format a table of the running servers."""
     if not servers:
         return "No server of Cache.local runs for this user."
     headers = ["name", "caches", "used", "of", "evicted", "runs for", "stays"]
@@ -127,41 +127,43 @@ def _status(arguments: argparse.Namespace) -> Said:
     server = look(_local.folder_of(arguments.name))
     if not server["runs"]:
         return server | {"name": arguments.name}, "It does not run. Cache.local starts it.", EXIT_NOT_SO
-    said = all_shown(server)
-    return server, "\n".join([list_text([said]), "", said["version"], said["url"]]), 0
+    result = all_shown(server)
+    return server, "\n".join([list_text([result]), "", result["version"], result["url"]]), 0
 
 
 def _start(arguments: argparse.Namespace) -> Said:
     memory = {} if arguments.memory is None else {"memory": arguments.memory}
     with Cache.local(arguments.name, **memory):
-        _local.want(_local.folder_of(arguments.name), stays=True)
+        _local.update_settings(_local.folder_of(arguments.name), stays=True)
         return _status(arguments)
 
 
 def _stop(arguments: argparse.Namespace) -> Said:
     folder = _local.folder_of(arguments.name)
     if (folder / supervisor.SETTINGS).exists():
-        _local.want(folder, stays=False)
-        _end(folder)
+        _local.update_settings(folder, stays=False)
+        _shut_down(folder)
     server = look(folder)
     if server["runs"]:
-        return server, f"It is used, and ends {supervisor.SECONDS_ALONE:g} seconds after its last user.", EXIT_NOT_SO
+        return server, f"It is used, and ends {supervisor.IDLE_SECONDS:g} seconds after its last user.", EXIT_NOT_SO
     return server | {"name": arguments.name}, "It does not run.", 0
 
 
-def _end(folder: Path) -> None:
-    """Ends a server, unless it is used."""
-    users = supervisor.open_lock(folder / supervisor.USERS)
+def _shut_down(folder: Path) -> None:
+    """Stop a server, unless it is in use."""
+    users = supervisor.open_lock(folder / supervisor.USERS_LOCK)
     try:
-        is_used = not supervisor.take(users, fcntl.LOCK_EX) or supervisor.clients(folder / supervisor.SOCKET) > 0
+        is_used = (
+            not supervisor.try_lock(users, fcntl.LOCK_EX) or supervisor.count_clients(folder / supervisor.SOCKET) > 0
+        )
     finally:
-        # Its keeper looks again before it goes.
+        # The supervisor checks for users again before it exits.
         os.close(users)
     if is_used:
         return
-    supervisor.ask(folder / supervisor.SOCKET, "SHUTDOWN NOSAVE")
+    supervisor.send_command(folder / supervisor.SOCKET, "SHUTDOWN NOSAVE")
     began = time.monotonic()
-    while supervisor.answers(folder / supervisor.SOCKET) and time.monotonic() - began < SECONDS_TO_END:
+    while supervisor.is_ready(folder / supervisor.SOCKET) and time.monotonic() - began < SECONDS_TO_END:
         time.sleep(0.01)
 
 

@@ -1,7 +1,4 @@
-"""The `metrics` command: what Prometheus would scrape of a served cache.
-
-/metrics  -->  the same text
-"""
+"""The `metrics` command: prints `/metrics` of a served cache, as Prometheus would scrape it."""
 
 import argparse
 import json
@@ -15,7 +12,7 @@ HELP: Final = "print the metrics of a served cache, as Prometheus scrapes them"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its options."""
+    """Declare the command's options."""
     http_client.add_arguments(parser)
     parser.add_argument(
         "--json", action="store_true", help="print one JSON object, each sample's name with its labels and its value"
@@ -24,22 +21,24 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask and print."""
+    """Fetch and print the metrics."""
     url = http_client.address(arguments)
     try:
         text = http_client.fetch(url, "/metrics")
         with http_client.understood(url):
-            said = json.dumps(samples(text)) + "\n" if arguments.json else shown(text, keep="\n")
+            result = json.dumps(samples(text)) + "\n" if arguments.json else shown(text, keep="\n")
     except http_client.UnreachableError as error:
         print(f"error: {error}", file=sys.stderr)
         return http_client.EXIT_UNREACHABLE
-    sys.stdout.write(said)
+    sys.stdout.write(result)
     return 0
 
 
 def samples(text: str) -> dict[str, float]:
-    """Each line that is no comment: its name with its labels, and its value. What is whole is an int: timestamps have
-    more digits than a float holds."""
+    """Parse the Prometheus text format into values by sample name, including labels.
+
+    Whole numbers are parsed as int, because timestamps have more digits than a float holds.
+    """
     lines = (line for line in text.split("\n") if line and not line.startswith("#"))
     return {name: _number(value) for name, _, value in (line.rpartition(" ") for line in lines)}
 

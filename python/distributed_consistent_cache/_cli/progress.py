@@ -1,8 +1,8 @@
-"""What a person sees while a command works: a bar on a terminal, a plain line at the start and at the end elsewhere.
+"""Progress output of a command: a bar on a terminal; elsewhere, one line at the start and one at the end.
 
     parsing [###########................]   704 of 1,790
 
-Promise: it fits 80 columns, and writes no control character to anything but a terminal.
+Invariant: it fits 80 columns, and writes control characters only to a terminal.
 """
 
 import os
@@ -15,29 +15,29 @@ from typing import Final, Self, TextIO
 from .._text import duration
 
 COLUMNS_MAX: Final = 80
-# Ten times a second looks smooth and costs nothing that could be measured.
+# Ten redraws per second look smooth and have no measurable cost.
 REDRAW_INTERVAL_SECONDS: Final = 0.1
 
 
 class Progress:
-    """Counts the steps of one piece of work: `with Progress("parsing", total=1790) as progress: progress.step()`."""
+    """Counts the steps of one job: `with Progress("parsing", total=1790) as progress: progress.step()`."""
 
     def __init__(self, label: str, total: int, stream: TextIO | None = None) -> None:
         self.label = label
         self.total = total
         self.done = 0
-        self.note = ""  # what the line at the end says besides
+        self.note = ""  # appended to the final line
         self.stream = stream or sys.stdout
         self.on_terminal = self.stream.isatty() and os.environ.get("TERM") != "dumb"
         self._started = self._drawn = time.monotonic()
 
     @property
     def seconds(self) -> float:
-        """How long it has taken so far."""
+        """The time elapsed so far."""
         return time.monotonic() - self._started
 
     def step(self, count: int = 1) -> None:
-        """So many more are done."""
+        """Record that `count` more steps are done."""
         self.done += count
         if self.on_terminal and time.monotonic() - self._drawn >= REDRAW_INTERVAL_SECONDS:
             self._draw()
@@ -62,7 +62,7 @@ class Progress:
 
     def _draw(self) -> None:
         self._drawn = time.monotonic()
-        # The last column stays empty: writing to it would move some terminals to the next line.
+        # Leave the last column empty: writing to it makes some terminals wrap.
         columns = min(COLUMNS_MAX, shutil.get_terminal_size().columns) - 1
         total = f"{self.total:,}"
         counts = f"{self.done:>{len(total)},} of {total}"

@@ -1,7 +1,6 @@
-r"""The `simulate` command: clusters in a bad world, one for each seed, and every promise checked after every event.
+"""The `simulate` command: one fault-injection run per seed, with every invariant checked after every event.
 
-seeds --simulation.simulate--> a table of what happened
-                          \--> a promise was broken: which, how, and the line that replays it
+It prints a table of statistics. For a violation it prints the invariant, the details and the command that replays it.
 """
 
 import argparse
@@ -20,9 +19,9 @@ HELP: Final = "simulate clusters in a bad world, one for each seed, and check ev
 
 SEEDS: Final = 1000
 SEEDS_MAX: Final = 2**32
-# What many seeds find is mostly the same: the first few are enough to begin with. `--json` has them all.
+# Many seeds usually find the same bug, so the first few are enough. `--json` lists them all.
 VIOLATIONS_SHOWN: Final = 5
-# What was seen may be the state of all nodes: so many lines of it.
+# A violation may include the state of all nodes, so its text is cut to this many lines.
 LINES_SHOWN: Final = 12
 
 DAY_SECONDS: Final = 86_400
@@ -33,7 +32,7 @@ EXIT_BROKEN: Final = 1
 
 @dataclass(frozen=True)
 class Run:
-    """What is simulated: as `simulation.simulate` takes it, or `simulate_fleet`."""
+    """The arguments for `simulation.simulate` or `simulation.simulate_fleet`."""
 
     first_seed: int
     seeds: int
@@ -48,18 +47,18 @@ class Run:
         return simulation.simulate(self.first_seed, self.seeds, nodes=self.nodes, replicas=self.replicas, progress=step)
 
     def sizes(self) -> dict[str, int]:
-        """The sizes that are given, and not left to the seeds."""
+        """Return the sizes that the user fixed. Each seed picks the others."""
         sizes = {"nodes": self.nodes, "replicas": self.replicas}
         return {name: size for name, size in sizes.items() if size is not None}
 
     def replay(self, seed: int) -> str:
-        """The command that runs one of its seeds again."""
+        """Return the command that replays one seed."""
         sizes = " --fleet" if self.fleet else "".join(f" --{name} {size}" for name, size in self.sizes().items())
         return f"python -m distributed_consistent_cache simulate --seeds 1 --first-seed {seed}{sizes}"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its options."""
+    """Declare the command's options."""
     parser.add_argument("--nodes", type=int, metavar="N", help="nodes of each cluster, 1 to 16; else each seed picks")
     parser.add_argument(
         "--replicas", type=int, metavar="R", help="copies of each entry, 1 to the nodes; else each seed picks"
@@ -72,7 +71,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--fleet", action="store_true", help="caches on Valkey or Redis servers instead; each seed picks the sizes"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
-    # For wrong usage that is found later.
+    # For usage errors that are detected after parsing.
     parser.set_defaults(parser=parser)
     parser.epilog = (
         "The same seed is the same execution, on every machine. "
@@ -88,12 +87,12 @@ def _count(text: str) -> int:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Simulate and report; 1 if a promise was broken."""
+    """Run the simulation and print the report. Returns 1 if an invariant was violated."""
     what = Run(arguments.first_seed, arguments.seeds, arguments.nodes, arguments.replicas, arguments.fleet)
     if what.fleet and what.sizes():
         arguments.parser.error("--nodes and --replicas are not for --fleet, whose seeds pick the sizes")
     try:
-        # No seed is run: this asks whether the sizes are in their ranges, which depend on one another.
+        # Run zero seeds to validate the sizes, whose ranges depend on each other.
         simulation.simulate(what.first_seed, 0, nodes=what.nodes, replicas=what.replicas)
     except ValueError as error:
         arguments.parser.error(str(error))
@@ -114,7 +113,7 @@ def _simulate(what: Run, *, show: bool) -> simulation.SimulationReport:
             report = what.simulate(progress.step)
             progress.note = "every promise kept" if not report.violations else f"{len(report.violations):,} broken"
             return report
-    # Whatever reads the JSON sees nothing else; a person who waits for it does.
+    # With --json, stdout carries only the result, so the bar goes to stderr.
     if sys.stderr.isatty():
         with Progress("seeds", what.seeds, sys.stderr) as progress:
             return what.simulate(progress.step)
@@ -122,7 +121,7 @@ def _simulate(what: Run, *, show: bool) -> simulation.SimulationReport:
 
 
 def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> str:
-    """What happened, as a table."""
+    """Format the statistics as a table."""
     rounds = " / ".join(map(str, percentiles(report.rounds).values())) if report.rounds else "-"
     rows = [
         ["seeds", f"{report.seeds:,}"],
@@ -142,7 +141,7 @@ def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> s
 
 
 def verdict(what: Run, report: simulation.SimulationReport) -> str:
-    """What was broken, and how to see it again; or that nothing was."""
+    """Format the violations with their replay commands, or say that there were none."""
     if not report.violations:
         return "Every promise was kept."
     shown = report.violations[:VIOLATIONS_SHOWN]
@@ -165,7 +164,7 @@ def _described(violation: simulation.Violation) -> str:
 
 
 def _shrunken(what: Run) -> list[str]:
-    """The fewest faults that still break the seed's promise, if the core can find them."""
+    """Format a minimal set of faults that still causes the seed's violation, if shrinking finds one."""
     faults = _core.shrink(what.first_seed, **what.sizes())
     if faults is None:
         return []
@@ -176,7 +175,7 @@ def _shrunken(what: Run) -> list[str]:
 
 
 def as_json(what: Run, report: simulation.SimulationReport, seconds: float) -> dict[str, Any]:
-    """Everything in plain types. Times are in seconds; `nodes` and `replicas` are null where seeds picked them."""
+    """Return the report as plain types. Times are in seconds; `nodes` and `replicas` are None if seeds picked them."""
     return {
         "fleet": what.fleet,
         "first_seed": what.first_seed,
@@ -196,7 +195,7 @@ def as_json(what: Run, report: simulation.SimulationReport, seconds: float) -> d
         "wall_seconds": seconds,
         "seeds_per_second": report.seeds / seconds,
         "rounds": percentiles(report.rounds) if report.rounds else None,
-        # 64 bits, which are more than a JSON number carries everywhere.
+        # As a string, because not every JSON parser keeps 64-bit numbers exact.
         "trace": f"{report.trace:016x}",
         "violations": [
             {
@@ -212,14 +211,14 @@ def as_json(what: Run, report: simulation.SimulationReport, seconds: float) -> d
 
 
 def percentiles(counted: Mapping[int, int]) -> dict[str, int]:
-    """p50, p99 and max of numbers that are given as number -> how often; there is at least one."""
+    """Return p50, p99 and max of a non-empty histogram, which maps each number to its count."""
     total = sum(counted.values())
     found = {}
     for name, percent in {"p50": 50, "p99": 99, "max": 100}.items():
         below = 0
         for number in sorted(counted):
             below += counted[number]
-            # The smallest number that so many percent are not above; in whole numbers, which do not round.
+            # The nearest-rank method, in integers to avoid rounding.
             if 100 * below >= percent * total:
                 found[name] = number
                 break
@@ -227,7 +226,7 @@ def percentiles(counted: Mapping[int, int]) -> dict[str, int]:
 
 
 def virtual_time(seconds: float) -> str:
-    """A simulated time in the unit that suits it: `3.2 years`, `17.5 days`, `14.0 hours`."""
+    """Format a simulated duration in a suitable unit: `3.2 years`, `17.5 days`, `14.0 hours`."""
     for unit, scale in (("years", YEAR_SECONDS), ("days", DAY_SECONDS), ("hours", 3600.0)):
         if seconds >= scale:
             return f"{seconds / scale:,.1f} {unit}"

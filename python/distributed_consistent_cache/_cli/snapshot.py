@@ -1,7 +1,7 @@
-r"""The `snapshot` command: what a file that `Cache.save` wrote holds, and whether it is whole.
+"""The `snapshot` command: inspects a file that `Cache.save` wrote.
 
-PATH --info----> its header and its footer, at once
-     \--verify-> every byte of it, with a bar
+info     reads only the header and the footer
+verify   checks every byte, with a progress bar
 """
 
 import argparse
@@ -20,15 +20,15 @@ EXIT_BROKEN: Final = 1
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its actions and their options."""
+    """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
     for action, what in (
         ("info", "say what it holds; reads its header and its footer only"),
         ("verify", "read all of it, and say whether it is what was saved"),
     ):
-        of_action = actions.add_parser(action, help=what, description=what)
-        of_action.add_argument("path", metavar="PATH", help="a file that Cache.save wrote")
-        of_action.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
+        subparser = actions.add_parser(action, help=what, description=what)
+        subparser.add_argument("path", metavar="PATH", help="a file that Cache.save wrote")
+        subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
         "Nothing is restored, and no value is unpickled. Exit code: 0 if the file is a snapshot (and whole, for "
         "verify), 1 if it is not or cannot be read, 2 for wrong usage, 130 if interrupted."
@@ -36,7 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Look at the file and report; 1 if it cannot be read, or is not whole."""
+    """Inspect the file and print the result. Returns 1 if it is unreadable or corrupt."""
     started = time.perf_counter()
     try:
         if arguments.action == "info":
@@ -51,8 +51,8 @@ def run(arguments: argparse.Namespace) -> int:
         return EXIT_BROKEN
     seconds = time.perf_counter() - started
     if arguments.json:
-        said = {"path": arguments.path, "valid": True} | as_json(info)
-        print(json.dumps(said if arguments.action == "info" else said | {"wall_seconds": seconds}))
+        result = {"path": arguments.path, "valid": True} | as_json(info)
+        print(json.dumps(result if arguments.action == "info" else result | {"wall_seconds": seconds}))
         return 0
     if arguments.action == "verify":
         print()
@@ -64,12 +64,12 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _verify(path: str, *, show: bool) -> _core.SnapshotInfo:
-    # Also how it is told early that the file is none, or ends early.
+    # This also fails early if the file is truncated or is not a snapshot.
     blocks = _core.snapshot_info(path).blocks
     if show:
         with Progress("blocks", blocks) as progress:
             return _core.verify_snapshot(path, progress=progress.step)
-    # Whatever reads the JSON sees nothing else; a person who waits for it does.
+    # With --json, stdout carries only the result, so the bar goes to stderr.
     if sys.stderr.isatty():
         with Progress("blocks", blocks, sys.stderr) as progress:
             return _core.verify_snapshot(path, progress=progress.step)
@@ -77,11 +77,11 @@ def _verify(path: str, *, show: bool) -> _core.SnapshotInfo:
 
 
 def summary(info: _core.SnapshotInfo) -> str:
-    """What it holds, as a table."""
+    """Format a snapshot's metadata as a table."""
     gossip = "none" if info.gossip_interval is None else f"every {_text.duration(info.gossip_interval)}"
     rows = [
         ["format", str(info.format)],
-        ["saved at (UTC)", _moment(info.saved_at)],
+        ["saved at (UTC)", _utc_time(info.saved_at)],
         ["entries", f"{info.entries:,}"],
         ["removed keys", f"{info.removes:,}"],
         ["blocks", f"{info.blocks:,}"],
@@ -99,16 +99,16 @@ def summary(info: _core.SnapshotInfo) -> str:
     return _text.table(["what", "saved"], rows)
 
 
-def _moment(microseconds: int) -> str:
+def _utc_time(microseconds: int) -> str:
     try:
         return datetime.fromtimestamp(microseconds // 1_000_000, UTC).strftime("%Y-%m-%d %H:%M:%S")
     except (OverflowError, ValueError, OSError):
-        # Beyond what a calendar has: a clock may say anything.
+        # Outside the range of `datetime`: the saving clock may have had any value.
         return f"{microseconds} us"
 
 
 def as_json(info: _core.SnapshotInfo) -> dict[str, Any]:
-    """Everything in plain types: times in seconds and in microseconds since 1970 (`saved_at`), sizes in bytes."""
+    """Return the metadata as plain types: seconds, bytes, and microseconds since 1970 for `saved_at`."""
     names = (
         "format saved_at entries removes blocks record_bytes file_bytes nodes replicas node_capacity write_quorum "
         "read_quorum gossip_interval compression default_ttl"

@@ -1,7 +1,4 @@
-"""The `status` command: how a served cache is, in one look.
-
-/api/stats.json  -->  its nodes or servers as a table, and what matters of it in words
-"""
+"""The `status` command: a summary of a served cache and a table of its nodes or servers, from `/api/stats.json`."""
 
 import argparse
 from typing import Any, Final
@@ -15,7 +12,7 @@ EXIT_NODE_DOWN: Final = 3
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its options."""
+    """Declare the command's options."""
     http_client.add_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
@@ -25,7 +22,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Ask and report."""
+    """Fetch and print the status."""
 
     def code(stats: dict[str, Any]) -> int:
         return 0 if all(node["live"] for node in stats["nodes"]) else EXIT_NODE_DOWN
@@ -34,7 +31,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def summary(stats: dict[str, Any]) -> str:
-    """Its nodes or servers, and what matters of all of them together."""
+    """Format the totals, followed by the table of nodes or servers."""
     on_servers = is_on_servers(stats)
     gets = stats["hits"] + stats["misses"]
     down = sum(not node["live"] for node in stats["nodes"])
@@ -44,7 +41,7 @@ def summary(stats: dict[str, Any]) -> str:
     beside = f"{stats['fleet']['retries']:,} calls asked again" if on_servers else f"{stats['evictions']:,} evictions"
     lines = [
         f"{len(stats['nodes'])} {'server' if on_servers else 'node'}{'s' if len(stats['nodes']) > 1 else ''}, "
-        + _how_they_are(stats["nodes"], down),
+        + _health(stats["nodes"], down),
         f"{gets:,} gets, {percent(stats['hits'], gets)} hits" + (f"; misses: {why}" if why else ""),
         f"{counted(stats, 'keys')} keys, {copies(stats)} copies of each; {counted(stats, 'unseen_writes')} {unseen}",
         f"{size(stats['bytes_used'])} of {limit(stats)} used; {beside}",
@@ -55,11 +52,11 @@ def summary(stats: dict[str, Any]) -> str:
 
 
 def is_on_servers(stats: dict[str, Any]) -> bool:
-    """Whether servers have its entries."""
+    """Return whether the cache stores its entries on servers."""
     return stats.get("fleet") is not None
 
 
-def _how_they_are(nodes: list[dict[str, Any]], down: int) -> str:
+def _health(nodes: list[dict[str, Any]], down: int) -> str:
     if down:
         return f"{down} of them down"
     late = sum(node["state"] != "live" for node in nodes)
@@ -67,33 +64,33 @@ def _how_they_are(nodes: list[dict[str, Any]], down: int) -> str:
 
 
 def troubles(node: dict[str, Any]) -> list[str]:
-    """Why a server is down, and what is wrong with how it is set up."""
+    """Return the reason that a server is down, and its configuration problems."""
     return [why for why in (node.get("trouble"), *node.get("advice", [])) if why]
 
 
 def counted(stats: dict[str, Any], name: str) -> str:
-    """A number that takes a while to count: it may not be there yet."""
+    """Format a count that is computed in the background, or "-" if it is not available yet."""
     return "-" if stats[name] is None else f"{stats[name]:,}"
 
 
 def copies(stats: dict[str, Any]) -> str:
-    """How many there are of each key."""
+    """Format the effective number of replicas per key."""
     return "-" if stats["effective_copies"] is None else f"{stats['effective_copies']:.2f}"
 
 
 def limit(stats: dict[str, Any]) -> str:
-    """How much memory there is. Servers may have no limit."""
+    """Format the memory limit. Servers may have none."""
     return "no limit" if is_on_servers(stats) and not stats["bytes_max"] else size(stats["bytes_max"])
 
 
 def process(stats: dict[str, Any]) -> str:
-    """Which process it is: with several workers, each has a cache of its own."""
+    """Name the process that responded. With several workers, each has its own cache."""
     of = stats["process"]
     return f"process {of['id']:d}" + (f", {of['program']}" if of["program"] else "")
 
 
 def nodes_table(nodes: list[dict[str, Any]]) -> str:
-    """One line for each node or server."""
+    """Format a table with one row per node or server."""
     if any("address" in node for node in nodes):
         return _servers_table(nodes)
     headers = ["node", "state", "hits", "misses", "entries", "evictions", "used", "of"]
@@ -105,7 +102,7 @@ def nodes_table(nodes: list[dict[str, Any]]) -> str:
             f"{node['misses']:,}",
             f"{node['entries']:,}",
             f"{node['evictions']:,}",
-            # The memory of a node that failed is gone.
+            # A failed node has no memory.
             *((size(node["bytes_used"]), size(node["bytes_max"])) if node["bytes_max"] else ("-", "-")),
         ]
         for node in nodes

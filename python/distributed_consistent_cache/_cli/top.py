@@ -1,7 +1,6 @@
-"""The `top` command: a served cache, live.
+"""The `top` command: polls `/api/stats.json` of a served cache and shows rates per second.
 
-/api/stats.json, every few seconds  -->  what changed since the last time, a second
-                                         terminal: in place    elsewhere: one block after the other
+On a terminal it redraws in place. Elsewhere it prints one block per sample.
 """
 
 import argparse
@@ -27,7 +26,7 @@ SHOW_CURSOR: Final = "\x1b[?25h"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare its options."""
+    """Declare the command's options."""
     http_client.add_arguments(parser)
     parser.add_argument(
         "--interval",
@@ -59,7 +58,7 @@ def _count(text: str) -> int:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Look again and again."""
+    """Poll and print until the count is reached or the user interrupts."""
     url = http_client.address(arguments)
     on_terminal = not arguments.json and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     try:
@@ -76,35 +75,35 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _watch(arguments: argparse.Namespace, url: str, *, on_terminal: bool) -> int:
     before: dict[str, Any] | None = None
-    looked_before = 0.0
-    looks = 0
+    previously_sampled_at = 0.0
+    samples = 0
     while True:
         try:
-            stats, looked = http_client.fetch_json(url, "/api/stats.json"), time.monotonic()
+            stats, sampled_at = http_client.fetch_json(url, "/api/stats.json"), time.monotonic()
             with http_client.understood(url):
-                plain = page(shown(url), all_shown(stats), before, looked - looked_before)
+                plain = page(shown(url), all_shown(stats), before, sampled_at - previously_sampled_at)
             text = json.dumps(stats) if arguments.json else plain
         except http_client.UnreachableError as error:
             if before is None or not on_terminal:
                 print(f"error: {error}", file=sys.stderr)
                 return http_client.EXIT_UNREACHABLE
-            # Somebody is watching: it may come back.
+            # On a terminal, keep polling: the cache may come back.
             sys.stdout.write(f"{CLEAR}{error}\n\nlooking again every {arguments.interval:g} s; Ctrl-C ends\n")
         else:
-            before, looked_before = stats, looked
+            before, previously_sampled_at = stats, sampled_at
             if on_terminal:
                 sys.stdout.write(CLEAR + _fitted(text))
             else:
-                print(text if arguments.json or looks == 0 else f"\n{text}")
+                print(text if arguments.json or samples == 0 else f"\n{text}")
         sys.stdout.flush()
-        looks += 1
-        if looks == arguments.count:
+        samples += 1
+        if samples == arguments.count:
             return 0
         time.sleep(arguments.interval)
 
 
 def _fitted(text: str) -> str:
-    """As much of a page as the terminal has lines and columns for."""
+    """Crop a page to the size of the terminal."""
     columns, lines = shutil.get_terminal_size()
     kept = text.splitlines()
     if len(kept) > lines - 1:
@@ -114,7 +113,7 @@ def _fitted(text: str) -> str:
 
 
 def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds: float) -> str:
-    """One look: rates since the last one, or since the cache was made at first."""
+    """Format one sample: rates since the previous one, or totals since the cache was created if it is the first."""
     now, on_servers = _counts(stats), is_on_servers(stats)
     if before is None:
         title, since, per = "since it was made", dict.fromkeys(now, 0), 1.0
@@ -125,7 +124,7 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
         a_second = count / per
         return f"{a_second:,.1f}" if 0 < a_second < 10 and before is not None else f"{a_second:,.0f}"
 
-    # A cache that was started anew counts from 0.
+    # The counters of a restarted cache start again at 0.
     moved = {name: max(count - since[name], 0) for name, count in now.items()}
     gets = moved["hits"] + moved["misses"]
     calls = [
@@ -145,7 +144,7 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
         ["of", limit(stats)],
     ]
     if on_servers:
-        # Only nodes in a process gossip.
+        # Only in-process nodes gossip.
         del calls[5], held[3]
     latencies = [
         [call, *(duration(times[name]) for name in ("p50", "p90", "p99", "p999", "max"))]
@@ -154,7 +153,7 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
     ]
     parts = [
         f"{url}  {time.strftime('%H:%M:%S')}  {title}\n{wrapped(process(stats))}",
-        _beside(table(["calls", ""], calls), table(["held now", ""], held)),
+        _side_by_side(table(["calls", ""], calls), table(["held now", ""], held)),
     ]
     if latencies:
         parts.append(tables(["time of a", "p50", "p90", "p99", "p99.9", "max"], latencies))
@@ -163,12 +162,12 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
 
 
 def _counts(stats: dict[str, Any]) -> dict[str, int]:
-    """What only grows."""
+    """Return the counters, which only increase."""
     names = ("hits", "misses", "puts", "removes", "evictions", "gossip_bytes")
     return {name: stats[name] for name in names} | {"retries": (stats.get("fleet") or {}).get("retries", 0)}
 
 
-def _beside(left: str, right: str) -> str:
+def _side_by_side(left: str, right: str) -> str:
     rows = left.splitlines()
     width = max(map(len, rows))
     return "\n".join(f"{a:<{width}}    {b}".rstrip() for a, b in zip(rows, right.splitlines(), strict=True))

@@ -1,6 +1,6 @@
-"""A cache as tasks use it: see _face.py.
+"""The `Driver` for asyncio tasks. Each waiting task sleeps on its own future, so no thread is needed.
 
-10,000 tasks miss one key  ->  one computes, the others sleep, each on a future of its own: no thread is needed
+This module imports asyncio. It is loaded when the first `AsyncCache` is created, not with the package.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ import asyncio
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
-from .singleflight import Seat
+from .singleflight import Waiter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from .._core import Cache
-    from .driver import Stamps
+    from .driver import TagStamps
 
-# An event loop alone does not keep its tasks.
+# An event loop holds only weak references to its tasks.
 _REFRESHES: set[asyncio.Task[None]] = set()
 
 
@@ -32,12 +32,12 @@ class AsyncOperations(Protocol):
     async def put(self, key: str, value: Any, timestamp: int, *, ttl: Any) -> bool: ...
     async def compare_and_put(self, key: str, value: Any, expected: int, *, ttl: Any, write_quorum: Any) -> bool: ...
     async def compare_and_remove(self, key: str, expected: int, *, write_quorum: Any) -> bool: ...
-    async def _put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: Stamps) -> bool: ...
+    async def _put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: TagStamps) -> bool: ...
     async def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]: ...
 
 
-class _TaskSeat(Seat):
-    """Where a task sleeps."""
+class _TaskWaiter(Waiter):
+    """A waiter that suspends a task on a future."""
 
     __slots__ = ("_future", "_is_woken", "_loop")
 
@@ -55,14 +55,14 @@ class _TaskSeat(Seat):
         try:
             self._loop.call_soon_threadsafe(self._end_sleep)
         except RuntimeError:
-            # It is closed.
+            # The event loop is closed.
             return False
         return True
 
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         return self._loop.is_running()
 
-    def is_of_this_loop(self) -> bool:
+    def is_on_running_loop(self) -> bool:
         return asyncio._get_running_loop() is self._loop
 
     def _end_sleep(self) -> None:
@@ -70,7 +70,7 @@ class _TaskSeat(Seat):
             self._future.set_result(None)
 
     async def sleep(self, timeout: float | None) -> bool:
-        """Sleep until it is woken; False if that takes longer."""
+        """Sleep until woken. Returns False on timeout."""
         if not self._is_woken:
             self._future = self._loop.create_future()
             try:
@@ -84,61 +84,59 @@ class _TaskSeat(Seat):
         return True
 
 
-class OfTasks:
-    """A cache as the tasks of event loops use it."""
+class AsyncDriver:
+    """Implements `Driver` with an `AsyncCache`."""
 
-    def __init__(self, awaited: AsyncOperations) -> None:
-        """For this one."""
-        self.awaited, self.cache = awaited, awaited.cache
+    def __init__(self, async_cache: AsyncOperations) -> None:
+        self.async_cache, self.cache = async_cache, async_cache.cache
 
     async def get(self, key: str, quorum: Literal["one"] | None = None) -> tuple[Any, int]:
-        """See `Face`; and so all others."""
-        return await self.awaited.get(key, read_quorum=quorum)
+        return await self.async_cache.get(key, read_quorum=quorum)
 
     async def ttl(self, key: str) -> float | None:
-        return await self.awaited.ttl(key)
+        return await self.async_cache.ttl(key)
 
     async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
-        return await self.awaited.put(key, value, timestamp, ttl=ttl)
+        return await self.async_cache.put(key, value, timestamp, ttl=ttl)
 
-    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: Stamps) -> bool:
-        return await self.awaited._put_tagged(key, value, timestamp, ttl, tags)
+    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: TagStamps) -> bool:
+        return await self.async_cache._put_tagged(key, value, timestamp, ttl, tags)
 
     async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
-        return await self.awaited.compare_and_put(key, value, expected, ttl=ttl, write_quorum=quorum)
+        return await self.async_cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=quorum)
 
     async def compare_and_remove(self, key: str, expected: int, quorum: Any) -> bool:
-        return await self.awaited.compare_and_remove(key, expected, write_quorum=quorum)
+        return await self.async_cache.compare_and_remove(key, expected, write_quorum=quorum)
 
     async def contains(self, key: str) -> bool:
-        return await self.awaited.contains(key)
+        return await self.async_cache.contains(key)
 
     async def lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
         if asyncio._get_running_loop() is None:
-            # The event loop is gone, and this task is being taken apart.
+            # The event loop is gone and this task is being finalized, so it cannot await.
             return self.cache._lease_fill(key, holder, ms)
-        return await self.awaited._lease_fill(key, holder, ms)
+        return await self.async_cache._lease_fill(key, holder, ms)
 
     async def call(self, factory: Callable[[], Any]) -> Any:
         value = factory()
         return await value if isawaitable(value) else value
 
-    def seat(self) -> Seat:
-        return _TaskSeat()
+    def new_waiter(self) -> Waiter:
+        return _TaskWaiter()
 
-    async def sleep(self, seat: Seat, timeout: float | None) -> bool:
-        assert isinstance(seat, _TaskSeat), "it is from here"
-        return await seat.sleep(timeout)
+    async def sleep(self, waiter: Waiter, timeout: float | None) -> bool:
+        assert isinstance(waiter, _TaskWaiter), "the waiter belongs to another driver"
+        return await waiter.sleep(timeout)
 
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def beside(self, run: Callable[[], Coroutine[Any, Any, None]], ended: Callable[[], None]) -> None:
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> None:
         task = asyncio.get_running_loop().create_task(run(), name="cache-refresh")
         _REFRESHES.add(task)
 
         def end(task: asyncio.Task[None]) -> None:
             _REFRESHES.discard(task)
-            ended()
+            on_done()
 
         task.add_done_callback(end)

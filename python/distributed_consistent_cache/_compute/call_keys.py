@@ -1,7 +1,9 @@
-"""What tells the calls of a function apart, as text: the same in every process, and readable where it can be.
+"""Cache keys for memoized calls: equal in every process, and readable where possible.
 
-report("ada", year=2024)  ->  shop.report('ada', 2024)        arguments in the order of the signature, defaults included
-report(Filter(..))        ->  shop.report(shop.Filter(..))    a dataclass by its fields, a collection by what is in it
+  report("ada", year=2024)  ->  shop.report('ada', 2024)       arguments in signature order, including defaults
+  report(Filter(..))        ->  shop.report(shop.Filter(..))   a dataclass by its fields, a collection by its items
+
+Invariant: these keys are stored on servers and in snapshots, so their format must not change.
 """
 
 from __future__ import annotations
@@ -21,17 +23,17 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-# Python writes these the same everywhere, and different ones differently.
+# The repr of these types is the same in every process, and differs between different values.
 _PLAIN: Final = frozenset({str, int, float, bool, bytes, bytearray, complex, type(None), type(...), range, slice})
-# So does it for classes of these modules.
+# Modules whose classes also have such a repr.
 _PLAIN_MODULES: Final = frozenset({"datetime", "decimal", "fractions", "ipaddress", "uuid", "zoneinfo"})
 
-# Longer arguments are told apart by a digest.
+# Longer argument lists are replaced by a digest.
 CHARS_MAX: Final = 200
 
 
 def _module(module: str) -> str:
-    """Return a module as whoever imports it calls it, also the program's first, and that in a spawned process."""
+    """Return the importable name of a module. Resolves `__main__`, also in a spawned process."""
     if module not in {"__main__", "__mp_main__"}:
         return module
     main = sys.modules.get(module)
@@ -39,39 +41,42 @@ def _module(module: str) -> str:
     return spec.name if spec is not None else Path(path).stem if path else "__main__"
 
 
-def name_of(function: Any, within: tuple[Any, ...] = ()) -> str:
-    """Return a function's module and qualified name. One that is made within another has its place, too, and the
-    functions that it was made around, but for those that it is `within`."""
+def name_of(function: Any, enclosing: tuple[Any, ...] = ()) -> str:
+    """Return a function's module and qualified name.
+
+    A nested function also gets its source position, and the names of the functions in its closure. `enclosing` holds
+    the functions whose closures are being named, and stops the recursion.
+    """
     module, name = _module(function.__module__), function.__qualname__
     function = inspect.unwrap(function)
     code = getattr(function, "__code__", None)
-    if "<" not in name or code is None or function in within:
+    if "<" not in name or code is None or function in enclosing:
         return f"{module}.{name}"
     place = str(code.co_firstlineno)
     if "<lambda>" in name:
-        # There may be several in a line.
+        # One line may hold several lambdas.
         place += f".{next((column for _, _, column, _ in code.co_positions() if column), 0)}"
     contents = map(_content, function.__closure__ or ())
-    around = [name_of(inner, (*within, function)) for inner in contents if inspect.isfunction(inner)]
-    return f"{module}.{name}:{place}" + (f"[{', '.join(around)}]" if around else "")
+    enclosed = [name_of(inner, (*enclosing, function)) for inner in contents if inspect.isfunction(inner)]
+    return f"{module}.{name}:{place}" + (f"[{', '.join(enclosed)}]" if enclosed else "")
 
 
 def _content(cell: Any) -> Any:
     try:
         return cell.cell_contents
     except ValueError:
-        # It has none yet.
+        # The cell is still empty.
         return None
 
 
-# The functions that took a name, by their names, as long as they are there.
-_taken: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+# The first live function that was memoized under each name.
+_functions_by_name: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 
 
-def own_name_of(function: Any) -> str:
-    """Return the same, with its line if another function that is there has the name, such as two `def _()`."""
+def unique_name_of(function: Any) -> str:
+    """Return `name_of(function)`, plus the line number if another live function has that name, as two `def _()` do."""
     name, code = name_of(function), getattr(inspect.unwrap(function), "__code__", None)
-    other = getattr(inspect.unwrap(_taken.setdefault(name, function)), "__code__", None)
+    other = getattr(inspect.unwrap(_functions_by_name.setdefault(name, function)), "__code__", None)
     if code is None or other is None or (code.co_filename, code.co_firstlineno) == _place(other):
         return name
     return f"{name}:{code.co_firstlineno}"
@@ -81,27 +86,27 @@ def _place(code: Any) -> tuple[str, int]:
     return code.co_filename, code.co_firstlineno
 
 
-# Objects that are only themselves, by their ids: what they are called, for as long as they live.
-_named: dict[int, tuple[weakref.ref[Any], str]] = {}
+# Random names of objects that are keyed by identity, by `id()`, for as long as each object lives.
+_identities: dict[int, tuple[weakref.ref[Any], str]] = {}
 if hasattr(os, "register_at_fork"):
-    # The child has copies, which go their own ways.
-    os.register_at_fork(after_in_child=_named.clear)
+    # A forked child has copies of the objects, whose state will diverge.
+    os.register_at_fork(after_in_child=_identities.clear)
 
 
-def _own_name(thing: Any) -> str:
-    number = id(thing)
-    known = _named.get(number)
-    if known is None or known[0]() is not thing:
+def _identity_of(instance: Any) -> str:
+    number = id(instance)
+    known = _identities.get(number)
+    if known is None or known[0]() is not instance:
         try:
-            reference = weakref.ref(thing, lambda _: _named.pop(number, None))
+            reference = weakref.ref(instance, lambda _: _identities.pop(number, None))
         except TypeError:
-            raise _untold(type(thing)) from None
-        known = _named[number] = (reference, f"{type(thing).__qualname__}#{uuid.uuid4().hex}")
+            raise _unkeyable(type(instance)) from None
+        known = _identities[number] = (reference, f"{type(instance).__qualname__}#{uuid.uuid4().hex}")
     return known[1]
 
 
 def text_of(value: Any) -> str:
-    """Return an argument as text. Raises TypeError for one that nothing tells from others of its class."""
+    """Return the key text of an argument. Raises TypeError if instances of its class cannot be told apart."""
     kind = type(value)
     if kind in _PLAIN:
         return repr(value)
@@ -116,14 +121,14 @@ def text_of(value: Any) -> str:
         return f"{kind.__name__}({text_of(dict(value))})"
     if kind is OrderedDict or kind is deque:
         return f"{kind.__name__}({text_of(list(value.items() if kind is OrderedDict else value))})"
-    named = getattr(kind, "__cache_key__", None)
-    if named is not None:
-        return f"{_class(kind)}({text_of(named(value))})"
+    cache_key = getattr(kind, "__cache_key__", None)
+    if cache_key is not None:
+        return f"{_class(kind)}({text_of(cache_key(value))})"
     if isinstance(value, enum.Enum):
         return f"{_class(kind)}.{value.name}" if value.name else f"{_class(kind)}({value.value!r})"
     for base in (str, int, float, bytes):
         if isinstance(value, base):
-            # As what it is, whatever it calls itself. A scalar of numpy is the number that it is of.
+            # Ignore the repr of the subclass. A numpy scalar gets the key of the equal Python value.
             text = base.__repr__(value)
             return text if kind.__module__ == "numpy" else f"{_class(kind)}({text})"
     if isinstance(value, type) or inspect.isroutine(value):
@@ -131,12 +136,12 @@ def text_of(value: Any) -> str:
     if kind.__module__ in _PLAIN_MODULES:
         zone = getattr(value, "tzinfo", None)
         if zone is not None and repr(zone) == object.__repr__(zone):
-            # It calls itself by its address, which another may have later.
+            # The repr of this time zone is its address, which another object may reuse.
             return f"{kind.__name__}({value.isoformat()!r}, {_class(type(zone))})"
         return repr(value)
     if isinstance(value, PurePath):
         return f"{kind.__name__}({str(value)!r})"
-    if "__dataclass_fields__" in kind.__dict__ and _is_its_fields(value):
+    if "__dataclass_fields__" in kind.__dict__ and _is_described_by_fields(value):
         fields = (
             f"{field.name}={text_of(getattr(value, field.name))}"
             for field in dataclasses.fields(value)
@@ -144,18 +149,21 @@ def text_of(value: Any) -> str:
         )
         return f"{_class(kind)}({', '.join(fields)})"
     if isinstance(value, tuple):
-        # Rows of all queries may have classes of one name.
+        # Include the field names: the row classes of different queries may share one name.
         return f"{_class(kind)}{list(getattr(kind, '_fields', ()))}({', '.join(map(text_of, value))})"
     if kind.__module__ == "numpy" and getattr(value, "shape", None) == ():
-        # A number of numpy is that number; a date has a unit.
+        # A numpy number gets the key of the equal Python number. Dates and durations need their unit.
         number = value.item()
         is_plain = type(number) in _PLAIN and value.dtype.kind not in "mM"
         return text_of(number) if is_plain else f"{value.dtype}({value!s})"
-    raise _untold(kind)
+    raise _unkeyable(kind)
 
 
-def _is_its_fields(value: Any) -> bool:
-    """Return whether its fields describe a dataclass: not if it is made of more, as of an InitVar, and keeps more."""
+def _is_described_by_fields(value: Any) -> bool:
+    """Return whether its fields identify a dataclass instance.
+
+    They do not if it both takes other arguments, such as an InitVar, and has other attributes.
+    """
     names = {field.name for field in dataclasses.fields(value)}
     if getattr(value, "__dict__", {}).keys() <= names:
         return True
@@ -163,14 +171,14 @@ def _is_its_fields(value: Any) -> bool:
 
 
 def _text_of_bound(function: Any) -> str:
-    """Return whose method it is, if it is anybody's."""
+    """Return the key text of the object that a method is bound to, or "" for a function."""
     bound = getattr(inspect.unwrap(function, stop=inspect.ismethod), "__self__", None)
     if bound is None or inspect.ismodule(bound):
         return ""
     if isinstance(bound, type) or hasattr(type(bound), "__cache_key__"):
         return f"[{text_of(bound)}]"
     try:
-        return f"[{_own_name(bound)}]"
+        return f"[{_identity_of(bound)}]"
     except TypeError:
         return f"[#{uuid.uuid4().hex}]"
 
@@ -179,13 +187,13 @@ def _text_of_argument(parameter: inspect.Parameter, value: Any) -> str:
     try:
         return text_of(value)
     except TypeError:
-        # Such as `object()`, which stands for "not given".
+        # A sentinel default, such as `object()`.
         if value is parameter.default:
             return "<default>"
         raise
 
 
-def _untold(kind: type) -> TypeError:
+def _unkeyable(kind: type) -> TypeError:
     return TypeError(
         f"nothing tells one {_class(kind)} from another: give it a method __cache_key__, or give memoize a key="
     )
@@ -194,10 +202,10 @@ def _untold(kind: type) -> TypeError:
 def _text_of_routine(value: Any) -> str:
     name, bound = value.__qualname__, getattr(value, "__self__", None)
     if "<" in name and isinstance(value, type):
-        return _own_name(value)
+        return _identity_of(value)
     if "<" in name:
-        # What it was made with is not in its name.
-        raise _untold(type(value))
+        # The name of a closure does not identify the values that it captured.
+        raise _unkeyable(type(value))
     if bound is None or inspect.ismodule(bound):
         return f"{_module(getattr(value, '__module__', 'builtins'))}.{name}"
     return f"{text_of(bound)}.{value.__name__}"
@@ -207,32 +215,34 @@ def _class(kind: type) -> str:
     return f"{_module(kind.__module__)}.{kind.__qualname__}"
 
 
-class Arguments:
-    """How the calls of one function are told apart."""
+class KeyBuilder:
+    """Builds the cache keys for the calls of one function."""
 
     def __init__(self, function: Callable[..., Any], version: object, key: Callable[..., object] | None) -> None:
-        """version: of what the function does. key: makes of the arguments what tells calls apart."""
+        """version, key: as in `Cache.memoize`."""
         self.name = (
-            own_name_of(function) + _text_of_bound(function) + ("" if version is None else f"@{text_of(version)}")
+            unique_name_of(function) + _text_of_bound(function) + ("" if version is None else f"@{text_of(version)}")
         )
-        self.opening = f"{self.name}("
+        self.prefix = f"{self.name}("
         self._key = key
         self._signature = inspect.signature(function)
-        self._own = inspect.signature(function, follow_wrapped=False) if hasattr(function, "__wrapped__") else None
+        self._wrapper_signature = (
+            inspect.signature(function, follow_wrapped=False) if hasattr(function, "__wrapped__") else None
+        )
         parameters = self._signature.parameters.values()
-        usual = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
+        positional = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
         self._names = tuple(parameter.name for parameter in parameters)
-        self.is_usual = key is None and all(parameter.kind in usual for parameter in parameters)
-        # `self` of a method: an object may be only itself there, as its name does not keep it alive.
+        self.is_positional = key is None and all(parameter.kind in positional for parameter in parameters)
+        # The `self` of a method may be keyed by identity. Its key does not keep it alive.
         self._is_method = bool(self._names) and self._names[0] == "self"
-        # What follows the arguments of a call that gives so many: the defaults of the others, if all have one.
-        self.endings: list[str | None] = [None] * (len(self._names) + 1)
-        if self.is_usual:
-            self._find_endings()
+        # By number of positional arguments: the key text of the remaining defaults, or None if one is missing.
+        self.default_suffixes: list[str | None] = [None] * (len(self._names) + 1)
+        if self.is_positional:
+            self._find_default_suffixes()
 
-    def _find_endings(self) -> None:
-        ending = ""
-        self.endings[len(self._names)] = ending
+    def _find_default_suffixes(self) -> None:
+        suffix = ""
+        self.default_suffixes[len(self._names)] = suffix
         for place, parameter in reversed(list(enumerate(self._signature.parameters.values()))):
             if parameter.default is parameter.empty:
                 break
@@ -240,31 +250,31 @@ class Arguments:
                 default = text_of(parameter.default)
             except TypeError:
                 break
-            ending = f"{', ' if place else ''}{default}{ending}"
-            self.endings[place] = ending
+            suffix = f"{', ' if place else ''}{default}{suffix}"
+            self.default_suffixes[place] = suffix
 
-    def text(self, given: tuple[Any, ...], named: dict[str, Any]) -> str:
-        """Return the key of a call. Raises TypeError for arguments that the function does not take."""
+    def text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key of a call. Raises TypeError for arguments that the function does not accept."""
         if self._key is not None:
-            return self._bounded(text_of(self._key(*given, **named)))
+            return self._bounded(text_of(self._key(*args, **kwargs)))
         if (
-            self.is_usual
-            and not named
-            and len(given) < len(self.endings)
-            and (ending := self.endings[len(given)]) is not None
+            self.is_positional
+            and not kwargs
+            and len(args) < len(self.default_suffixes)
+            and (suffix := self.default_suffixes[len(args)]) is not None
         ):
             try:
-                return self._bounded(", ".join(self._texts(given)) + ending)
+                return self._bounded(", ".join(self._texts(args)) + suffix)
             except TypeError:
-                # It may be a default that is passed on.
+                # The argument may be a sentinel default that was passed explicitly.
                 pass
         try:
-            bound = self._signature.bind(*given, **named)
+            bound = self._signature.bind(*args, **kwargs)
         except TypeError:
-            if self._own is None:
+            if self._wrapper_signature is None:
                 raise
-            # What wraps it gives it an argument.
-            bound = self._own.bind(*given, **named)
+            # A decorator supplies one of the arguments.
+            bound = self._wrapper_signature.bind(*args, **kwargs)
         bound.apply_defaults()
         texts: list[str] = []
         for name, value in bound.arguments.items():
@@ -284,16 +294,16 @@ class Arguments:
                 texts.append(_text_of_argument(parameter, value))
         return self._bounded(", ".join(texts))
 
-    def _texts(self, given: tuple[Any, ...]) -> list[str]:
-        if not (self._is_method and given):
-            return list(map(text_of, given))
+    def _texts(self, args: tuple[Any, ...]) -> list[str]:
+        if not (self._is_method and args):
+            return list(map(text_of, args))
         try:
-            first = text_of(given[0])
+            first = text_of(args[0])
         except TypeError:
-            first = _own_name(given[0])
-        return [first, *map(text_of, given[1:])]
+            first = _identity_of(args[0])
+        return [first, *map(text_of, args[1:])]
 
     def _bounded(self, texts: str) -> str:
         if len(texts) <= CHARS_MAX:
-            return f"{self.opening}{texts})"
-        return f"{self.opening}#{hashlib.blake2b(texts.encode(), digest_size=16).hexdigest()})"
+            return f"{self.prefix}{texts})"
+        return f"{self.prefix}#{hashlib.blake2b(texts.encode(), digest_size=16).hexdigest()})"

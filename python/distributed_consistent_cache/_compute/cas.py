@@ -1,7 +1,7 @@
-"""Changes that depend on what is there: read, and write if nothing has changed since; else again.
+"""Compare-and-swap loops: `add`, `replace`, `incr` and `pop`, for threads and tasks (see driver.py).
 
-Calls of a process that were refused take turns: else each of a thousand would try a thousand times.
-Threads and tasks have the same: see _face.py.
+Each reads a key, writes only if the key has not changed since, and otherwise retries. After a conflict, the calls of
+one process queue up. Without that, n concurrent calls could need n attempts each.
 """
 
 from __future__ import annotations
@@ -12,96 +12,98 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._core import CacheError
 from .._text import quoted
-from .singleflight import flights_of
+from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .driver import Face
+    from .driver import Driver
 
-# Who is refused has read before somebody else wrote: that one went on.
+# A conflict means that another call succeeded, so some call always makes progress.
 TRIES_MAX: Final = 1_000
-# What `ttl` says of a key without a value.
-_GONE: Final = -1
-# Nobody waits for a call that has had its turn for so long.
+# What `ttl` returns for a key without a value.
+_MISS: Final = -1
+# A queued call stops waiting if the call at the head of the queue takes longer than this.
 _TURN_SECONDS: Final = 1.0
 
 _Result = TypeVar("_Result")
 
 
-async def _until_done(face: Face, key: str, attempt: Callable[[], Awaitable[_Result | None]]) -> _Result:
-    """Return the first result of an attempt, which has none if the key was changed since it was read."""
+async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awaitable[_Result | None]]) -> _Result:
+    """Repeat `attempt` until it returns a result. It returns None if the key changed after it was read."""
     if (result := await attempt()) is not None:
         return result
-    flights, line, seat = flights_of(face.cache), f"dcc:turn:{key}", face.seat()
+    singleflight, queue_key, waiter = singleflight_of(driver.cache), f"dcc:turn:{key}", driver.new_waiter()
     try:
-        # A call that would hold up the event loop of those before it does not wait.
+        # Skip the queue if waiting would block the event loop of a call that is ahead.
         with contextlib.suppress(RecursionError):
-            while not flights.board(line, seat):
-                first = flights.first(seat)
-                if not await face.sleep(seat, _TURN_SECONDS) and flights.first(seat) is first:
+            while not singleflight.join(queue_key, waiter):
+                leader = singleflight.leader(waiter)
+                if not await driver.sleep(waiter, _TURN_SECONDS) and singleflight.leader(waiter) is leader:
                     break
         for _ in range(TRIES_MAX):
             if (result := await attempt()) is not None:
                 return result
     finally:
-        flights.leave(line, seat)
+        singleflight.leave(queue_key, waiter)
     raise CacheError(
         f"{quoted(key)} was changed by others each time it had been read, {TRIES_MAX:,} times, or was removed with a "
         "timestamp above the clock's; this call changed nothing"
     )
 
 
-async def add(face: Face, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
+async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
     """See `Cache.add`."""
-    if await face.compare_and_put(key, value, -1, ttl, quorum):
+    if await driver.compare_and_put(key, value, -1, ttl, quorum):
         return True
-    # A look at a value whose tags were cleared removes it, and nothing that came after it.
-    return not await face.contains(key) and await face.compare_and_put(key, value, -1, ttl, quorum)
+    # `contains` removes a value whose tag was cleared, but no later write. So try once more.
+    return not await driver.contains(key) and await driver.compare_and_put(key, value, -1, ttl, quorum)
 
 
-async def replace(face: Face, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
+async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
     """See `Cache.replace`."""
 
     async def attempt() -> bool | None:
-        _, timestamp = await face.get(key)
+        _, timestamp = await driver.get(key)
         if timestamp < 0:
             return False
-        return True if await face.compare_and_put(key, value, timestamp, ttl, quorum) else None
+        return True if await driver.compare_and_put(key, value, timestamp, ttl, quorum) else None
 
-    return await _until_done(face, key, attempt)
+    return await _retry_on_conflict(driver, key, attempt)
 
 
-async def incr(face: Face, key: str, by: Any, ttl: Any, quorum: Any) -> int:
+async def incr(driver: Driver, key: str, by: Any, ttl: Any, quorum: Any) -> int:
     """See `Cache.incr`."""
     by = index(by)
 
     async def attempt() -> int | None:
-        number, timestamp = await face.get(key)
-        lifetime = ttl
+        number, timestamp = await driver.get(key)
+        storage_ttl = ttl
         if timestamp < 0:
             number = 0
         elif type(number) is not int:
             raise TypeError(f"{quoted(key)} has a value of type {type(number).__name__}, not int; nothing changed")
         else:
-            left = await face.ttl(key)
-            if left == _GONE:
-                # It has ended since, or who has it does not answer: the next look says so.
+            remaining = await driver.ttl(key)
+            if remaining == _MISS:
+                # The entry has expired since the get, or its replica does not respond. The retry finds out which.
                 return None
-            lifetime = float("inf") if left is None else max(left, 0.001)
-        return int(number + by) if await face.compare_and_put(key, number + by, timestamp, lifetime, quorum) else None
+            storage_ttl = float("inf") if remaining is None else max(remaining, 0.001)
+        return (
+            int(number + by) if await driver.compare_and_put(key, number + by, timestamp, storage_ttl, quorum) else None
+        )
 
-    return await _until_done(face, key, attempt)
+    return await _retry_on_conflict(driver, key, attempt)
 
 
-async def pop(face: Face, key: str, default: Any, quorum: Any) -> tuple[Any, int]:
+async def pop(driver: Driver, key: str, default: Any, quorum: Any) -> tuple[Any, int]:
     """See `Cache.pop`."""
 
     async def attempt() -> tuple[Any, int] | None:
-        found = await face.get(key)
-        # Also after a miss: what is being computed from before is not to stay.
-        if await face.compare_and_remove(key, found[1], quorum) and found[1] >= 0:
+        found = await driver.get(key)
+        # Remove even after a miss, so that a computation that started earlier cannot store its value.
+        if await driver.compare_and_remove(key, found[1], quorum) and found[1] >= 0:
             return found
-        return (default, -1) if found[1] < 0 and not await face.contains(key) else None
+        return (default, -1) if found[1] < 0 and not await driver.contains(key) else None
 
-    return await _until_done(face, key, attempt)
+    return await _retry_on_conflict(driver, key, attempt)

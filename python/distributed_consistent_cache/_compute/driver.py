@@ -12,14 +12,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from .._core import Cache
-    from .singleflight import Seat
+    from .singleflight import Waiter
 
-# The tags of a value, and the timestamps that their entries had before it was computed.
-Stamps: TypeAlias = "list[tuple[str, int]]"
+# The tags of a value, each with the timestamp that its entry had before the value was computed.
+TagStamps: TypeAlias = "list[tuple[str, int]]"
 
 
-class Face(Protocol):
-    """A cache, as threads or tasks use it."""
+class Driver(Protocol):
+    """The cache operations and ways of waiting that differ between threads and tasks."""
 
     cache: Cache[Any]
 
@@ -32,7 +32,7 @@ class Face(Protocol):
     async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
         """See `Cache.put`."""
 
-    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: Stamps) -> bool:
+    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: TagStamps) -> bool:
         """See `Cache._put_tagged`."""
 
     async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
@@ -48,16 +48,16 @@ class Face(Protocol):
         """See `Cache._lease_fill`."""
 
     async def call(self, factory: Callable[[], Any]) -> Any:
-        """Compute a value."""
+        """Call a factory and return its value."""
 
-    def seat(self) -> Seat:
-        """Return a seat for who calls."""
+    def new_waiter(self) -> Waiter:
+        """Return a waiter for the calling thread or task."""
 
-    async def sleep(self, seat: Seat, timeout: float | None) -> bool:
-        """Sleep until the seat is woken; False if that takes longer."""
+    async def sleep(self, waiter: Waiter, timeout: float | None) -> bool:
+        """Sleep until the waiter is woken. Returns False on timeout."""
 
     async def pause(self, seconds: float) -> None:
-        """Let some time pass."""
+        """Sleep for a fixed time."""
 
-    def beside(self, run: Callable[[], Coroutine[Any, Any, None]], ended: Callable[[], None]) -> None:
-        """Begin this, while the caller goes on, and say when it has ended. Raises RuntimeError if that cannot be."""
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> None:
+        """Start `run` in the background and call `on_done` when it ends. Raises RuntimeError if it cannot start."""

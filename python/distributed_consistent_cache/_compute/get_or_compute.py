@@ -1,14 +1,14 @@
-"""`get_or_compute`: what is there, or what a factory makes of it, once for all who ask.
+"""`get_or_compute`: a read-through cache lookup with stampede protection.
 
-a hit    its ttl goes on       ->  the value                          (near its end: computed anew beside, for the next)
-         only `stale` is left  ->  one computes; the others have the value that is there
-a miss   ->  one computes, in this process (_flights.py) and among those that share servers (a lease there)
-                 time first  ->  factory  ->  put with that time: it loses to whoever wrote or removed the key meanwhile
+  hit, within its TTL   ->  return the value; refresh it in the background if it is about to expire
+  hit, but stale        ->  one caller recomputes; the others get the stale value
+  miss                  ->  one caller computes, per process (singleflight.py) and across processes (a server lease):
+                            take a timestamp  ->  call the factory  ->  put with that timestamp
 
-Threads and tasks have the same rules. They are coroutines, which never sleep in a thread: its `Face` waits there.
+The logic is written as coroutines over a `Driver`, so threads and tasks share it. With a thread they never suspend.
 
-Promise: what was computed is returned, whatever the cache makes of it, and never covers what was written or removed
-meanwhile.
+Invariant: a computed value is returned even if the cache cannot store it, and it never overwrites a put or remove that
+happened during the computation.
 """
 
 from __future__ import annotations
@@ -22,248 +22,257 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from .._core import CacheError, QuorumError, SerializationError
 from .._text import quoted
 from .._threads import log_raised
-from .policy import chance, stamp_of
-from .singleflight import Landed, Seat, flights_of, moment
+from .policy import system_random, tag_stamp
+from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .driver import Face, Stamps
-    from .policy import Plan
+    from .driver import Driver, TagStamps
+    from .policy import Policy
 
-# Who computes among processes says so for this long. When it dies meanwhile, another begins after that; what takes
-# longer may be computed twice.
+# Duration of the lease that lets one process compute a key. If the holder dies, another process takes over after this
+# time. A computation that takes longer may run twice.
 LEASE_SECONDS: Final = 10.0
-# Other processes look again after so long, and then after longer and longer.
-_PAUSE_SECONDS: Final = 0.002
-_PAUSE_SECONDS_MAX: Final = 0.05
-# Who waits looks this often whether who computes goes on.
-_LOOK_SECONDS: Final = 1.0
+# Other processes poll for the value, with exponential backoff between these bounds.
+_POLL_SECONDS: Final = 0.002
+_POLL_SECONDS_MAX: Final = 0.05
+# How often a waiter checks that the leader is still running.
+_LEADER_CHECK_SECONDS: Final = 1.0
 _MISS: Final = -1
 
-# The computations that the present one is part of.
-_within: contextvars.ContextVar[tuple[Seat, ...]] = contextvars.ContextVar("within", default=())
+# The computations that the current one is nested in, for deadlock detection.
+_ancestors: contextvars.ContextVar[tuple[Waiter, ...]] = contextvars.ContextVar("ancestors", default=())
 
 
 class Raised(NamedTuple):
-    """What a factory raised. It is handed out, as a coroutine would make another error of a StopIteration."""
+    """An exception from a factory. It is returned, because a coroutine would turn StopIteration into RuntimeError."""
 
     error: Exception
 
 
-def handed_out(result: Any) -> Any:
-    """Return what a call came to, or raise it."""
+def unwrap(result: Any) -> Any:
+    """Return the value, or raise the exception if the result is a `Raised`."""
     if type(result) is not Raised:
         return result
     try:
         raise result.error
     finally:
-        # Else the error, its traceback and this frame would keep each other.
+        # Break the reference cycle between the exception, its traceback and this frame.
         del result
 
 
-async def resolve(face: Face, key: str, factory: Callable[[], Any], plan: Plan, found: tuple[Any, int] | None) -> Any:
-    """Return the value of a key of which a `get` said this, or nothing if it could not say; or `Raised`."""
-    call = _Call(face, key, factory, plan)
+async def resolve(
+    driver: Driver, key: str, factory: Callable[[], Any], policy: Policy, found: tuple[Any, int] | None
+) -> Any:
+    """Return the value of a key, computing it if needed, or `Raised`.
+
+    found: the result of the caller's `get`, or None if that failed.
+    """
+    call = _Call(driver, key, factory, policy)
     if found is None or found[1] == _MISS:
-        return await call.end()
-    left = await face.ttl(key)
-    if not plan.is_fresh(found[0], left):
-        # What has gone since is no answer any more.
-        return await call.end(None if left == _MISS else (found[0],))
-    if plan.is_due(found[0], left):
+        return await call.run()
+    remaining = await driver.ttl(key)
+    if not policy.is_fresh(found[0], remaining):
+        # An entry that has disappeared since the get must not be served as a stale value.
+        return await call.run(None if remaining == _MISS else (found[0],))
+    if policy.needs_refresh(found[0], remaining):
         call.begin_refresh()
     return found[0]
 
 
-async def renewed(face: Face, key: str, factory: Callable[[], Any], plan: Plan) -> Any:
-    """Return what the factory makes now, whatever is there; or `Raised`."""
-    return await _Call(face, key, factory, plan).renew()
+async def recompute(driver: Driver, key: str, factory: Callable[[], Any], policy: Policy) -> Any:
+    """Call the factory and store its result, even on a hit. Returns the value, or `Raised`."""
+    return await _Call(driver, key, factory, policy).recompute()
 
 
 class _Call:
-    """One call that wants a value computed."""
+    """One call that needs a value computed."""
 
-    def __init__(self, face: Face, key: str, factory: Callable[[], Any], plan: Plan) -> None:
-        self.face, self.key, self.factory, self.plan = face, key, factory, plan
-        self.flights = flights_of(face.cache)
+    def __init__(self, driver: Driver, key: str, factory: Callable[[], Any], policy: Policy) -> None:
+        self.driver, self.key, self.factory, self.policy = driver, key, factory, policy
+        self.singleflight = singleflight_of(driver.cache)
 
     def _count(self, what: str) -> None:
-        # The cache may be closed meanwhile.
+        # The cache may have been closed in the meantime.
         with contextlib.suppress(CacheError):
-            self.face.cache._count(self.key, what)
+            self.driver.cache._count(self.key, what)
 
     async def _get(self) -> tuple[Any, int]:
         try:
-            return await self.face.get(self.key)
+            return await self.driver.get(self.key)
         except (SerializationError, QuorumError):
-            # What cannot be read is computed anew, and replaced.
+            # Treat an unreadable entry as a miss: it is recomputed and overwritten.
             return None, _MISS
 
-    async def end(self, old: tuple[Any] | None = None) -> Any:
-        """Return the value, or `Raised`. old: one that may be an answer though its ttl has ended."""
-        if old is not None and self.flights.rests(self.key):
-            return self._give(old)
-        seat, within = self.face.seat(), _within.get()
-        until = math.inf if self.plan.timeout is None else time.monotonic() + self.plan.timeout
+    async def run(self, stale_value: tuple[Any] | None = None) -> Any:
+        """Return the value, or `Raised`. stale_value: a value past its TTL that may still be served, in a 1-tuple."""
+        if stale_value is not None and self.singleflight.is_backing_off(self.key):
+            return self._serve_stale(stale_value)
+        waiter, ancestors = self.driver.new_waiter(), _ancestors.get()
+        until = math.inf if self.policy.timeout is None else time.monotonic() + self.policy.timeout
         try:
-            while not self.flights.board(self.key, seat, within):
-                if old is not None and self.plan.timeout is None:
-                    return self._give(old)
+            while not self.singleflight.join(self.key, waiter, ancestors):
+                if stale_value is not None and self.policy.timeout is None:
+                    return self._serve_stale(stale_value)
                 self._count("compute_waits")
-                while not await self.face.sleep(seat, max(0.0, min(_LOOK_SECONDS, until - time.monotonic()))):
-                    if seat.landed is not None or self.flights.is_deserted(seat):
+                while not await self.driver.sleep(
+                    waiter, max(0.0, min(_LEADER_CHECK_SECONDS, until - time.monotonic()))
+                ):
+                    if waiter.outcome is not None or self.singleflight.skip_stalled_leaders(waiter):
                         break
                     if time.monotonic() >= until:
-                        return self._too_late(old)
-                landed = seat.landed
-                if landed is None:
+                        return self._time_out(stale_value)
+                outcome = waiter.outcome
+                if outcome is None:
                     continue
-                value, timestamp = await self._get() if landed.is_kept else (None, _MISS)
+                value, timestamp = await self._get() if outcome.is_stored else (None, _MISS)
                 if timestamp != _MISS:
                     return value
-                if seat.came < landed.began:
-                    return landed.value
-            pause = _PAUSE_SECONDS
-            while (computed := await self._attempt(seat, old)) is None:
-                if pause == _PAUSE_SECONDS:
+                if waiter.arrived < outcome.started:
+                    return outcome.value
+            pause = _POLL_SECONDS
+            while (computed := await self._lead(waiter, stale_value)) is None:
+                if pause == _POLL_SECONDS:
                     self._count("compute_waits")
-                if old is not None and self.plan.timeout is None:
-                    return self._give(old)
+                if stale_value is not None and self.policy.timeout is None:
+                    return self._serve_stale(stale_value)
                 if time.monotonic() > until:
-                    return self._too_late(old)
-                await self.face.pause(pause)
-                pause = min(2 * pause, _PAUSE_SECONDS_MAX)
+                    return self._time_out(stale_value)
+                await self.driver.pause(pause)
+                pause = min(2 * pause, _POLL_SECONDS_MAX)
             return computed[0]
         finally:
-            self.flights.leave(self.key, seat, within)
+            self.singleflight.leave(self.key, waiter, ancestors)
 
-    def _give(self, old: tuple[Any]) -> Any:
+    def _serve_stale(self, stale_value: tuple[Any]) -> Any:
         self._count("stale_answers")
-        return old[0]
+        return stale_value[0]
 
-    def _too_late(self, old: tuple[Any] | None) -> Any:
-        if old is not None:
-            return self._give(old)
+    def _time_out(self, stale_value: tuple[Any] | None) -> Any:
+        if stale_value is not None:
+            return self._serve_stale(stale_value)
         raise TimeoutError(
-            f"{quoted(self.key)} is computed by another for longer than {self.plan.timeout:g} seconds, and goes on"
+            f"{quoted(self.key)} is computed by another for longer than {self.policy.timeout:g} seconds, and goes on"
         )
 
-    async def _attempt(self, seat: Seat, old: tuple[Any] | None, *, ahead: bool = False) -> tuple[Any] | None:
-        """Compute it, as the first who sits here. Returns the value, or nothing while another process computes it."""
-        # A task that is cancelled while it asks may have been given the lease.
-        holder, may = chance.getrandbits(63) + 1, True
+    async def _lead(self, waiter: Waiter, stale_value: tuple[Any] | None, *, ahead: bool = False) -> tuple[Any] | None:
+        """Compute as the leader. Returns the result in a 1-tuple, or None if another process has the lease."""
+        # Assume that the lease is held: a task that is cancelled during the request may have been granted it.
+        holder, has_lease = system_random.getrandbits(63) + 1, True
         try:
-            may, left = await self.face.lease_fill(self.key, holder, int(LEASE_SECONDS * 1000))
-            if left != _MISS:
-                # Somebody may have put it since.
+            has_lease, remaining = await self.driver.lease_fill(self.key, holder, int(LEASE_SECONDS * 1000))
+            if remaining != _MISS:
+                # Another caller may have stored the value since the miss.
                 value, timestamp = await self._get()
-                is_good = self.plan.is_fresh(value, left) and not (ahead and self.plan.is_due(value, left))
+                is_good = self.policy.is_fresh(value, remaining) and not (
+                    ahead and self.policy.needs_refresh(value, remaining)
+                )
                 if timestamp != _MISS and is_good:
-                    self.flights.land(self.key, seat, Landed(value, seat.came, is_kept=True))
+                    self.singleflight.complete(self.key, waiter, Outcome(value, waiter.arrived, is_stored=True))
                     return (value,)
-            return (await self._fly(seat, old),) if may else None
+            return (await self._compute(waiter, stale_value),) if has_lease else None
         finally:
-            if may:
-                await self._give_back(holder)
+            if has_lease:
+                await self._release_lease(holder)
 
-    async def _give_back(self, holder: int) -> None:
-        # Who cannot be told finds out: the lease ends by itself.
+    async def _release_lease(self, holder: int) -> None:
+        # If the server cannot be reached, the lease expires by itself.
         with contextlib.suppress(CacheError):
-            await self.face.lease_fill(self.key, holder, 0)
+            await self.driver.lease_fill(self.key, holder, 0)
 
-    async def _fly(self, seat: Seat, old: tuple[Any] | None) -> Any:
-        # First the time, then what the value is made of.
-        stamps, as_of, began = await self._stamps(), self.face.cache.now(), moment()
+    async def _compute(self, waiter: Waiter, stale_value: tuple[Any] | None) -> Any:
+        # Take the timestamp before the factory reads its source, so that any later write wins.
+        stamps, as_of, started = await self._stamps(), self.driver.cache.now(), next_sequence()
         self._count("computed")
-        before = _within.set((*_within.get(), seat))
-        span = self.flights.span
+        before = _ancestors.set((*_ancestors.get(), waiter))
+        span = self.singleflight.span
         try:
             with contextlib.nullcontext() if span is None else span(self.key):
-                value = await self.face.call(self.factory)
-        except Exception as error:  # noqa: BLE001 - it is raised again, or logged
-            if old is None or not self.plan.or_stale:
+                value = await self.driver.call(self.factory)
+        except Exception as error:  # noqa: BLE001 - raised again, or logged
+            if stale_value is None or not self.policy.stale_on_error:
                 return Raised(error)
-            self.flights.rest(self.key)
+            self.singleflight.back_off(self.key)
             log_raised(f"{quoted(self.key)} could not be computed; what was there is the answer")
-            return self._give(old)
+            return self._serve_stale(stale_value)
         finally:
-            # A task whose event loop is gone is taken apart elsewhere.
+            # A task whose event loop is gone is finalized in another context.
             with contextlib.suppress(ValueError):
-                _within.reset(before)
-        is_kept = await self._put(value, as_of, stamps)
-        self.flights.land(self.key, seat, Landed(value, began, is_kept))
-        if is_kept:
+                _ancestors.reset(before)
+        is_stored = await self._put(value, as_of, stamps)
+        self.singleflight.complete(self.key, waiter, Outcome(value, started, is_stored))
+        if is_stored:
             return value
-        # What was put meanwhile is newer.
+        # A value that was put during the computation is newer.
         newer, timestamp = await self._get()
         return value if timestamp == _MISS or timestamp < as_of else newer
 
-    async def _stamps(self) -> Stamps:
-        """Return the tags as they are now: who clears one from now on clears the value, too."""
+    async def _stamps(self) -> TagStamps:
+        """Return the current timestamps of the tags. Clearing a tag after this also invalidates the value."""
         stamps = []
-        for tag in self.plan.tags:
+        for tag in self.policy.tags:
             timestamp = _MISS
-            # What nobody can keep is not kept either.
+            # If the tag's entry cannot be stored, the value cannot be stored either.
             with contextlib.suppress(CacheError):
-                _, timestamp = await stamp_of(self.face, tag)
+                _, timestamp = await tag_stamp(self.driver, tag)
             stamps.append((tag, max(timestamp, 0)))
         return stamps
 
-    async def renew(self) -> Any:
-        """Compute it whatever is there. Returns the value, or `Raised`."""
-        stamps, as_of = await self._stamps(), self.face.cache.now()
+    async def recompute(self) -> Any:
+        """Compute and store the value, even on a hit. Returns the value, or `Raised`."""
+        stamps, as_of = await self._stamps(), self.driver.cache.now()
         try:
-            value = await self.face.call(self.factory)
-        except Exception as error:  # noqa: BLE001 - it is raised again
+            value = await self.driver.call(self.factory)
+        except Exception as error:  # noqa: BLE001 - raised again
             return Raised(error)
         await self._put(value, as_of, stamps)
         return value
 
-    async def _put(self, value: Any, as_of: int, stamps: Stamps) -> bool:
-        lifetime = self.plan.lifetime(value)
+    async def _put(self, value: Any, as_of: int, stamps: TagStamps) -> bool:
+        storage_ttl = self.policy.storage_ttl(value)
         try:
             if stamps:
-                is_kept = await self.face.put_tagged(self.key, value, as_of, lifetime, stamps)
+                is_stored = await self.driver.put_tagged(self.key, value, as_of, storage_ttl, stamps)
             else:
-                is_kept = await self.face.put(self.key, value, as_of, lifetime)
+                is_stored = await self.driver.put(self.key, value, as_of, storage_ttl)
         except (CacheError, MemoryError) as error:
-            is_kept = False
-            if self.flights.is_first(type(error)):
+            is_stored = False
+            if self.singleflight.should_log(type(error)):
                 log_raised(f"{quoted(self.key)} was computed and cannot be kept: each call computes it anew")
-        is_kept = is_kept and not await self._is_cleared(as_of)
-        if not is_kept:
+        is_stored = is_stored and not await self._is_cleared(as_of)
+        if not is_stored:
             self._count("fills_lost")
-        return is_kept
+        return is_stored
 
     async def _is_cleared(self, as_of: int) -> bool:
-        """Whether it was put among keys that are being removed. Who removes them may not have seen it."""
-        if self.plan.cleared is None or (await self.face.lease_fill(self.plan.cleared, 1, 0))[1] == _MISS:
+        """Remove the value if it raced with `invalidate_all`, whose scan may miss it. Returns whether it did."""
+        if self.policy.cleared is None or (await self.driver.lease_fill(self.policy.cleared, 1, 0))[1] == _MISS:
             return False
-        _, cleared = await self.face.get(self.plan.cleared, "one")
-        return cleared >= as_of and await self.face.compare_and_remove(self.key, as_of, None)
+        _, cleared = await self.driver.get(self.policy.cleared, "one")
+        return cleared >= as_of and await self.driver.compare_and_remove(self.key, as_of, None)
 
     def begin_refresh(self) -> None:
-        """Compute it anew beside, unless somebody is at it, or many others are."""
-        if not self.flights.begin_refresh(self.key):
+        """Recompute in the background, unless the key is being computed or too many refreshes are running."""
+        if not self.singleflight.begin_refresh(self.key):
             return
         try:
-            self.face.beside(self._refresh, lambda: self.flights.end_refresh(self.key))
+            self.driver.spawn(self._refresh, lambda: self.singleflight.end_refresh(self.key))
         except RuntimeError:
-            # There are no more threads. It has time yet.
-            self.flights.end_refresh(self.key)
+            # No thread could be started. The value has not expired yet, so skip the refresh.
+            self.singleflight.end_refresh(self.key)
 
     async def _refresh(self) -> None:
-        _within.set(())
-        seat = self.face.seat()
+        _ancestors.set(())
+        waiter = self.driver.new_waiter()
         try:
-            if self.flights.board(self.key, seat):
+            if self.singleflight.join(self.key, waiter):
                 self._count("refreshes")
-                # Not if another process does: what is there is good.
-                computed = await self._attempt(seat, None, ahead=True)
-                handed_out(None if computed is None else computed[0])
-        except Exception:  # noqa: BLE001 - whatever it raises is nobody's but the log's
-            self.flights.rest(self.key)
+                # Does nothing if another process holds the lease: the current value is still fresh.
+                computed = await self._lead(waiter, None, ahead=True)
+                unwrap(None if computed is None else computed[0])
+        except Exception:  # noqa: BLE001 - there is no caller to raise it to
+            self.singleflight.back_off(self.key)
             log_raised(f"{quoted(self.key)} could not be computed ahead of its end; it is computed when it has ended")
         finally:
-            self.flights.leave(self.key, seat)
+            self.singleflight.leave(self.key, waiter)

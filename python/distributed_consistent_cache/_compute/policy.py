@@ -1,6 +1,7 @@
-"""How a value is to be computed and kept, as the arguments of `get_or_compute` and `memoize` say; and its tags.
+"""The caching policy of `get_or_compute` and `memoize`, parsed from their arguments, and tag-based invalidation.
 
-tags=("products",)  ->  an entry for each: "dcc:tag:products"  ->  who clears the tag replaces it, by a newer one
+Each tag has an entry of its own, such as "dcc:tag:products". Clearing the tag overwrites that entry with a newer one,
+which invalidates every value that was stored with the older timestamp.
 """
 
 from __future__ import annotations
@@ -14,61 +15,62 @@ from .._core import SerializationError, _seconds
 from .._text import quoted
 
 if TYPE_CHECKING:
-    from .driver import Face
+    from .driver import Driver
 
-# For ever, for what is kept beyond its ttl.
+# Stands in for an infinite `stale` period.
 _STALE_SECONDS_MAX: Final = 10 * 365 * 86_400.0
 
-# What a clear writes into the entry of a tag. It is text, which nearly every serializer takes.
+# The value that `clear_tag` writes to a tag's entry. It is a str, which almost every serializer accepts.
 CLEARED: Final = "cleared"
 
-# Not the program's own: workers that all have one seed would draw the same.
-chance: Final = random.SystemRandom()
+# Not the global generator: workers that share a seed would draw the same numbers.
+system_random: Final = random.SystemRandom()
 
 
-def key_of_tag(tag: str) -> str:
-    """Return the key of the entry that a clear of this tag replaces."""
+def tag_key(tag: str) -> str:
+    """Return the key of the entry that clearing this tag overwrites."""
     if not isinstance(tag, str):
         raise TypeError(f"tag must be a str, not {type(tag).__name__}; nothing was done")
     return f"dcc:tag:{tag}"
 
 
-async def stamp_of(face: Face, tag: str) -> tuple[bool, int]:
-    """Return whether the last to write the entry of a tag was a clear, and its timestamp: -1 if nobody can keep one."""
-    key = key_of_tag(tag)
+async def tag_stamp(driver: Driver, tag: str) -> tuple[bool, int]:
+    """Return whether a tag's entry was last written by a clear, and its timestamp (-1 if it cannot be stored)."""
+    key = tag_key(tag)
     try:
-        found = await face.get(key)
+        found = await driver.get(key)
     except SerializationError:
-        # It was signed with a key that is dropped.
-        await face.put(key, CLEARED, face.cache.now(), math.inf)
-        found = await face.get(key)
+        # The entry was signed with a key that has since been dropped.
+        await driver.put(key, CLEARED, driver.cache.now(), math.inf)
+        found = await driver.get(key)
     if found[1] < 0:
-        await face.compare_and_put(key, "", -1, math.inf, None)
-        found = await face.get(key)
+        await driver.compare_and_put(key, "", -1, math.inf, None)
+        found = await driver.get(key)
     return bool(found[0]), found[1]
 
 
-def names_of(tags: Any) -> tuple[str, ...]:
-    """Check what was given as tags. Raises TypeError: nothing was done."""
+def parse_tags(tags: Any) -> tuple[str, ...]:
+    """Validate a `tags` argument. Raises TypeError unless it is an iterable of str."""
     names = tuple(tags) if isinstance(tags, Iterable) and not isinstance(tags, (str, bytes)) else (None,)
     if not all(isinstance(tag, str) for tag in names):
         raise TypeError(f'tags is {quoted(tags)}, but must be names, as ("products",); nothing was done')
     return names
 
 
-class Plan(NamedTuple):
-    """How a value is computed and kept."""
+class Policy(NamedTuple):
+    """When a value is computed, and how long it is stored."""
 
     ttl: float | None = None
     stale: float = 0.0
     refresh_ahead: float | None = None
-    or_stale: bool = False
+    stale_on_error: bool = False
     timeout: float | None = None
     jitter: float = 0.0
     negative_ttl: float | None = None
-    # Names by which the value is cleared with others.
+    # Tags by which the value can be invalidated together with others.
     tags: tuple[str, ...] = ()
-    # A key that is put before many others are removed: what was computed from before is not kept.
+    # The key of the marker that `invalidate_all` writes before it removes entries. A value whose computation started
+    # before the marker is not kept.
     cleared: str | None = None
 
     @classmethod
@@ -82,8 +84,8 @@ class Plan(NamedTuple):
         jitter: Any = 0.0,
         negative_ttl: Any = None,
         tags: Any = (),
-    ) -> Plan:
-        """Check the arguments of `get_or_compute`. Raises TypeError or ValueError: nothing was done."""
+    ) -> Policy:
+        """Validate the arguments of `get_or_compute`. Raises TypeError or ValueError."""
         if on_error not in ("raise", "stale"):
             raise ValueError(f'on_error is {quoted(on_error)}, but must be "raise" or "stale"; nothing was done')
         if ttl is None and (stale is not None or refresh_ahead is not None or jitter):
@@ -105,32 +107,32 @@ class Plan(NamedTuple):
             None if timeout is None else _seconds("timeout", timeout),
             float(jitter or 0),
             None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
-            names_of(tags),
+            parse_tags(tags),
         )
 
     @property
-    def is_plain(self) -> bool:
-        """Whatever lives is an answer."""
+    def serves_any_hit(self) -> bool:
+        """Whether every hit can be returned without checking its remaining TTL."""
         return not self.stale and self.refresh_ahead is None
 
     def _is_negative(self, value: object) -> bool:
-        """Whether it has a ttl of its own, and nothing after that."""
+        """Whether negative caching applies: the value has its own TTL and no stale period."""
         return value is None and self.negative_ttl is not None
 
-    def lifetime(self, value: object) -> float | None:
-        """How long a value is kept."""
+    def storage_ttl(self, value: object) -> float | None:
+        """Return the TTL to store a value with, including jitter and the stale period."""
         if self._is_negative(value):
             return self.negative_ttl
         if self.ttl is None:
             return None
-        return self.ttl * (1 - self.jitter * chance.random() if self.jitter else 1) + self.stale
+        return self.ttl * (1 - self.jitter * system_random.random() if self.jitter else 1) + self.stale
 
-    def is_fresh(self, value: object, left: float | None) -> bool:
-        """Whether the ttl of a value goes on, which the cache keeps for so many seconds yet."""
-        return left is None or left > self.stale or self._is_negative(value)
+    def is_fresh(self, value: object, remaining: float | None) -> bool:
+        """Whether a value is within its TTL. remaining: seconds until its entry expires."""
+        return remaining is None or remaining > self.stale or self._is_negative(value)
 
-    def is_due(self, value: object, left: float | None) -> bool:
-        """Whether a value whose ttl goes on is to be computed anew."""
-        if left is None or self.refresh_ahead is None or self.ttl is None or self._is_negative(value):
+    def needs_refresh(self, value: object, remaining: float | None) -> bool:
+        """Whether a fresh value is old enough for refresh-ahead."""
+        if remaining is None or self.refresh_ahead is None or self.ttl is None or self._is_negative(value):
             return False
-        return left - self.stale < (1 - self.refresh_ahead) * self.ttl
+        return remaining - self.stale < (1 - self.refresh_ahead) * self.ttl

@@ -1,11 +1,11 @@
-"""Who computes what many miss: one of those who came, and the others wait.
+"""Single-flight: concurrent misses of one key in this process share one computation.
 
-first    board  ->  it is yours: compute  . . . . . . . .  ->  land: all who wait are woken
-others   board  ->  sleep  . . . . . . . . . . . . . . . . ->  it has landed, or: who computed has left, it is yours now
+  leader      join  ->  compute  . . . . . . . .  ->  complete: wakes all followers
+  followers   join  ->  sleep  . . . . . . . . .  ->  take the outcome, or become the leader if the leader left
 
-A call that misses a key has a seat. Threads and tasks sit side by side: all that a seat must do is to wake up.
+Each call that misses is a `Waiter` in the key's queue. Threads and tasks share a queue; they differ in how they wake.
 
-Promise: of the seats of a key exactly one computes, the first. Whoever leaves, however that ends, passes it on.
+Invariant: exactly one waiter of a key computes, the first in the queue. If it leaves for any reason, the next does.
 """
 
 from __future__ import annotations
@@ -27,217 +27,221 @@ if TYPE_CHECKING:
 
     from .._core import Cache
 
-# So many values are computed ahead of their end at once; the others have time yet. What takes longer does not count.
+# The limit on concurrent background refreshes. Further ones are skipped, since their values are still fresh. A refresh
+# that runs longer than _REFRESH_SECONDS no longer counts.
 REFRESHES_MAX: Final = 16
 _REFRESH_SECONDS: Final = 60.0
-# A key whose factory failed while there was an answer is left alone for so long; of so many keys this is known.
-_REST_SECONDS: Final = 1.0
-_RESTING_MAX: Final = 10_000
+# When a factory fails and a cached value can be served, the key is not recomputed for this long. The second constant
+# bounds the number of keys that are tracked.
+_BACKOFF_SECONDS: Final = 1.0
+_BACKOFF_KEYS_MAX: Final = 10_000
 
-# One for all caches, as a computation may need several. It is held for a look, and never while anybody computes. What
-# ends an object may call a cache, in the middle of anything: so a thread may have it twice.
+# One lock for all caches, because a computation may use several. It is held briefly, never during a computation. It is
+# reentrant because a finalizer may call a cache at any point.
 _lock = threading.RLock()
 
-_moments = count()
+_sequence = count()
 
 
-def moment() -> int:
-    """Return a number that is above all before: what began later has the higher one."""
-    return next(_moments)
+def next_sequence() -> int:
+    """Return an increasing number that orders the events of this process."""
+    return next(_sequence)
 
 
-class Landed(NamedTuple):
-    """What a computation came to."""
+class Outcome(NamedTuple):
+    """The result of a computation, as the leader passes it to its followers."""
 
     value: Any
-    """What was computed."""
-    began: int
-    """Whoever came before this moment asked before anything was looked at: to them the value is new."""
-    is_kept: bool
-    """The cache has it, so that each has a copy."""
+    """The computed value."""
+    started: int
+    """The sequence number at its start. The value is up to date for every waiter that arrived earlier."""
+    is_stored: bool
+    """Whether the cache stored it, so that each follower can read its own copy."""
 
 
-class Seat:
-    """One call that misses a key."""
+class Waiter:
+    """One call that has missed a key."""
 
-    __slots__ = ("came", "landed", "needs", "seats")
+    __slots__ = ("arrived", "needs", "outcome", "queue")
 
     def __init__(self) -> None:
-        """Of who comes now."""
-        self.came = moment()
-        self.landed: Landed | None = None
-        # Those of the same key, itself included; and who waits for other keys on its behalf.
-        self.seats: dict[Seat, None] = {}
-        self.needs: dict[Seat, None] = {}
+        self.arrived = next_sequence()
+        self.outcome: Outcome | None = None
+        # queue: the waiters of the same key, including this one. needs: waiters of other keys that this one's
+        # computation is waiting for. Both are ordered sets.
+        self.queue: dict[Waiter, None] = {}
+        self.needs: dict[Waiter, None] = {}
 
     @abstractmethod
     def wake(self) -> bool:
-        """End its sleep, from any thread. Returns False if nobody will ever wake up there."""
+        """Wake the waiter, from any thread. Returns False if it can never run again."""
 
-    def lives(self) -> bool:
-        """Return whether it goes on: a task does not while its event loop stands still."""
+    def is_alive(self) -> bool:
+        """Return whether the waiter can make progress. A task cannot while its event loop is stopped."""
         return True
 
-    def is_of_this_loop(self) -> bool:
-        """Return whether it is a task of the event loop that runs here, which a thread that sleeps would hold up."""
+    def is_on_running_loop(self) -> bool:
+        """Return whether this is a task of the current thread's event loop, which a blocking wait would stall."""
         return False
 
-    def _computes(self) -> Seat | None:
-        """Who computes what it waits for."""
-        return next(iter(self.seats), None)
+    def _leader(self) -> Waiter | None:
+        """Return the waiter that computes this waiter's key."""
+        return next(iter(self.queue), None)
 
 
-def _would_wait_for(mine: Iterable[Seat], seat: Seat) -> bool:
-    """Whether what a seat waits for needs, in turn, what one of `mine` is to compute."""
-    asked, to_ask = set(), [seat]
-    while to_ask:
-        computes = to_ask.pop()._computes()
-        if computes is None or computes in asked:
+def _would_deadlock(ancestors: Iterable[Waiter], waiter: Waiter) -> bool:
+    """Return whether the waiter's leader depends, directly or not, on a computation of `ancestors`."""
+    visited, pending = set(), [waiter]
+    while pending:
+        leader = pending.pop()._leader()
+        if leader is None or leader in visited:
             continue
-        if computes in mine:
+        if leader in ancestors:
             return True
-        asked.add(computes)
-        to_ask.extend(computes.needs)
+        visited.add(leader)
+        pending.extend(leader.needs)
     return False
 
 
-class Flights:
-    """The keys of one cache that are being computed, and who waits for them."""
+class SingleFlight:
+    """The keys of one cache that are being computed, and their waiters."""
 
     def __init__(self) -> None:
-        """None yet."""
-        self._seats: dict[str, dict[Seat, None]] = {}
-        # When each was begun that is computed ahead, and until when each is left alone whose factory failed.
-        self._ahead: dict[str, float] = {}
-        self._rests: dict[str, float] = {}
-        self._told: set[type] = set()
-        # The generations of namespaces that nobody could keep.
+        self._queues: dict[str, dict[Waiter, None]] = {}
+        # By key: when its background refresh started, and until when it backs off after a failed factory.
+        self._refreshing: dict[str, float] = {}
+        self._backoff_until: dict[str, float] = {}
+        self._logged_errors: set[type] = set()
+        # Namespace generations that could not be stored yet.
         self.generations: dict[str, str] = {}
-        # What a computation is wrapped in, for whoever traces them.
+        # Creates the tracing span around a computation. Set by otel.py.
         self.span: Callable[[str], AbstractContextManager[Any]] | None = None
 
-    def board(self, key: str, seat: Seat, within: tuple[Seat, ...] = ()) -> bool:
-        """Return whether this seat is to compute the key; else it is to sleep until it is woken, and to ask again if
-        nothing has landed by then.
+    def join(self, key: str, waiter: Waiter, ancestors: tuple[Waiter, ...] = ()) -> bool:
+        """Queue a waiter, and return whether it is the leader.
 
-        within: the computations that need it. Raises RecursionError if one of them would wait for itself.
+        A follower must sleep until it is woken, and join again if it has no outcome by then.
+
+        ancestors: the computations that need this key. Raises RecursionError if waiting would deadlock.
         """
         with _lock:
-            seat.landed = None
-            seat.seats = self._seats.setdefault(key, {})
-            seat.seats[seat] = None
-            computes = seat._computes()
-            if computes is seat:
+            waiter.outcome = None
+            waiter.queue = self._queues.setdefault(key, {})
+            waiter.queue[waiter] = None
+            leader = waiter._leader()
+            if leader is waiter:
                 return True
-            if within and _would_wait_for(within, seat):
+            if ancestors and _would_deadlock(ancestors, waiter):
                 raise RecursionError(
                     f"to compute {quoted(key)} needs {quoted(key)} itself, or what waits for it; nothing was stored. "
                     "(A task that goes on without being awaited begins with context=contextvars.Context().)"
                 )
-            if computes is not None and computes.is_of_this_loop() and not seat.is_of_this_loop():
+            if leader is not None and leader.is_on_running_loop() and not waiter.is_on_running_loop():
                 raise RecursionError(
                     f"{quoted(key)} is computed by a task of this event loop, which this call would hold up: "
                     "await AsyncCache(cache).get_or_compute(..); nothing was stored"
                 )
-            for needing in within:
-                needing.needs[seat] = None
+            for ancestor in ancestors:
+                ancestor.needs[waiter] = None
             return False
 
-    def first(self, seat: Seat) -> Seat | None:
-        """Return whom this seat waits for."""
+    def leader(self, waiter: Waiter) -> Waiter | None:
+        """Return the leader of the waiter's queue."""
         with _lock:
-            return seat._computes()
+            return waiter._leader()
 
-    def is_deserted(self, seat: Seat) -> bool:
-        """Return whether this seat is to compute, as those before it do not go on."""
+    def skip_stalled_leaders(self, waiter: Waiter) -> bool:
+        """Drop leaders that cannot make progress. Returns whether this waiter is now the leader."""
         with _lock:
-            while (first := seat._computes()) is not None and first is not seat and not first.lives():
-                seat.seats.pop(first)
-            return first is seat
+            while (leader := waiter._leader()) is not None and leader is not waiter and not leader.is_alive():
+                waiter.queue.pop(leader)
+            return leader is waiter
 
-    def land(self, key: str, seat: Seat, landed: Landed) -> None:
-        """Tell all who wait what the first of them computed."""
+    def complete(self, key: str, waiter: Waiter, outcome: Outcome) -> None:
+        """Pass the leader's outcome to all followers and wake them."""
         with _lock:
-            if seat._computes() is not seat:
+            if waiter._leader() is not waiter:
                 return
-            if self._seats.get(key) is seat.seats:
-                del self._seats[key]
-            waiting = list(seat.seats)
-            seat.seats.clear()
+            if self._queues.get(key) is waiter.queue:
+                del self._queues[key]
+            waiting = list(waiter.queue)
+            waiter.queue.clear()
         for other in waiting:
-            if other is not seat:
-                other.landed = landed
+            if other is not waiter:
+                other.outcome = outcome
                 other.wake()
 
-    def leave(self, key: str, seat: Seat, within: tuple[Seat, ...] = ()) -> None:
-        """End a call. If it was to compute, the next one is."""
+    def leave(self, key: str, waiter: Waiter, ancestors: tuple[Waiter, ...] = ()) -> None:
+        """Remove a waiter. If it was the leader, wake the next one to take over."""
         with _lock:
-            for needing in within:
-                needing.needs.pop(seat, None)
-            seats, computed = seat.seats, seat._computes() is seat
-            seats.pop(seat, None)
-            if not seats and self._seats.get(key) is seats:
-                del self._seats[key]
-        while computed:
+            for ancestor in ancestors:
+                ancestor.needs.pop(waiter, None)
+            queue, was_leader = waiter.queue, waiter._leader() is waiter
+            queue.pop(waiter, None)
+            if not queue and self._queues.get(key) is queue:
+                del self._queues[key]
+        while was_leader:
             with _lock:
-                heir = next(iter(seats), None)
-            if heir is None or heir.wake():
+                successor = next(iter(queue), None)
+            if successor is None or successor.wake():
                 break
-            # Its event loop is closed.
+            # The successor's event loop is closed.
             with _lock:
-                seats.pop(heir, None)
+                queue.pop(successor, None)
 
     def begin_refresh(self, key: str) -> bool:
-        """Return whether the key may be computed ahead of its end; then `end_refresh` is to follow."""
+        """Return whether a background refresh of the key may start. If so, `end_refresh` must follow."""
         now = time.monotonic()
         with _lock:
-            if key in self._seats or self._rests.get(key, 0.0) > now:
+            if key in self._queues or self._backoff_until.get(key, 0.0) > now:
                 return False
-            if key in self._ahead or len(self._ahead) >= REFRESHES_MAX:
-                # An event loop may have been closed before it came to one of them.
-                self._ahead = {key: began for key, began in self._ahead.items() if began > now - _REFRESH_SECONDS}
-            if key in self._ahead or len(self._ahead) >= REFRESHES_MAX:
+            if key in self._refreshing or len(self._refreshing) >= REFRESHES_MAX:
+                # Drop old entries: an event loop may have closed before it ran its refresh.
+                self._refreshing = {
+                    key: started for key, started in self._refreshing.items() if started > now - _REFRESH_SECONDS
+                }
+            if key in self._refreshing or len(self._refreshing) >= REFRESHES_MAX:
                 return False
-            self._ahead[key] = now
+            self._refreshing[key] = now
             return True
 
     def end_refresh(self, key: str) -> None:
-        """It is over."""
-        self._ahead.pop(key, None)
+        """Record that the background refresh of a key has ended."""
+        self._refreshing.pop(key, None)
 
-    def rest(self, key: str) -> None:
-        """Leave a key alone for a while, whose factory failed while there was an answer."""
-        if len(self._rests) >= _RESTING_MAX:
-            self._rests.clear()
-        self._rests[key] = time.monotonic() + _REST_SECONDS
+    def back_off(self, key: str) -> None:
+        """Pause the recomputation of a key whose factory failed while a cached value could be served."""
+        if len(self._backoff_until) >= _BACKOFF_KEYS_MAX:
+            self._backoff_until.clear()
+        self._backoff_until[key] = time.monotonic() + _BACKOFF_SECONDS
 
-    def rests(self, key: str) -> bool:
-        """Return whether it is left alone."""
-        return bool(self._rests) and self._rests.get(key, 0.0) > time.monotonic()
+    def is_backing_off(self, key: str) -> bool:
+        """Return whether the recomputation of a key is paused."""
+        return bool(self._backoff_until) and self._backoff_until.get(key, 0.0) > time.monotonic()
 
-    def is_first(self, kind: type) -> bool:
-        """Return whether an error of this kind was not told before; from now on it was."""
-        was_told = kind in self._told
-        self._told.add(kind)
-        return not was_told
-
-
-_FLIGHTS: Final[weakref.WeakKeyDictionary[Cache[Any], Flights]] = weakref.WeakKeyDictionary()
+    def should_log(self, kind: type) -> bool:
+        """Return True the first time that an error type is seen, and False afterwards."""
+        was_logged = kind in self._logged_errors
+        self._logged_errors.add(kind)
+        return not was_logged
 
 
-def flights_of(cache: Cache[Any]) -> Flights:
-    """Return those of a cache: the same, however often it is asked."""
-    known = _FLIGHTS.get(cache)
-    return _FLIGHTS.setdefault(cache, Flights()) if known is None else known
+_BY_CACHE: Final[weakref.WeakKeyDictionary[Cache[Any], SingleFlight]] = weakref.WeakKeyDictionary()
 
 
-def _in_child() -> None:
-    """Forget, in a forked child, what threads of the parent compute: nobody would ever land here."""
-    global _lock  # noqa: PLW0603 - whoever held it in the parent is not here
+def singleflight_of(cache: Cache[Any]) -> SingleFlight:
+    """Return the `SingleFlight` of a cache, creating it on first use."""
+    known = _BY_CACHE.get(cache)
+    return _BY_CACHE.setdefault(cache, SingleFlight()) if known is None else known
+
+
+def _reset_after_fork() -> None:
+    """Drop the parent's computations in a forked child: their threads do not exist here, so they never complete."""
+    global _lock  # noqa: PLW0603 - a thread of the parent may have held it
     _lock = threading.RLock()
-    for flights in list(_FLIGHTS.values()):
-        flights._seats, flights._ahead = {}, {}
+    for singleflight in list(_BY_CACHE.values()):
+        singleflight._queues, singleflight._refreshing = {}, {}
 
 
 if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(after_in_child=_reset_after_fork)

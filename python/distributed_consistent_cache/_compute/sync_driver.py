@@ -1,7 +1,4 @@
-"""A cache as `get_or_compute` and all that reads before it writes use it: the same for threads and for tasks.
-
-a rule, as a coroutine  ->  Face  ->  OfThreads: waits where it is called      _tasks.py: suspends the task
-"""
+"""The `Driver` for threads: it blocks the calling thread, so its coroutines never suspend and need no event loop."""
 
 from __future__ import annotations
 
@@ -12,19 +9,19 @@ import time
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
-from .singleflight import Seat
+from .singleflight import Waiter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from .._core import Cache
-    from .driver import Stamps
+    from .driver import TagStamps
 
 _Result = TypeVar("_Result")
 
 
-class _ThreadSeat(Seat):
-    """Where a thread sleeps."""
+class _ThreadWaiter(Waiter):
+    """A waiter that blocks a thread on a lock."""
 
     __slots__ = ("gate",)
 
@@ -34,21 +31,19 @@ class _ThreadSeat(Seat):
         self.gate.acquire()
 
     def wake(self) -> bool:
-        # It may be awake.
+        # It may have been woken already.
         with contextlib.suppress(RuntimeError):
             self.gate.release()
         return True
 
 
-class OfThreads:
-    """A cache as threads use it: each of these coroutines is over as soon as it is begun."""
+class SyncDriver:
+    """Implements `Driver` with blocking calls. Run its coroutines with `run_sync`."""
 
     def __init__(self, cache: Cache[Any]) -> None:
-        """For this one."""
         self.cache = cache
 
     async def get(self, key: str, quorum: Literal["one"] | None = None) -> tuple[Any, int]:
-        """See `Face`; and so all others."""
         return self.cache.get(key, read_quorum=quorum)
 
     async def ttl(self, key: str) -> float | None:
@@ -57,7 +52,7 @@ class OfThreads:
     async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
         return self.cache.put(key, value, timestamp, ttl=ttl)
 
-    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: Stamps) -> bool:
+    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: TagStamps) -> bool:
         return self.cache._put_tagged(key, value, timestamp, ttl, tags)
 
     async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
@@ -82,33 +77,33 @@ class OfThreads:
             )
         return value
 
-    def seat(self) -> Seat:
-        return _ThreadSeat()
+    def new_waiter(self) -> Waiter:
+        return _ThreadWaiter()
 
-    async def sleep(self, seat: Seat, timeout: float | None) -> bool:
-        assert isinstance(seat, _ThreadSeat), "it is from here"
-        return seat.gate.acquire(timeout=-1 if timeout is None else min(timeout, threading.TIMEOUT_MAX))
+    async def sleep(self, waiter: Waiter, timeout: float | None) -> bool:
+        assert isinstance(waiter, _ThreadWaiter), "the waiter belongs to another driver"
+        return waiter.gate.acquire(timeout=-1 if timeout is None else min(timeout, threading.TIMEOUT_MAX))
 
     async def pause(self, seconds: float) -> None:
         time.sleep(seconds)
 
-    def beside(self, run: Callable[[], Coroutine[Any, Any, None]], ended: Callable[[], None]) -> None:
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> None:
         context = contextvars.copy_context()
 
         def work() -> None:
             try:
-                context.run(at_once, run())
+                context.run(run_sync, run())
             finally:
-                ended()
+                on_done()
 
-        # A program that ends does not wait for it.
+        # A daemon thread, so that a refresh does not delay the program's exit.
         threading.Thread(target=work, name="cache-refresh", daemon=True).start()
 
 
-def at_once(coroutine: Coroutine[Any, Any, _Result]) -> _Result:
-    """Return what a coroutine comes to that never sleeps."""
+def run_sync(coroutine: Coroutine[Any, Any, _Result]) -> _Result:
+    """Run a coroutine that never suspends, and return its result."""
     try:
         coroutine.send(None)
-    except StopIteration as ended:
-        return cast("_Result", ended.value)
-    raise AssertionError("it slept")
+    except StopIteration as stop:
+        return cast("_Result", stop.value)
+    raise AssertionError("the coroutine suspended")

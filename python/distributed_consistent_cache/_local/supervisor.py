@@ -1,13 +1,12 @@
-r"""The process beside the server of a `Cache.local`: it starts it, starts it again when it dies, and ends it.
+"""The supervisor of a `Cache.local` server: starts it, restarts it when it dies, and stops it after 10 idle seconds.
 
-  first user  --starts-->  keeper  --starts-->  server        nobody has used it for 10 s: both end
-                              \                   /
-  `users`: held by all        `keeper`: held by both
+It is a separate process because the server must outlive its first user. It runs as a script, with only the standard
+library. File locks show who is alive, because the system releases them however a process ends:
 
-It is a process, because the server is to outlive whoever began with it. Who is there is told by locks of files, because
-the system gives them back however a process ends. This file is run by itself, with nothing but the standard library.
+  `users`    a shared lock, held by every process that has the cache open
+  `keeper`   an exclusive lock, held by the supervisor and inherited by the server
 
-Promise: a folder has one server at most. On Linux a keeper that is killed takes its server with it.
+Invariant: a folder has at most one server. On Linux, killing the supervisor also kills the server.
 """
 
 import contextlib
@@ -24,9 +23,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-# What is in the folder of a server.
-USERS: Final = "users"
-KEEPER: Final = "keeper"
+# The files in a server's folder. Processes of different releases share them, so their names must not change.
+USERS_LOCK: Final = "users"
+SUPERVISOR_LOCK: Final = "keeper"
 SETTINGS: Final = "settings"
 SOCKET: Final = "socket"
 LOG: Final = "log"
@@ -34,49 +33,52 @@ LOG: Final = "log"
 BYTES_MAX: Final = 256 << 20
 LOG_BYTES_MAX: Final = 1 << 20
 
-# So long a server waits for its next user: a program that is restarted finds its entries.
-SECONDS_ALONE: Final = 10.0
-SECONDS_BETWEEN_LOOKS: Final = 1.0
-SECONDS_TO_START: Final = 30.0
-# A server that dies again and again is not started more often.
-SECONDS_BETWEEN_STARTS: Final = 1.0
-# Temporary folders are cleaned of what nobody has touched for days.
-SECONDS_BETWEEN_TOUCHES: Final = 3600.0
+# How long an unused server keeps running, so that a restarted program finds its entries.
+IDLE_SECONDS: Final = 10.0
+POLL_SECONDS: Final = 1.0
+START_TIMEOUT_SECONDS: Final = 30.0
+# The minimum time between starts of a server that keeps crashing.
+RESTART_INTERVAL_SECONDS: Final = 1.0
+# Cleaners of temporary folders delete files that have not been touched for days.
+TOUCH_INTERVAL_SECONDS: Final = 3600.0
 
 
-def ask(where: Path, command: str, *, seconds: float = 1.0) -> str | None:
-    """What the server at this socket answers; None if it does not. No word of the command has a space in it."""
-    with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as line:
-        line.settimeout(seconds)
-        line.connect(str(where))
-        line.sendall(f"{command}\r\n".encode())
-        with line.makefile("rb") as answer:
-            first = answer.readline().decode(errors="replace")
-            return answer.read(int(first[1:])).decode(errors="replace") if first.startswith("$") else first.strip()
+def send_command(path: Path, command: str, *, seconds: float = 1.0) -> str | None:
+    """Send an inline command to the server at a socket. Returns the reply, or None if there is none.
+
+    The arguments of the command must not contain spaces.
+    """
+    with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(seconds)
+        connection.connect(str(path))
+        connection.sendall(f"{command}\r\n".encode())
+        with connection.makefile("rb") as reply:
+            first = reply.readline().decode(errors="replace")
+            return reply.read(int(first[1:])).decode(errors="replace") if first.startswith("$") else first.strip()
     return None
 
 
-def answers(where: Path) -> bool:
-    """Whether a server listens there, and is ready."""
-    return ask(where, "PING") == "+PONG"
+def is_ready(path: Path) -> bool:
+    """Return whether a server listens on the socket and accepts commands."""
+    return send_command(path, "PING") == "+PONG"
 
 
-def take(file: int, how: int) -> bool:
-    """Takes a lock if it is free."""
+def try_lock(file: int, operation: int) -> bool:
+    """Take a file lock without blocking. Returns whether that succeeded."""
     try:
-        fcntl.flock(file, how | fcntl.LOCK_NB)
+        fcntl.flock(file, operation | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
 
 
 def open_lock(path: Path) -> int:
-    """The file of a lock. A program that is started does not inherit it, a forked child does."""
+    """Open a lock file. A forked child inherits the descriptor; an executed program does not."""
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def settings(folder: Path) -> dict[str, Any]:
-    """What its users want of the server: `name`, `bytes_max`, and whether it `stays` without any."""
+    """Read a server's settings: `name`, `bytes_max`, and `stays` (keep running without users)."""
     with contextlib.suppress(OSError, ValueError):
         found = json.loads((folder / SETTINGS).read_text(encoding="utf-8"))
         if isinstance(found, dict):
@@ -84,107 +86,118 @@ def settings(folder: Path) -> dict[str, Any]:
     return {}
 
 
-class Keeper:
-    """Keeps the server of a folder, as long as it holds the lock `keeper`."""
+class Supervisor:
+    """Supervises the server of one folder."""
 
     def __init__(self, folder: Path, program: str, lock: int) -> None:
-        """Nothing is started yet."""
+        """lock: the supervisor's lock, which the caller has taken. Starts nothing."""
         self.folder, self.program, self.lock = folder, program, lock
         self.socket = folder / SOCKET
-        self.users = open_lock(folder / USERS)
-        self.last_came = 0
+        self.users = open_lock(folder / USERS_LOCK)
+        self.last_users_mtime = 0
         self.last_used = self.last_touched = time.monotonic()
 
     def run(self) -> int:
-        """Keeps it until nobody uses it; 1 if it does not work."""
+        """Keep the server running until it is unused. Returns the exit code: 1 if the server does not start."""
         while True:
-            began = time.monotonic()
-            server, its_end = self._start()
+            started = time.monotonic()
+            server, exit_pipe = self._start()
             try:
-                has_worked = self._watch(server, its_end)
+                was_ready = self._watch(server, exit_pipe)
             finally:
-                # It has nothing to save.
+                # The server has nothing to persist.
                 server.kill()
                 server.wait()
-                os.close(its_end)
-            if not has_worked:
+                os.close(exit_pipe)
+            if not was_ready:
                 return 1
             if not self._is_used():
                 return 0
-            time.sleep(max(0.0, began + SECONDS_BETWEEN_STARTS - time.monotonic()))
+            time.sleep(max(0.0, started + RESTART_INTERVAL_SECONDS - time.monotonic()))
 
     def _start(self) -> tuple["subprocess.Popen[bytes]", int]:
-        """A server, and a file that can be read when it has ended."""
+        """Start the server. Returns it, and a pipe that becomes readable when it exits."""
         wanted = settings(self.folder).get("bytes_max", BYTES_MAX)
-        where = ["--port", "0", "--unixsocket", str(self.socket), "--unixsocketperm", "700", "--dir", str(self.folder)]
+        location = [
+            "--port",
+            "0",
+            "--unixsocket",
+            str(self.socket),
+            "--unixsocketperm",
+            "700",
+            "--dir",
+            str(self.folder),
+        ]
         memory = ["--maxmemory", str(wanted), "--maxmemory-policy", "allkeys-lru", "--save", "", "--appendonly", "no"]
-        its_end, of_server = os.pipe()
+        exit_pipe, server_end = os.pipe()
         log_file = self.folder / LOG
         is_long = log_file.exists() and log_file.stat().st_size > LOG_BYTES_MAX
         with log_file.open("wb" if is_long else "ab") as log:
             server = subprocess.Popen(
-                [self.program, *where, *memory, "--daemonize", "no"],
+                [self.program, *location, *memory, "--daemonize", "no"],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                pass_fds=(self.lock, of_server),
+                pass_fds=(self.lock, server_end),
                 preexec_fn=_dies_with_parent(),  # noqa: PLW1509 - this process has one thread
             )
-        os.close(of_server)
-        return server, its_end
+        os.close(server_end)
+        return server, exit_pipe
 
-    def _watch(self, server: "subprocess.Popen[bytes]", its_end: int) -> bool:
-        """Returns when it has ended, or is to end: whether it ever answered."""
-        began = time.monotonic()
-        while not answers(self.socket):
-            if server.poll() is not None or time.monotonic() - began > SECONDS_TO_START:
+    def _watch(self, server: "subprocess.Popen[bytes]", exit_pipe: int) -> bool:
+        """Wait until the server exits or should be stopped. Returns whether it ever became ready."""
+        started = time.monotonic()
+        while not is_ready(self.socket):
+            if server.poll() is not None or time.monotonic() - started > START_TIMEOUT_SECONDS:
                 return False
             time.sleep(0.005)
-        file = identity(self.socket)
-        while not select.select([its_end], [], [], SECONDS_BETWEEN_LOOKS)[0]:
-            # Without the file of its socket nobody finds it.
-            if identity(self.socket) != file or not self._is_wanted():
+        file = file_id(self.socket)
+        while not select.select([exit_pipe], [], [], POLL_SECONDS)[0]:
+            # Clients cannot find a server whose socket file was deleted or replaced.
+            if file_id(self.socket) != file or not self._was_used_recently():
                 break
-            if time.monotonic() - self.last_touched > SECONDS_BETWEEN_TOUCHES:
+            if time.monotonic() - self.last_touched > TOUCH_INTERVAL_SECONDS:
                 self.last_touched = time.monotonic()
-                # Somebody may write its settings meanwhile.
+                # The settings file may be replaced concurrently.
                 with contextlib.suppress(OSError):
                     for path in (self.folder.parent, self.folder, *self.folder.iterdir()):
                         os.utime(path)
         return True
 
-    def _is_wanted(self) -> bool:
-        """Whether it is used, or was a moment ago."""
-        now, came = time.monotonic(), os.fstat(self.users).st_mtime_ns
-        if self._is_used() or came != self.last_came:
-            self.last_came, self.last_used = came, now
-        if now - self.last_used > SECONDS_ALONE:
+    def _was_used_recently(self) -> bool:
+        """Return whether the server is in use, or was within the last IDLE_SECONDS."""
+        now, users_mtime = time.monotonic(), os.fstat(self.users).st_mtime_ns
+        if self._is_used() or users_mtime != self.last_users_mtime:
+            self.last_users_mtime, self.last_used = users_mtime, now
+        if now - self.last_used > IDLE_SECONDS:
             return False
         fcntl.flock(self.users, fcntl.LOCK_UN)
         return True
 
     def _is_used(self) -> bool:
-        """Whether somebody holds the lock of its users, is connected, or wants it to stay. If not, that lock is held
-        here: who comes waits until this process has ended, and begins with a server of its own."""
-        if identity(self.folder / KEEPER) != identity(self.lock):
-            # The folder was removed, and there may be another with another server.
+        """Return whether a user holds the `users` lock or is connected, or the settings keep the server running.
+
+        If not, this process keeps the lock. A new user then waits until it has exited, and starts a new server.
+        """
+        if file_id(self.folder / SUPERVISOR_LOCK) != file_id(self.lock):
+            # The folder was deleted. A new one may exist, with another server.
             return False
-        if not take(self.users, fcntl.LOCK_EX):
+        if not try_lock(self.users, fcntl.LOCK_EX):
             return True
-        if settings(self.folder).get("stays") is True or clients(self.socket) > 0:
+        if settings(self.folder).get("stays") is True or count_clients(self.socket) > 0:
             fcntl.flock(self.users, fcntl.LOCK_UN)
             return True
         return False
 
 
-def clients(where: Path) -> int:
-    """How many caches are connected to a server. Whoever only looks at it, as this does, is none."""
-    # Each has one connection of this name, and perhaps another, on which it hears of changes.
-    return (ask(where, "CLIENT LIST") or "").count(" name=dccache ")
+def count_clients(path: Path) -> int:
+    """Count the caches that are connected to a server. Monitoring connections, such as this one, do not count."""
+    # Each cache has one connection with this name, and may have another that receives invalidations.
+    return (send_command(path, "CLIENT LIST") or "").count(" name=dccache ")
 
 
-def identity(file: int | Path) -> tuple[int, int] | None:
-    """Which file it is, whatever its name; None if there is none."""
+def file_id(file: int | Path) -> tuple[int, int] | None:
+    """Return the device and inode of a file, or None if it does not exist."""
     try:
         found = os.fstat(file) if isinstance(file, int) else file.stat()
     except OSError:
@@ -193,7 +206,7 @@ def identity(file: int | Path) -> tuple[int, int] | None:
 
 
 def _dies_with_parent() -> Callable[[], None] | None:
-    """What a child calls to be killed when this process dies, where there is such a thing."""
+    """Return a function that makes a child be killed when this process dies, or None where that is unsupported."""
     if sys.platform != "linux":
         return None
     try:
@@ -207,20 +220,20 @@ def _dies_with_parent() -> Callable[[], None] | None:
 
 
 def main(folder: Path, program: str) -> int:
-    """Returns as soon as the server answers, or does not work; whoever keeps it goes on."""
-    lock = open_lock(folder / KEEPER)
-    while not take(lock, fcntl.LOCK_EX):
-        # Another one starts it, or has.
-        if answers(folder / SOCKET):
+    """Start a supervisor in the background. Returns the exit code once the server is ready or has failed to start."""
+    lock = open_lock(folder / SUPERVISOR_LOCK)
+    while not try_lock(lock, fcntl.LOCK_EX):
+        # Another supervisor is starting the server, or has started it.
+        if is_ready(folder / SOCKET):
             return 0
         time.sleep(0.005)
     child = os.fork()
     if child == 0:
-        # Whoever started it may hold signals back, and this has inherited that. What ends it ends the server, too.
+        # Unblock signals that the parent process had blocked. SIGTERM then stops the server too.
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-        return Keeper(folder, program, lock).run()
-    while not answers(folder / SOCKET):
+        return Supervisor(folder, program, lock).run()
+    while not is_ready(folder / SOCKET):
         if os.waitpid(child, os.WNOHANG) != (0, 0):
             return 1
         time.sleep(0.005)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 
-from .._compute.policy import chance
+from .._compute.policy import system_random
 from .._core import CacheError
 from ._shared import Shared
 
@@ -118,7 +118,7 @@ class _Mutex(CacheMutex):
             return True
 
     def acquire(self, wait: bool = True) -> bool:
-        holder, pause = chance.getrandbits(63) + 1, _PAUSE_SECONDS
+        holder, pause = system_random.getrandbits(63) + 1, _PAUSE_SECONDS
         while not self._lease(holder, self._ms):
             if not wait:
                 return False

@@ -14,9 +14,9 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from .._compute.async_driver import OfTasks
-from .._compute.get_or_compute import handed_out, resolve
-from .._compute.policy import Plan, stamp_of
+from .._compute.async_driver import AsyncDriver
+from .._compute.get_or_compute import resolve, unwrap
+from .._compute.policy import Policy, tag_stamp
 from .._core import Cache, CacheError
 from ..aio import AsyncCache
 from ._http import Page, Request
@@ -124,8 +124,8 @@ class CacheMiddleware:
             # Who waited for another may know by now.
             return None if self._is_not_kept(key) else await self._make(key, call)
 
-        made = await self._asked(resolve(self._turns, key, make, Plan(), None))
-        page = handed_out(made)
+        made = await self._asked(resolve(self._turns, key, make, Policy(), None))
+        page = unwrap(made)
         return None if page is None else Page(*page)
 
     async def _make(self, key: str, call: _Call) -> Page | None:
@@ -154,7 +154,7 @@ class CacheMiddleware:
 
     async def _stamp(self, tag: str, as_of: int) -> int | None:
         """Return the timestamp of a tag's entry, which a clear replaces; None if it was cleared since."""
-        is_cleared, timestamp = await stamp_of(self._turns, tag)
+        is_cleared, timestamp = await tag_stamp(self._turns, tag)
         return None if timestamp < 0 or (is_cleared and timestamp >= as_of) else timestamp
 
     async def _forget(self, path: str, send: Send, message: Message) -> None:
@@ -172,11 +172,11 @@ class CacheMiddleware:
             return None
 
 
-class _Turns(OfTasks):
+class _Turns(AsyncDriver):
     """The cache as who computes a page sees it. The page was put by then, with a ttl of its own."""
 
     async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
-        """See `Face`."""
+        """See `Driver`."""
         return True
 
 
