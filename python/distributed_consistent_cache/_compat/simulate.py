@@ -1,7 +1,24 @@
-"""`distributed_consistent_cache.simulate` is an alias of `_cli/simulate.py`."""
+"""`distributed_consistent_cache.simulate` is an alias of `_cli/simulate.py`.
 
+Releases gave `summary` two signatures. Importing this module makes it accept the earlier one, without `what`, too.
+"""
+
+import functools
 import sys
+from typing import Any
 
 from distributed_consistent_cache._cli import simulate
 
+_summary_of_run = simulate.summary
+
+
+@functools.wraps(_summary_of_run)
+def _summary(*args: Any, **kwargs: Any) -> str:
+    if len(args) + len(kwargs) == 2:
+        # `what` only selects the labels: those of a simulation of nodes.
+        args = (simulate.Run(first_seed=0, seeds=0), *args)
+    return _summary_of_run(*args, **kwargs)
+
+
+simulate.summary = _summary
 sys.modules[__name__] = simulate
