@@ -53,6 +53,7 @@ nav:
       - snapshots.md
       - signing.md
       - monitoring.md
+      - compatibility.md
       - building.md
       - source/CHANGELOG.md
   - Explanations:

@@ -1,0 +1,104 @@
+"""Records the fixtures of a release. Run it with that release installed, in the folder `tests_py`:
+
+    python -m compat.record NAME
+
+It writes `compat/fixtures/NAME/`, and skips features that the release does not have. See docs/compatibility.md.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+from distributed_consistent_cache import Cache
+
+from . import sample_data, surface
+
+FIXTURES = Path(__file__).parent / "fixtures"
+
+SNAPSHOTS = {
+    "plain": {"compression": None},
+    "lz4": {"compression": "lz4"},
+    "zstd": {"compression": "zstd"},
+    "zstd-dict": {"compression": "zstd-dict"},
+    "signed": {"compression": "lz4", "signed": True},
+    "signed-zstd-dict": {"compression": "zstd-dict", "signed": True},
+}
+SERVERS = {
+    "single": {"servers": 1, "compression": "lz4"},
+    "single-signed": {"servers": 1, "compression": "zstd", "signed": True},
+    "fleet": {"servers": 3, "compression": "zstd"},
+    "fleet-signed": {"servers": 2, "compression": "lz4", "signed": True},
+}
+
+
+def signing(facts):
+    """Return the arguments with which a fixture is written and read."""
+    return {"signing_key": sample_data.SIGNING_KEY} if facts.get("signed") else {}
+
+
+def save_fixed(path, facts):
+    """Save the snapshot whose bytes are compared."""
+    with Cache(1, gossip_interval=None, default_ttl=120, clock=sample_data.fixed_clock(), **signing(facts)) as cache:
+        sample_data.write_fixed(cache)
+        cache.save(path)
+
+
+def dump_fixed(started, facts):
+    """Fill the servers with the records whose bytes are compared, and return their dumps."""
+    from . import server_dump
+
+    with server_dump.connect(started, clock=sample_data.fixed_clock(), **signing(facts)) as cache:
+        sample_data.write_fixed(cache)
+    return [server_dump.dump(server) for server in started]
+
+
+def _record_snapshot(path, facts):
+    compression = facts["compression"]
+    facts = facts | {"features": hasattr(Cache, "namespace")}
+    with Cache(3, 2, "256KiB", gossip_interval=None, compression=compression, **signing(facts)) as cache:
+        if compression == "zstd-dict":
+            sample_data.write_with_dictionary(cache)
+        if facts["features"]:
+            sample_data.write_features(cache)
+        facts |= sample_data.write_entries(cache, compression is not None)
+        cache.save(path)
+    return facts
+
+
+def _record_servers(folder):
+    from . import server_dump
+
+    for name, facts in SERVERS.items():
+        with server_dump.running(facts["servers"]) as started:
+            with server_dump.connect(started, compression=facts["compression"], **signing(facts)) as cache:
+                cache.put("before clear", 1, 1)
+                cache.clear()
+                sample_data.write_features(cache)
+                written = sample_data.write_entries(cache, compressed=True)
+            dumps = [server_dump.dump(server) for server in started]
+        _write_json(folder / f"servers-{name}.json", facts | written | {"dumps": dumps})
+    for name, facts in {"single-signed": {"servers": 1, "signed": True}, "fleet": {"servers": 3}}.items():
+        with server_dump.running(facts["servers"]) as started:
+            _write_json(folder / f"fixed-servers-{name}.json", facts | {"dumps": dump_fixed(started, facts)})
+
+
+def _write_json(path, data):
+    path.write_text(json.dumps(data, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
+
+
+def main(release):
+    folder = FIXTURES / release
+    folder.mkdir(parents=True, exist_ok=True)
+    _write_json(folder / "surface.json", surface.record())
+    snapshots = {
+        name: _record_snapshot(folder / f"snapshot-{name}.snapshot", facts) for name, facts in SNAPSHOTS.items()
+    }
+    _write_json(folder / "snapshots.json", snapshots)
+    if hasattr(Cache, "connect"):
+        save_fixed(folder / "fixed-plain.snapshot", {})
+        save_fixed(folder / "fixed-signed.snapshot", {"signed": True})
+        _record_servers(folder)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
