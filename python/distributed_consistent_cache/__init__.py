@@ -1,8 +1,8 @@
-"""A bounded cache in which the newest wins.
+"""A bounded cache in which the write with the newest timestamp wins.
 
-It lives in your process, keeps copies of what you put, and any number of
-threads may share it. Its memory is in one node or in many; with more than
-one copy of each entry, nodes may fail and come back.
+It runs in your process, stores copies of your values, and is thread-safe.
+Its memory is divided among one or more nodes. With more than one replica
+per entry, nodes can fail and recover.
 
 >>> from distributed_consistent_cache import Cache
 >>> cache = Cache(nodes=1, node_capacity="64MiB")
@@ -65,7 +65,7 @@ try:
     )
     from .aio import AsyncCache
 except ImportError as _error:
-    # In any interpreter of a process but the main one: what does not use the package may import it.
+    # The native module refuses to load in a subinterpreter. Let the import succeed, and fail on first use.
     if not getattr(_error, "is_refused", False):
         raise
     _why = str(_error)

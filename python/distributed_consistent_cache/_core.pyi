@@ -467,33 +467,33 @@ class Cache(Generic[_Value]):
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] = (),
     ) -> _Value:
-        """Return the value of a key, or what `factory()` makes of it.
+        """Return the value of a key. On a miss, store and return `factory()`.
 
-        Of all threads and tasks that miss the key at once one computes, and
-        the others wait for it. The time is taken first: a put or a remove that
-        happens meanwhile wins over what is computed. On servers one process
-        computes, as long as their first owner of the key can tell: a holder
-        that dies is replaced within 10 seconds, and what takes longer than
-        that, or is asked for across a broken network, may be computed twice.
+        Stampede protection: when threads or tasks miss a key at once, one
+        computes and the others wait. The timestamp is taken before the factory
+        runs, so a put or remove during the computation wins. On servers, one
+        process computes, using a lease on the key's first replica. If the
+        holder dies, another takes over within 10 seconds. A computation may run
+        twice if it takes longer than that, or during a network partition.
 
-        ttl: seconds that the value is good for, as in `put`; None for the
-        cache's default_ttl. stale: seconds after that in which it is still
-        there: one caller computes it anew, and the others have the old value
-        at once. timeout: seconds that a caller waits for another's computation
-        at most; with `stale` it waits so long before it takes the old value.
+        ttl: seconds until the value expires, as in `put`; None for the cache's
+        default_ttl. stale: seconds after that in which the old value may still
+        be served: one caller recomputes, and the others get the old value at
+        once. timeout: the maximum seconds to wait for another caller's
+        computation; with `stale`, how long to wait before using the old value.
 
-        refresh_ahead: a part of the ttl, such as 0.8: a hit after it has the
-        value computed anew, by a thread beside. jitter: a part of the ttl, by
-        which values end sooner, each by chance. negative_ttl: the ttl of None.
-        tags: names by which the value is cleared with others: see `clear_tag`.
+        refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
+        refresh in a background thread. jitter: the largest fraction by which
+        each TTL is randomly shortened. negative_ttl: the TTL when the value is
+        None. tags: names for invalidating values together; see `clear_tag`.
 
-        on_error: "raise" what the factory raises, or answer with a "stale"
-        value if there is one. A caller that waited computes in its turn.
+        on_error: "raise" propagates the factory's exception; "stale" returns
+        the stale value if there is one. A waiting caller then computes itself.
 
-        Returns the value: a copy, or what the factory returned, which is
-        returned also if the cache cannot keep it. Raises what the factory
-        raises, TimeoutError, RecursionError if the factory needs the key
-        itself, and as `get` does for a bad key; nothing was stored.
+        Returns a copy of the cached value, or the factory's result, even if
+        that cannot be stored. Raises the factory's exception, TimeoutError,
+        RecursionError if the factory needs the same key, and the errors of
+        `get` for an invalid key. Nothing is stored in these cases.
 
         >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
         42
@@ -512,27 +512,29 @@ class Cache(Generic[_Value]):
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
     ) -> _Memoize:
-        """Keep the results of a function: `@cache.memoize(ttl=60)` above it.
+        """Cache the results of a function: `@cache.memoize(ttl=60)`.
 
-        It is for functions, coroutine functions, methods, and what classmethod
-        and staticmethod make. All but key and version is as in
-        `get_or_compute`, which it calls: one computes, and the others wait.
+        It works on functions, coroutine functions, methods, class methods and
+        static methods. It calls `get_or_compute`, so it has stampede
+        protection. All arguments except key and version are described there.
 
-        Calls are told apart by the name of the function and its arguments,
-        wherever and however these are given, the same in every process. An
-        argument may be plain data, a dataclass, or have a method
-        `__cache_key__` that returns such; the object that a method is called
-        on may be any, and is kept apart while it lives. key: a function of the
-        same arguments that returns what tells calls apart instead. tags: names,
-        or a function of the same arguments that returns them. version: of what
-        the function does: with another one it has other results.
+        The cache key consists of the function's name and its arguments,
+        positional or keyword alike, and is the same in every process. An
+        argument may be plain data, a dataclass, or an object whose
+        `__cache_key__` method returns those. The `self` of a method may be any
+        object; failing the above, results are cached per instance while it
+        lives.
 
-        The function has `invalidate(..)`, `refresh(..)` and `key_for(..)`,
-        which take the arguments of a call, `invalidate_all()` and
-        `cache_info()`.
+        key: a function of the same arguments, whose result replaces them in the
+        cache key. tags: names, or a function of the same arguments that returns
+        names. version: part of the key; change it to stop using old results.
 
-        Raises TypeError for a generator, and when called with an argument that
-        nothing tells from others.
+        The decorated function has `invalidate(..)`, `refresh(..)` and
+        `key_for(..)`, which take the arguments of a call, and
+        `invalidate_all()` and `cache_info()`.
+
+        Raises TypeError for a generator. A call raises TypeError if no key can
+        be built from an argument.
 
         >>> @cache.memoize(ttl=60)
         ... def square(number):
@@ -543,11 +545,11 @@ class Cache(Generic[_Value]):
         True
         """
     def mapping(self, *, ttl: _Seconds | None = None) -> CacheMapping[_Value]:
-        """Return the cache as a dict is used: a `MutableMapping` from str.
+        """Return a dict-like view of the cache: a `MutableMapping` from str.
 
-        ttl: of what is put through it, as in `put`. Values are copies: change
-        one, and put it again. Another view of the same entries, for any number
-        of threads.
+        ttl: for values stored through the view, as in `put`. Values are copies,
+        so store a value again after you modify it. The view shares the cache's
+        entries, and is thread-safe.
 
         >>> users = cache.mapping(ttl=3600)
         >>> users["user:7"] = {"name": "Grace"}
@@ -555,14 +557,15 @@ class Cache(Generic[_Value]):
         ({'name': 'Grace'}, False, None)
         """
     def namespace(self, name: str) -> Namespace[_Value]:
-        """Return a part of the cache with keys of its own.
+        """Return a namespace: a part of the cache with its own keys.
 
-        It has the verbs of a cache for entries. `clear()` of it is one write,
-        however much there is: nothing that was begun before counts, and what is
-        put from then on does, whatever its timestamp. Namespaces of one name
-        are the same, in all processes that share the cache.
+        It has the methods of a cache that work on entries. Its `clear()` is one
+        write, whatever the size. Writes that started before the clear are
+        discarded, and later ones are kept, regardless of their timestamps.
+        Namespaces with the same name are shared by all processes that share the
+        cache.
 
-        Raises TypeError or ValueError for a bad name.
+        Raises TypeError or ValueError for an invalid name.
 
         >>> users = cache.namespace("users")
         >>> users.put("ada", 1815), cache.get("ada"), users.get("ada")[0]
@@ -572,12 +575,12 @@ class Cache(Generic[_Value]):
         (None, -1)
         """
     def clear_tag(self, tag: str) -> None:
-        """Forget all computed values with this tag, at once, however many.
+        """Invalidate all computed values with this tag, with a single write.
 
-        They are those of `get_or_compute` and `memoize` that were given it, in
-        all processes that share the cache; and what is being computed meanwhile
-        is not kept. Their memory is given back when it is needed, or when
-        somebody asks for them. Raises as `put` does.
+        It applies to the values of `get_or_compute` and `memoize` in every
+        process that shares the cache, including computations in progress. Their
+        memory is freed when it is needed, or when they are next read. Raises
+        the errors of `put`.
 
         >>> cache.get_or_compute("price:7", lambda: 12, ttl=60, tags=["shop"])
         12
@@ -630,12 +633,12 @@ class Cache(Generic[_Value]):
         is told so, as by `compare_and_put`. Raises as `put` does.
         """
     def add(self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None) -> bool:
-        """Write a value where there is none.
+        """Store a value only if the key has none.
 
-        value, ttl, write_quorum: as in `put`. Returns True if it wrote, False
-        if there is a value. Of many who add at once one is told True, unless
-        owners are cut off from each other, or a server forgets: it is no lock.
-        Raises as `put` does.
+        value, ttl, write_quorum: as in `put`. Returns True if it was stored,
+        False if the key has a value. Among concurrent calls one returns True,
+        unless replicas are partitioned or a server loses the entry, so do not
+        use it as a lock. Raises the errors of `put`.
 
         >>> cache.add("first", "Ada"), cache.add("first", "Bob")
         (True, False)
@@ -643,32 +646,32 @@ class Cache(Generic[_Value]):
     def replace(
         self, key: str, value: _Value, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
     ) -> bool:
-        """Write a value where there is one.
+        """Store a value only if the key already has one.
 
-        value, ttl, write_quorum: as in `put`. Returns False if there was none,
-        and nothing changed. Raises as `put` does.
+        value, ttl, write_quorum: as in `put`. Returns False, and changes
+        nothing, if the key has no value. Raises the errors of `put`.
 
         >>> cache.replace("nobody", "Ada")
         False
         """
     def incr(self, key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None) -> int:
-        """Add to the number of a key, 0 if there is none, and return the sum.
+        """Add to a counter and return the sum. A missing key counts as 0.
 
-        ttl: that of a key that is new; the number of one that is there ends
-        when it would have. Nothing is counted twice or lost while the owners of
-        the key can reach each other; what is evicted begins at 0 again.
+        ttl: applies to a new key; an existing key keeps its expiry time. No
+        increment is lost or applied twice while the key's replicas can reach
+        each other. An evicted counter restarts at 0.
 
-        Raises TypeError if there is a value that is no int, CacheError if
-        others write the key all the time, and as `put` does: nothing changed.
+        Raises TypeError if the value is not an int, CacheError if other writes
+        keep conflicting, and the errors of `put`. Nothing changes then.
 
         >>> cache.incr("visits:today"), cache.incr("visits:today", 10)
         (1, 11)
         """
     def pop(self, key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
-        """Remove a key, and return what it had, as `get` does.
+        """Remove a key and return its value and timestamp, as `get` does.
 
-        Of many who pop a value at once one has it. Raises as `get` and `remove`
-        do.
+        Among concurrent calls, one gets the value. Raises the errors of `get`
+        and `remove`.
 
         >>> cache.put("job:1", "paint", timestamp=1)
         True
@@ -676,9 +679,9 @@ class Cache(Generic[_Value]):
         (('paint', 1), (None, -1))
         """
     def get_and_touch(self, key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:
-        """Return what `get` returns, and have the value live for another time.
+        """Return what `get` returns, and give the entry a new TTL.
 
-        ttl: as in `touch`. Raises as `get` and `touch` do.
+        ttl: as in `touch`. Raises the errors of `get` and `touch`.
         """
     def _cut_off(self, is_cut_off: bool) -> bool | None:
         """Has this cache reach none of its servers, or all again. Whether it

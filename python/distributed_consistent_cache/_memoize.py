@@ -1,7 +1,7 @@
-"""`cache.memoize`: a function whose results are kept.
+"""`Cache.memoize`: wrappers that cache the results of a function.
 
-report("ada")  ->  its key (_arguments.py)  ->  a hit: a copy of the result
-                                            ->  a miss: `get_or_compute`, so that one computes for all
+A call builds its key (`_compute/call_keys.py`). A hit returns a copy of the result. A miss goes through
+`get_or_compute`, which gives it stampede protection.
 """
 
 from __future__ import annotations
@@ -28,24 +28,23 @@ if TYPE_CHECKING:
 _Params = ParamSpec("_Params")
 _Result = TypeVar("_Result")
 
-# An hour: who computes for longer may store what was read before `invalidate_all`.
+# The TTL of the marker that `invalidate_all` writes. A computation that takes longer may store an outdated result.
 _CLEARED_SECONDS = 3600.0
 
 
 class MemoizeInfo(NamedTuple):
-    """What a memoized function did in this process."""
+    """Statistics of a memoized function in this process."""
 
     hits: int
-    """Calls that were answered from the cache."""
+    """Calls that were served from the cache."""
     misses: int
-    """Calls that were not: they computed, or waited for who did."""
+    """Calls that computed the result, or waited for another call to compute it."""
 
 
 class Memoized(_Memo, Generic[_Params, _Result]):
-    """A function whose results are kept in a cache. It is called as before.
+    """A function whose results are cached. Call it like the original.
 
-    What else it has takes the arguments of a call: `key_for`, `invalidate`
-    and `refresh`; and none: `invalidate_all`, `cache_info`.
+    `key_for`, `invalidate` and `refresh` take the arguments of a call. `invalidate_all` and `cache_info` take none.
     """
 
     __wrapped__: Callable[_Params, _Result]
@@ -62,7 +61,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         is_simple = len(key_builder.default_suffixes) > 1 and policy.serves_any_hit and namespace is None
         suffix = key_builder.default_suffixes[1] if is_simple else None
         room = CHARS_MAX - 2 - len(suffix or "")
-        # The most usual call, with one short text, is told apart there.
+        # The native base class builds the key for the most common call, which has one short str argument.
         return super().__new__(cls, cache, key_builder.prefix, None if suffix is None else f"{suffix})", max(0, room))
 
     def __init__(
@@ -78,16 +77,16 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         self._cleared = f"{key_builder.name}!"
         self._policy = policy._replace(cleared=self._cleared)
         self._calls, self._misses = count(), count()
-        # Makes the tags of a result from the arguments of its call.
+        # Computes the tags of a result from the arguments of its call.
         self._tags_of: Callable[..., Any] | None = None
 
     if TYPE_CHECKING:
 
         def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
-            """Return what the function returned for these arguments, or call it."""
+            """Return the cached result for these arguments, or call the function."""
 
     def _path(self) -> str:
-        """Return how its keys begin: those of a namespace have a name before them."""
+        """Return the key prefix of its namespace, or "" if it has none."""
         return "" if self._namespace is None else self._namespace.path()
 
     def _key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -95,7 +94,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return text if self._namespace is None else self._path() + text
 
     def _policy_of(self, key: str, factory: functools.partial[Any]) -> Policy:
-        """Return how the result of this call is computed."""
+        """Return the policy for one call."""
         policy = self._policy
         if self._namespace is not None:
             policy = policy._replace(cleared=key[: key.index(self._key_builder.prefix)] + self._cleared)
@@ -124,19 +123,19 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return unwrap(run_sync(coroutine))
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        """Return the method of an instance."""
+        """Bind the function to an instance."""
         return self if instance is None else BoundMemoized(self, instance)
 
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
-        """Return the key of a call: the same in every process."""
+        """Return the cache key of a call. It is the same in every process."""
         return self._key(args, kwargs)
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        """Forget the result of a call. Returns whether there was one. What is being computed meanwhile is not kept."""
+        """Invalidate the result of a call, including one being computed. Returns whether a result was cached."""
         return self._cache.remove(self.key_for(*args, **kwargs))
 
     def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
-        """Call the function now, keep what it returns, and return that."""
+        """Call the function now, then store and return its result."""
         factory = functools.partial(self._function, *args, **kwargs)
         key = self.key_for(*args, **kwargs)
         coroutine = recompute(SyncDriver(self._cache), key, factory, self._policy_of(key, factory))
@@ -144,18 +143,18 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return result
 
     def invalidate_all(self) -> Any:
-        """Forget the results of all calls, in every process that shares the cache. Returns how many there were.
+        """Invalidate the results of all calls, in every process that shares the cache. Returns their number.
 
-        It looks at every key of the cache.
+        It scans all keys of the cache.
         """
         before, path = self._cache.now(), self._path()
-        # Whoever computes now finds this when it has put its result, or is found here.
+        # A concurrent computation either sees this marker after its put, or its entry is found by the scan below.
         self._cache.put(path + self._cleared, True, before, ttl=_CLEARED_SECONDS)
         prefix = path + self._key_builder.prefix
         return self._cache.remove_many((key for key in self._cache if key.startswith(prefix)), before)
 
     def cache_info(self) -> MemoizeInfo:
-        """Return how many calls of this process found a result, and how many did not."""
+        """Return the number of hits and misses in this process."""
         calls, misses = (_peek(counter) for counter in (self._calls, self._misses))
         return MemoizeInfo(self._hits + max(0, calls - misses), misses)
 
@@ -169,17 +168,17 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return self
 
     def __reduce__(self) -> str:
-        # By its name, as any function.
+        # Pickle by name, like any function.
         return self._function.__qualname__
 
 
 def _peek(counter: count[int]) -> int:
-    # What it would say next. Counting with it is one step, whatever other threads do.
+    # Read the counter without advancing it. `itertools.count` is used because its increment is atomic.
     return int(repr(counter)[len("count(") : -1])
 
 
 class MemoizedCoroutine(Memoized[_Params, _Result]):
-    """The same of a coroutine function: `invalidate`, `refresh` and `invalidate_all` are awaited, too."""
+    """A memoized coroutine function. `invalidate`, `refresh` and `invalidate_all` must be awaited too."""
 
     def __init__(
         self,
@@ -241,7 +240,7 @@ class MemoizedCoroutine(Memoized[_Params, _Result]):
 
 
 def _mark_coroutine_function(function: Any) -> None:
-    """Have frameworks see that what it returns is to be awaited."""
+    """Mark a callable as a coroutine function, so that frameworks await its result."""
     if sys.version_info >= (3, 12):
         inspect.markcoroutinefunction(function)
     else:
@@ -251,7 +250,7 @@ def _mark_coroutine_function(function: Any) -> None:
 
 
 class BoundMemoized:
-    """A memoized method of an instance: all that `Memoized` has, without the instance among the arguments."""
+    """A memoized method bound to an instance. It has the methods of `Memoized`, without the `self` argument."""
 
     def __init__(self, memoized: Memoized[..., Any], instance: Any) -> None:
         self._memoized, self.__self__ = memoized, instance
@@ -267,7 +266,7 @@ class BoundMemoized:
             _mark_coroutine_function(self)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        """See `Memoized`; and so all others."""
+        """Call the method through the cache."""
         return self._memoized(self.__self__, *args, **kwargs)
 
     def key_for(self, *args: Any, **kwargs: Any) -> str:
@@ -298,7 +297,7 @@ class BoundMemoized:
 
 
 class _ClassMethod(classmethod):  # type: ignore[type-arg]
-    """A memoized method of a class."""
+    """A memoized class method."""
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         return BoundMemoized(self.__func__, type(instance) if owner is None else owner)  # type: ignore[arg-type]
@@ -313,7 +312,7 @@ def memoizer(
     tags: Any = (),
     **kwargs: Any,
 ) -> Callable[[Any], Any]:
-    """Return what `Cache.memoize` does; with a namespace, for its keys."""
+    """Return the decorator of `Cache.memoize`. With a namespace, the results are stored in it."""
     if key is not None and not callable(key):
         raise TypeError(f"key must be a function of the same arguments, not {type(key).__name__}; nothing was done")
     policy = Policy.of(**kwargs, tags=() if callable(tags) else tags)
@@ -330,7 +329,7 @@ def memoized(
     tags_of: Callable[..., Any] | None,
     namespace: Namespace[Any] | None,
 ) -> Any:
-    """Return the function with its results kept. Raises TypeError for what returns no result to keep."""
+    """Return the memoized function. Raises TypeError for anything whose results cannot be cached."""
     if isinstance(function, (classmethod, staticmethod)):
         kind_of_method = _ClassMethod if isinstance(function, classmethod) else staticmethod
         return kind_of_method(memoized(cache, function.__func__, version, key, policy, tags_of, namespace))

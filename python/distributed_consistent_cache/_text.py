@@ -1,4 +1,4 @@
-"""Figures and tables as text, in plain ASCII, for whatever a command prints; and what others say, made fit to print."""
+"""Text formatting for commands and messages: ASCII tables, sizes, durations, and escaping of untrusted text."""
 
 import json
 import re
@@ -9,17 +9,19 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-# Columns of a terminal that is as narrow as most are.
+# The width of a standard terminal.
 WIDTH: Final = 80
 
-# Of Unicode's categories those that move a cursor, turn the direction of reading, or are not seen: controls, formats,
-# surrogates, private use, separators of lines and paragraphs.
+# Unicode categories that move the cursor, change the reading direction or are invisible: controls, formats, surrogates,
+# private use, and line and paragraph separators.
 _UNSEEN = frozenset({"Cc", "Cf", "Cs", "Co", "Zl", "Zp"})
 
 
 def shown(text: str, *, keep: str = "") -> str:
-    """Text that others chose, as it may be printed: nothing in it moves a cursor, colours a terminal, breaks a line or
-    hides. Such characters are written as in Python's source, except those to `keep`."""
+    """Escape untrusted text so that it cannot move the cursor, set colours, break a line or hide characters.
+
+    Such characters are written as Python escape sequences, except those in `keep`.
+    """
     if text.isascii() and text.isprintable():
         return text
     return "".join(
@@ -28,7 +30,7 @@ def shown(text: str, *, keep: str = "") -> str:
 
 
 def quoted(value: object) -> str:
-    """A key or an argument in a message: its `repr`, cut short."""
+    """Return the shortened and escaped `repr` of a key or argument, for a message."""
     short = reprlib.Repr()
     short.maxstring = short.maxother = WIDTH
     short.maxlevel = 1
@@ -36,12 +38,12 @@ def quoted(value: object) -> str:
 
 
 def without_passwords(text: str) -> str:
-    """The same with URLs that say neither who logs in nor how."""
+    """Remove user names and passwords from the URLs in a text."""
     return re.sub(r"://\S*@", "://...@", text)
 
 
 def all_shown(value: Any) -> Any:
-    """The same for every text in what JSON can say, names included."""
+    """Apply `shown` to every string in a JSON value, including object keys."""
     if isinstance(value, str):
         return shown(value)
     if isinstance(value, list):
@@ -52,12 +54,12 @@ def all_shown(value: Any) -> Any:
 
 
 def wrapped(line: str, width: int = WIDTH) -> str:
-    """A line as lines of at most so many characters, those after the first indented. Longer words are broken."""
+    """Wrap a line to `width`, with a hanging indent. Longer words are broken."""
     return textwrap.fill(line, width, subsequent_indent="  ", break_on_hyphens=False)
 
 
 def tell_error(error: Exception, *, as_json: bool) -> None:
-    """Prints why a command cannot be done, where whoever called it looks."""
+    """Print a command's error: as JSON on stdout, or as text on stderr."""
     if as_json:
         print(json.dumps({"error": str(error)}))
     else:
@@ -65,7 +67,7 @@ def tell_error(error: Exception, *, as_json: bool) -> None:
 
 
 def tables(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 1, width: int = WIDTH) -> str:
-    """A table of at most so many characters a line: what is wider becomes several, each with the first column."""
+    """Format a table within `width`. A wider one is split into several, each repeating the first column."""
     most = width // 2 - 2
     lines = [[cell if len(cell) <= most else f"{cell[: most - 3]}..." for cell in line] for line in (headers, *rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
@@ -80,7 +82,7 @@ def tables(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int =
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 1) -> str:
-    """A table with its headers underlined: the first `left` columns are aligned left, the others right."""
+    """Format a table with underlined headers. The first `left` columns are left-aligned, the others right-aligned."""
     lines = [list(headers), *map(list, rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     lines.insert(1, ["-" * width for width in widths])
@@ -94,7 +96,7 @@ def table(headers: Sequence[str], rows: Iterable[Sequence[str]], *, left: int = 
 
 
 def size(count: float) -> str:
-    """Bytes in the unit that suits them: `1.5 MiB`."""
+    """Format a number of bytes in a suitable unit: `1.5 MiB`."""
     for unit in ("bytes", "KiB", "MiB", "GiB"):
         if count < 1024:
             return f"{count:.0f} bytes" if unit == "bytes" else f"{count:.1f} {unit}"
@@ -103,7 +105,7 @@ def size(count: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """A time in the unit that suits it: `5.1 s`, `21.3 ms`, `140 ns`."""
+    """Format a duration in a suitable unit: `5.1 s`, `21.3 ms`, `140 ns`."""
     if seconds <= 0:
         return "0 s"
     for unit, scale, least in (("d", 86_400.0, 2), ("h", 3_600.0, 2), ("s", 1.0, 1), ("ms", 1e-3, 1), ("us", 1e-6, 1)):
@@ -113,7 +115,7 @@ def duration(seconds: float) -> str:
 
 
 def percent(part: int, whole: int) -> str:
-    """A share, never rounded up to all or down to nothing: `99.9 %` is not everything."""
+    """Format a percentage. A partial share is never rounded to 0 % or 100 %."""
     share = 100 * part / whole if whole else 0.0
     if 0 < part < whole:
         share = min(max(share, 0.1), 99.9)

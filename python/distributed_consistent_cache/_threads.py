@@ -1,7 +1,7 @@
-"""What runs in threads of Python's own.
+"""Python code for background threads: event callbacks and error logging. Rust imports this module by name.
 
-A callback is called from Python and not from Rust: when the process ends, Python may end a thread that is not the main
-one wherever it is, and then only Python may be on its stack.
+Callbacks are called from Python, not from Rust. At exit, Python may stop any thread but the main one at any point,
+which is safe only if that thread has no Rust frames on its stack.
 """
 
 import logging
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 def listen(feed: "_Feed") -> None:
-    """Call back what happens to a cache, until it is closed or gone."""
+    """Pass the events of a cache to its callbacks, until the cache is closed or collected."""
     while (events := feed.next()) is not None:
         for event in events:
             _call_all(feed, event)
-        # Nothing is kept while nothing happens: a callback may keep the cache.
+        # Hold no references while idle: a callback may keep the cache alive.
         del events, event
 
 
@@ -31,25 +31,25 @@ def _call_all(feed: "_Feed", event: "Event") -> None:
     for callback in feed.callbacks():
         try:
             callback(event)
-        except BaseException:  # noqa: BLE001 - whatever it raises is nobody's but the log's
+        except BaseException:  # noqa: BLE001 - there is no caller to raise it to
             log_raised("a callback of Cache.on_event raised")
 
 
 def log_raised(what: str) -> None:
-    """Log the error that is being handled, and what came of it. Of its text only the ends of lines are written raw."""
+    """Log a message with the exception being handled. Control characters are escaped, except line breaks."""
     logger = logging.getLogger("distributed_consistent_cache")
     if not logger.isEnabledFor(logging.ERROR):
         return
     record = logger.makeRecord(logger.name, logging.ERROR, __file__, 0, "%s", (shown(what),), sys.exc_info())
-    # What a formatter finds here it does not format itself.
+    # A formatter uses `exc_text` instead of formatting the exception itself.
     record.exc_text = shown("".join(traceback.format_exception(*sys.exc_info())).rstrip("\n"), keep="\n")
     logger.handle(record)
 
 
 def is_of_signal(error: BaseException, raised_in: "TracebackType | None") -> bool:
-    """Whether the handler of a signal raised it, and not what it interrupted."""
+    """Return whether an exception came from a signal handler rather than from the code that it interrupted."""
     if not isinstance(error, Exception):
-        # No logging raises SystemExit or KeyboardInterrupt.
+        # Logging itself never raises SystemExit or KeyboardInterrupt.
         return True
     handlers = [handler for number in signal.valid_signals() if callable(handler := signal.getsignal(number))]
     codes = {getattr(getattr(handler, "__func__", handler), "__code__", None) for handler in handlers}

@@ -1,8 +1,7 @@
-"""The verbs of a cache as coroutines.
+"""`AsyncCache`: the methods of `Cache` as coroutines.
 
-await cache.get(key)  ->  known in this process:  the answer, at once
-                      ->  on servers:             the task sleeps until it is there  (_conversations.py)
-await cache.sync()    ->  takes long:             in a thread, while other tasks go on
+A call that can be answered in this process returns without suspending. A request to servers suspends the task until the
+reply arrives (`_aio/loop_driver.py`). A slow operation, such as `sync`, runs in a thread.
 """
 
 from __future__ import annotations
@@ -46,12 +45,12 @@ _Default = TypeVar("_Default")
 _Result = TypeVar("_Result")
 _Params = ParamSpec("_Params")
 
-# So many keys are looked up before other tasks have a turn.
+# Iteration fetches keys in batches of this size, and lets other tasks run in between.
 _KEYS_AT_ONCE = 1000
 
 
 async def _in_thread(call: Callable[_Params, _Result], *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
-    """Call what takes long in a thread, while other tasks go on."""
+    """Run a slow call in a thread, so that other tasks can continue."""
     from asyncio import to_thread
 
     return await to_thread(call, *args, **kwargs)
@@ -67,23 +66,23 @@ def _connecting(connect: Callable[_Params, Cache[Any]]) -> Callable[_Params, Cor
 
 
 class AsyncCache(Generic[_Value]):
-    """A cache for asyncio: the verbs of `Cache` as coroutines.
+    """A cache for asyncio: the methods of `Cache` as coroutines.
 
-    AsyncCache(cache) is another face of a `Cache`, which goes on to be
-    used by others as well. Arguments, results and errors are those of
-    the methods of `Cache` with the same names. What has another one:
+    AsyncCache(cache) wraps a `Cache`, which can still be used directly.
+    Arguments, results and errors are those of the `Cache` methods with the
+    same names. Operators have these equivalents:
 
         key in cache    await cache.contains(key)
         len(cache)      await cache.count()
         for key in ..   async for key in ..
 
-    What is known in this process is answered at once, without a pause:
-    all that nodes have, and what is near of servers. Where servers are
-    asked, and for what takes long, other tasks go on meanwhile. A task
-    may be cancelled at any await; a write that was begun is finished.
+    Calls to in-process nodes and near-cache hits return without suspending.
+    Other tasks run during requests to servers and during slow operations. A
+    task may be cancelled at any await; a write that has started still
+    completes.
 
-    Any number of tasks, event loops and threads may share it. What else
-    a `Cache` can do, is done with `cache.cache`.
+    Any number of tasks, event loops and threads may share it. For the other
+    methods of `Cache`, use `cache.cache`.
 
     >>> import asyncio
     >>> async def main():
@@ -97,7 +96,7 @@ class AsyncCache(Generic[_Value]):
     __slots__ = ("__weakref__", "_drivers", "cache")
 
     cache: Cache[_Value]
-    """The cache itself."""
+    """The wrapped `Cache`."""
 
     def __init__(self, cache: Cache[_Value]) -> None:
         """cache: a `Cache`. Raises TypeError for anything else."""
@@ -105,7 +104,8 @@ class AsyncCache(Generic[_Value]):
             raise TypeError(f"cache must be a Cache, not {type(cache).__name__}")
         self.cache = cache
         self._drivers: LoopDrivers | None = None
-        # Who has no event loop need not load asyncio. But no verb is the first to import: see _verbs.py.
+        # Import here, so that programs without an event loop do not load asyncio. It must not be left to the first call
+        # of a method either: see the note on forks in _verbs.py.
         from ._compute import async_driver  # noqa: F401
 
         if _Conversations.are_for(cache):
@@ -177,7 +177,7 @@ class AsyncCache(Generic[_Value]):
         try:
             found = await self.get(key)
         except (SerializationError, QuorumError):
-            # It is computed anew, and replaced.
+            # Treat an unreadable entry as a miss: it is recomputed and overwritten.
             found = None
         if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
             return found[0]
@@ -202,7 +202,7 @@ class AsyncCache(Generic[_Value]):
     ) -> bool:
         if self._drivers is None:
             return self.cache._put_tagged(key, value, timestamp, ttl, tags)
-        # What was computed took longer than a thread does.
+        # The cost of a thread is small compared with the computation of the value.
         return await _in_thread(self.cache._put_tagged, key, value, timestamp, ttl, tags)
 
     async def clear_tag(self, tag: str) -> None:
@@ -291,7 +291,7 @@ class AsyncCache(Generic[_Value]):
         return await driver.wait(driver.native.ttl(self.cache, key))
 
     async def contains(self, key: str) -> bool:
-        """Return whether `get` would find the key. It does not count as a use."""
+        """Return whether `get` would find the key. Does not affect LRU order."""
         if self._drivers is None:
             return key in self.cache
         driver = self._drivers.current()
@@ -343,7 +343,7 @@ class AsyncCache(Generic[_Value]):
         return await _in_thread(self.cache.clear, timestamp)
 
     async def count(self) -> int:
-        """Return how many live keys there are, as `len` of a `Cache`."""
+        """Return the number of live keys, as `len` of a `Cache` does."""
         return await _in_thread(len, self.cache)
 
     async def __aiter__(self) -> AsyncGenerator[str, None]:

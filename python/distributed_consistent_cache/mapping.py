@@ -1,7 +1,4 @@
-"""A cache as a dict is used.
-
-users["user:1"] = value  ->  cache.put        users["user:1"]  ->  cache.get, or KeyError      len, in, for  ->  its own
-"""
+"""`CacheMapping`: a dict-like view of a cache. Assignment calls `put`; lookup calls `get` and may raise KeyError."""
 
 from __future__ import annotations
 
@@ -16,12 +13,12 @@ if TYPE_CHECKING:
 
 _Value = TypeVar("_Value")
 
-# The clock of another process may be this far ahead.
+# The clock skew that is tolerated between processes.
 _SKEW_MICROSECONDS = 1_000_000
 
 
 class _Items(ItemsView[str, _Value]):
-    """What is gone when its turn comes is left out."""
+    """Skips entries that disappear during the iteration."""
 
     _mapping: CacheMapping[_Value]
 
@@ -40,11 +37,10 @@ class _Values(ValuesView[_Value]):
 
 
 class CacheMapping(MutableMapping[str, _Value]):
-    """The entries of a cache, as `Cache.mapping` returns them.
+    """A view of the entries of a cache, as `Cache.mapping` returns it.
 
-    It is a dict that forgets: an entry may be gone at any time. Reading one
-    is a use of it, and `in` is none. Errors are those of the cache; a key
-    that is no str is in none, and cannot be put.
+    Unlike in a dict, an entry may disappear at any time. Reading an entry affects LRU order; `in` does not. It raises
+    the errors of the cache. A key that is not a str is never found, and cannot be stored.
     """
 
     __slots__ = ("__weakref__", "cache", "ttl")
@@ -61,10 +57,10 @@ class CacheMapping(MutableMapping[str, _Value]):
         raise KeyError(key)
 
     def __setitem__(self, key: str, value: _Value) -> None:
-        """Put a value. Raises ValueError if a write is known over a second ahead of the clock: nothing changed."""
+        """Store a value. Raises ValueError, and changes nothing, if the key's timestamp is over 1 s in the future."""
         if self.cache.put(key, value, ttl=self.ttl):
             return
-        # To lose to a write of the same moment is no error: that one came after this.
+        # Losing to a concurrent write is not an error: that write is ordered after this one.
         newest = max((owner.timestamp or 0 for owner in self.cache.explain(key).owners), default=0)
         cache: Any = self.cache
         whole = cache if isinstance(cache, Cache) else cache._root()
@@ -81,22 +77,22 @@ class CacheMapping(MutableMapping[str, _Value]):
         return isinstance(key, str) and key in self.cache
 
     def __iter__(self) -> Iterator[str]:
-        # A value whose tag was cleared has a key until somebody looks.
+        # A value whose tag was cleared is still listed until it is read.
         return (key for key in self.cache if key in self.cache)
 
     def __len__(self) -> int:
         return len(self.cache)
 
     def items(self) -> ItemsView[str, _Value]:
-        """The keys with their values; an entry that goes meanwhile is left out."""
+        """Return the keys and values. An entry that disappears during the iteration is skipped."""
         return _Items(self)
 
     def values(self) -> ValuesView[_Value]:
-        """The same without keys."""
+        """Return the values. An entry that disappears during the iteration is skipped."""
         return _Values(self)
 
     def clear(self) -> None:
-        """Remove everything that is in the cache."""
+        """Remove all entries of the cache."""
         self.cache.clear()
 
     def popitem(self) -> tuple[str, _Value]:
@@ -108,7 +104,7 @@ class CacheMapping(MutableMapping[str, _Value]):
         raise KeyError("there is nothing in the cache")
 
     def pop(self, key: object, *default: Any) -> Any:
-        """Remove an entry and return its value, the default, or raise KeyError."""
+        """Remove an entry and return its value. If there is none, return the default or raise KeyError."""
         value, timestamp = self.cache.pop(key) if isinstance(key, str) else (None, -1)
         if timestamp >= 0:
             return value
@@ -117,12 +113,12 @@ class CacheMapping(MutableMapping[str, _Value]):
         raise KeyError(key)
 
     def setdefault(self, key: str, default: Any = None) -> Any:
-        """Put a value where there is none, and return the one that is there: to many at once the same."""
+        """Store the default if the key has no value, and return the key's value. Concurrent callers get the same."""
         if not self.cache.add(key, default, ttl=self.ttl):
             value, timestamp = self.cache.get(key)
             if timestamp >= 0:
                 return value
-            # It was removed since.
+            # The value was removed after `add` saw it.
             self[key] = default
         return default
 

@@ -1,9 +1,8 @@
-"""Keys of a cache under a name of their own, which are cleared by one write.
+"""Namespaces: groups of keys that can be cleared with one write.
 
-users.get("ada")  ->  the name's generation: an entry "dcc:namespace:users"  ->  cache.get("users:3f..:ada")
-users.clear()     ->  another generation: what is under the old one is not asked for any more, and is evicted first
-
-So a clear costs one put, however much there is, and whatever was begun before it ends under the old name.
+A namespace stores a random generation in an entry, such as "dcc:namespace:users". Its keys include that generation:
+`users.get("ada")` reads "users:3f..:ada". `clear()` writes a new generation. Entries of the old one are never read
+again, so they are evicted first. A write that started before the clear lands in the old generation.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
 
 _Value = TypeVar("_Value")
 
-# What has a key as its first argument, and says nothing of it.
+# Methods whose first argument is a key, and whose result contains no key that would need its prefix removed.
 _SINGLE_KEY_METHODS: Final = (
     *("get", "put", "remove", "touch", "ttl", "get_or_compute", "add", "replace", "incr", "pop", "get_and_touch"),
     *("compare_and_put", "compare_and_remove", "explain"),
@@ -39,12 +38,14 @@ def _new_generation() -> str:
 
 
 class _NamespaceBase:
-    """What a namespace is, for threads and for tasks."""
+    """The part of a namespace that is the same for threads and tasks."""
 
     __slots__ = ("__weakref__", "_generation_key", "cache", "name")
 
     def __init__(self, cache: Any, name: str) -> None:
-        """cache: whose keys they are. name: of the namespace. Raises TypeError or ValueError for a bad name."""
+        """cache: the cache or namespace that contains it. Raises TypeError
+        or ValueError for an invalid name.
+        """
         if not isinstance(name, str):
             raise TypeError(f"name must be a str, not {type(name).__name__}")
         if not name:
@@ -55,7 +56,7 @@ class _NamespaceBase:
         return f"{self.name}:{generation}:"
 
     def _root(self) -> Any:
-        """Return the `Cache` that it is a part of."""
+        """Return the underlying `Cache`."""
         cache = self.cache
         while isinstance(cache, (_NamespaceBase, AsyncCache)):
             cache = cache.cache
@@ -66,7 +67,9 @@ class _NamespaceBase:
         return (outer._full_generation_key() if isinstance(outer, _NamespaceBase) else "") + self._generation_key
 
     def _pending_generation(self) -> str:
-        """Return a generation for a namespace that has none: for all who ask until it is kept, the same."""
+        """Return the generation for a new namespace. All callers in this
+        process get the same one until it is stored.
+        """
         return singleflight_of(self._root()).generations.setdefault(self._full_generation_key(), _new_generation())
 
     def _drop_pending_generation(self) -> None:
@@ -89,12 +92,12 @@ class _NamespaceBase:
 
 
 def _prefixed(prefix: str, key: Any) -> Any:
-    # The cache says what is wrong with other keys.
+    # Pass other types through, so that the cache reports the error.
     return prefix + key if isinstance(key, str) else key
 
 
 def _prefixed_keys(prefix: str, keys: Any) -> Any:
-    # One text is not many keys: the cache says so.
+    # A single string is not a list of keys. The cache reports that error.
     return keys if isinstance(keys, (str, bytes)) else (_prefixed(prefix, key) for key in keys)
 
 
@@ -102,7 +105,7 @@ def _prefixed_items(prefix: str, items: Any) -> Any:
     if isinstance(items, (str, bytes)):
         return items
     pairs = items.items() if hasattr(items, "items") else items
-    # The cache says what is wrong with other items.
+    # Pass malformed items through, so that the cache reports the error.
     return ((_prefixed(prefix, item[0]), *item[1:]) if isinstance(item, tuple) and item else item for item in pairs)
 
 
@@ -110,9 +113,11 @@ class _SyncNamespace(_NamespaceBase):
     __slots__ = ()
 
     def prefix(self, *, only_reads: bool = False) -> str:
-        """Return what the keys of its entries begin with now: something else after each `clear`.
+        """Return the current prefix of its keys. Each `clear` changes it.
 
-        If the note of that was signed with a key that is dropped, it is cleared; who only reads has SerializationError.
+        If the generation entry was signed with a key that has since been
+        dropped, the namespace is cleared. With `only_reads`,
+        SerializationError is raised instead.
         """
         try:
             generation, timestamp = self.cache.get(self._generation_key)
@@ -129,7 +134,7 @@ class _SyncNamespace(_NamespaceBase):
             except ClosedError:
                 raise
             except CacheError:
-                # It stays the same until somebody can keep it.
+                # Keep using the pending generation until it can be stored.
                 return self._prefix(generation)
             self._drop_pending_generation()
         return self._prefix(generation)
@@ -152,20 +157,20 @@ class _SyncNamespace(_NamespaceBase):
         return removed
 
     def clear(self, timestamp: Any = None) -> int | None:
-        """Forget everything in it, as `Cache.clear` does: by one write, however much there is."""
+        """Invalidate all its entries with one write. See `Cache.clear`."""
         if timestamp is not None:
             return self.remove_many(iter(self), timestamp)
-        # It is refused only below the note of a clock that was far ahead.
+        # The put is rejected only if the entry was written by a clock that was far ahead.
         if not self.cache.put(self._generation_key, _new_generation(), ttl=math.inf):
             self.cache.replace(self._generation_key, _new_generation(), ttl=math.inf)
         return None
 
     def path(self) -> str:
-        """Return the same as the keys of the cache itself begin."""
+        """Return its full key prefix, including those of outer namespaces."""
         return (self.cache.path() if isinstance(self.cache, _SyncNamespace) else "") + self.prefix()
 
     def awaited(self, cache: Any) -> Any:
-        """Return the same for tasks, of this `AsyncCache`."""
+        """Return the asyncio version of this namespace, on an `AsyncCache`."""
         outer = self.cache.awaited(cache) if isinstance(self.cache, _SyncNamespace) else cache
         return AsyncNamespace(outer, self.name)
 
@@ -174,7 +179,7 @@ class _SyncNamespace(_NamespaceBase):
         return CacheMapping(self, ttl)  # type: ignore[arg-type]
 
     def namespace(self, name: str) -> Any:
-        """Return a namespace within this one: a clear of this one clears it, too."""
+        """Return a nested namespace. Clearing this one also clears it."""
         return Namespace(self, name)
 
     def now(self) -> int:
@@ -254,7 +259,7 @@ class _AsyncNamespace(_NamespaceBase):
         return f"{outer}{await self.prefix()}"
 
     def namespace(self, name: str) -> Any:
-        """Return a namespace within this one."""
+        """Return a nested namespace. Clearing this one also clears it."""
         return AsyncNamespace(self, name)
 
     async def contains(self, key: str) -> bool:
@@ -303,57 +308,58 @@ for _name in _SINGLE_KEY_METHODS:
 
 
 if TYPE_CHECKING:
-    # What it has, it has as a cache does.
+    # For type checkers, a namespace has the same methods as a cache.
     class Namespace(Cache[_Value]):
-        """See below."""
+        """A group of keys in a cache. See `Cache.namespace`."""
 
         def __init__(self, cache: Any, name: str) -> None: ...
         def prefix(self) -> str:
-            """See `_SyncNamespace`."""
+            """Return the current prefix of its keys. Each `clear` changes it."""
 
         def path(self) -> str:
-            """See `_SyncNamespace`."""
+            """Return its full key prefix, including those of outer namespaces."""
 
         def awaited(self, cache: AsyncCache[Any]) -> AsyncNamespace[Any]:
-            """See `_SyncNamespace`."""
+            """Return the asyncio version of this namespace, on an `AsyncCache`."""
 
     class AsyncNamespace(AsyncCache[_Value]):
-        """See below."""
+        """A namespace for asyncio. See `AsyncCache.namespace`."""
 
         def __init__(self, cache: Any, name: str) -> None: ...
         async def prefix(self) -> str:
-            """See `_AsyncNamespace`."""
+            """Return the current prefix of its keys. Each `clear` changes it."""
 
         async def path(self) -> str:
-            """See `_AsyncNamespace`."""
+            """Return its full key prefix, including those of outer namespaces."""
 
 else:
 
     class Namespace(_SyncNamespace, Generic[_Value]):
-        """Keys of a cache under a name of their own, as `Cache.namespace` returns them.
+        """A group of keys in a cache, as `Cache.namespace` returns it.
 
-        It has the verbs of a `Cache` for entries. `clear` is one write,
-        however much there is, and wins over whatever was begun before it.
-        Iterating and counting look at every key of the cache.
+        It has the methods of `Cache` that work on entries. `clear` is one
+        write, whatever the size, and wins over every write that started
+        before it. Iterating and counting scan all keys of the cache.
         """
 
         __slots__ = ()
 
     class AsyncNamespace(_AsyncNamespace, Generic[_Value]):
-        """The same for asyncio, as `AsyncCache.namespace` returns it."""
+        """A namespace for asyncio, as `AsyncCache.namespace` returns it."""
 
         __slots__ = ()
 
 
 def _cache_namespace(self: Cache[Any], name: str) -> Namespace[Any]:
-    """Return a part of the cache with keys of its own.
+    """Return a namespace: a part of the cache with its own keys.
 
-    It has the verbs of a cache for entries. `clear()` of it is one write,
-    however much there is: nothing that was begun before counts, and what is
-    put from then on does, whatever its timestamp. Namespaces of one name
-    are the same, in all processes that share the cache.
+    It has the methods of a cache that work on entries. Its `clear()` is one
+    write, whatever the size. Writes that started before the clear are
+    discarded, and later ones are kept, regardless of their timestamps.
+    Namespaces with the same name are shared by all processes that share the
+    cache.
 
-    Raises TypeError or ValueError for a bad name.
+    Raises TypeError or ValueError for an invalid name.
 
     >>> users = cache.namespace("users")
     >>> users.put("ada", 1815), cache.get("ada"), users.get("ada")[0]

@@ -1,10 +1,7 @@
-"""What a cache does, for OpenTelemetry.
+"""OpenTelemetry instrumentation: metrics from `cache.stats()`, and optional spans around computations.
 
-every collection  ->  cache.stats()  ->  cache.requests, cache.fills, cache.evictions ..     (`instrument`)
-get_or_compute    ->  with spans=True: a span around each computation
-
-It needs `opentelemetry-api`, which `pip install 'distributed-consistent-cache[otel]'` brings. There are no semantic
-conventions for caches yet, so names follow the general ones; `cache.name` tells the caches of a program apart.
+It needs `opentelemetry-api`: `pip install 'distributed-consistent-cache[otel]'`. There are no semantic conventions for
+caches yet, so the names follow the general ones. The `cache.name` attribute distinguishes the caches of a program.
 """
 
 from __future__ import annotations
@@ -25,10 +22,10 @@ if TYPE_CHECKING:
     from ._core import Cache, Stats
 
 _SCOPE: Final = "distributed_consistent_cache"
-# The instruments of one collection are read one after the other.
+# One collection reads the instruments one after another, so they share one call of `stats`.
 _STATS_CACHE_SECONDS: Final = 0.5
 
-# An attribute, and the counter of `Stats` for each of its values.
+# The counter of `Stats` for each combination of attribute values.
 _REQUESTS: Final = {
     ("get", "hit"): "hits",
     ("get", "miss"): "misses",
@@ -47,7 +44,7 @@ _FILLS: Final = {
 
 
 class _CachedStats:
-    """A cache whose statistics are read at most twice a second, and which is not kept alive."""
+    """Reads the statistics of a cache at most twice a second, without keeping the cache alive."""
 
     def __init__(self, cache: Cache[Any]) -> None:
         self._cache = weakref.ref(cache)
@@ -55,7 +52,7 @@ class _CachedStats:
         self._until = 0.0
 
     def stats(self) -> Stats | None:
-        """Return them; nothing once the cache is closed or gone."""
+        """Return the statistics, or None once the cache is closed or collected."""
         now = time.monotonic()
         if now >= self._until:
             cache = self._cache()
@@ -75,15 +72,13 @@ def instrument(
     meter_provider: metrics.MeterProvider | None = None,
     tracer_provider: trace.TracerProvider | None = None,
 ) -> None:
-    """Have OpenTelemetry read what a cache does, for as long as it is open.
+    """Report the metrics of a cache to OpenTelemetry for as long as it is open. Call it once per cache.
 
-    name: the attribute `cache.name`. spans: one for each computation of
-    `get_or_compute` and `memoize`, named `cache.compute`, with the key as
-    `cache.key`. meter_provider, tracer_provider: None for the global ones.
+    name: the `cache.name` attribute. spans: create a `cache.compute` span, with the key as `cache.key`, for each
+    computation of `get_or_compute` and `memoize`. meter_provider, tracer_provider: None for the global ones.
 
-    cache.requests (`cache.operation`, `cache.result`), cache.fills
-    (`cache.result`), cache.evictions, cache.entry.count, cache.memory.usage
-    and cache.memory.limit in bytes. Call it once for a cache.
+    The metrics are cache.requests (by `cache.operation` and `cache.result`), cache.fills (by `cache.result`),
+    cache.evictions, cache.entry.count, and cache.memory.usage and cache.memory.limit in bytes.
     """
     watched, meter = _CachedStats(cache), metrics.get_meter(_SCOPE, __version__, meter_provider)
 

@@ -1,16 +1,12 @@
-"""The cluster in a bad world that can be replayed: the cache's real nodes,
-a network that misbehaves, virtual time.
+"""Deterministic simulation: the cache's real nodes on a faulty network, in
+virtual time.
 
-    calls and faults at their times
-      -> nodes and network; one seed decides all
-      -> every promise kept? what was broken?
-
-`Scenario` is a day that you write yourself; `simulate` runs as many as
-you like that seeds make up. `FleetScenario` and `simulate_fleet` are the
-same for a cache on servers. After every event all nodes are looked at;
-when the faults are over, all must agree. One seed is one execution, on
-every machine: whatever is found can be had again. Nothing here touches
-a `Cache` of yours, the network or the clock.
+`Scenario` runs calls and faults that you script; `simulate` runs random
+ones, generated from seeds. `FleetScenario` and `simulate_fleet` do the same
+for a cache on servers. Invariants are checked on all nodes after every
+event, and the nodes must converge once the faults end. A seed gives the
+same execution on every machine, so any failure can be replayed. Nothing
+here touches your caches, the network or the clock.
 
 >>> from distributed_consistent_cache.simulation import Scenario, simulate
 >>> day = Scenario(nodes=5, replicas=3, loss=0.1)
@@ -50,19 +46,18 @@ Quorum: TypeAlias = int | Literal["one", "majority", "all"]
 
 
 class Scenario:
-    """One simulated cluster, and what happens to it when.
+    """A simulated cluster and a script of calls and faults.
 
-    Each step is a method: it takes its time `at` first, in seconds of
-    virtual time since the beginning, 0 to 86,400, and returns the
-    scenario, so that steps can be chained. Steps may be given in any
-    order; those at the same time happen in theirs. Nothing happens, and
-    nothing is checked, before `run`: it raises ValueError, TypeError,
-    OverflowError or KeyTooLargeError for a bad argument of any step,
-    with a note that says in which.
+    Each step is a method. Its first argument, `at`, is the virtual time in
+    seconds since the start, 0 to 86,400. It returns the scenario, so steps
+    can be chained. Steps may be added in any order; those with equal times
+    run in the order added. Nothing is executed or validated before `run`,
+    which raises ValueError, TypeError, OverflowError or KeyTooLargeError
+    for an invalid argument, with a note that names the step.
 
-    Nodes are numbered from 0; one that joins takes the lowest number
-    that is free. A step that makes no sense when its time comes, such
-    as `recover` for a node that has left, changes nothing.
+    Nodes are numbered from 0, and a joining node takes the lowest free
+    number. A step that does not apply at its time, such as `recover` for a
+    node that has left, does nothing.
 
     >>> day = Scenario(nodes=3, replicas=2)
     >>> day = day.put(0, "key", b"value", timestamp=1).crash(1, node=0)
@@ -85,20 +80,20 @@ class Scenario:
         duplication: float = 0.0,
         lateness: float = 0.0,
     ) -> None:
-        """A cluster in some weather; `run` raises ValueError or TypeError for
-        a bad argument.
+        """Describe the cluster and its network. `run` raises ValueError or
+        TypeError for an invalid argument.
 
-        seed: decides all that is left to chance, 0 to 2**63-1. nodes: at
-        the start, 1 to 16. replicas, node_capacity, write_quorum,
-        read_quorum: see `Cache`. gossip_interval: about so many seconds
-        between two rounds of a node, 0.001 to 3600.
+        seed: determines every random choice, 0 to 2**63-1. nodes: the
+        initial number, 1 to 16. replicas, node_capacity, write_quorum,
+        read_quorum: see `Cache`. gossip_interval: approximate seconds
+        between a node's gossip rounds, 0.001 to 3600.
 
-        The weather, for messages between nodes and from a client that is
-        beside another node; chances are from 0 to 1, in steps of 0.001.
-        delay: a message takes up to so many seconds, 0 to 60. loss: the
-        chance that it is lost. duplication: the chance that it arrives
-        twice. lateness: the chance that it takes up to 20 seconds more,
-        which is long after its sender gave up.
+        The other arguments apply to messages between nodes, and between a
+        client and any node but its home. Probabilities are from 0 to 1, in
+        steps of 0.001. delay: the maximum latency in seconds, 0 to 60.
+        loss: the probability that a message is lost. duplication: that it
+        arrives twice. lateness: that it is delayed by up to 20 more
+        seconds, long after its sender has timed out.
         """
         self._steps: list[tuple[object, ...]] = []
         self._seed = seed
@@ -113,120 +108,117 @@ class Scenario:
         self._duplication = duplication
         self._lateness = lateness
 
-    # What clients do.
+    # Client calls.
 
     def put(
         self, at: float, key: str, value: bytes, *, timestamp: int, ttl: float | None = None, home: int = 0
     ) -> Self:
-        """A client beside the node `home` puts a value. timestamp: 0 to
-        2**63-1. ttl: see `Cache.put`; None for ever.
+        """A client on the node `home` puts a value. timestamp: 0 to
+        2**63-1. ttl: see `Cache.put`; None for no expiry.
 
-        It waits half a second for each answer. A value that fits in no node
-        is refused, and counted as such.
+        The client waits half a second for each reply. A value that fits in
+        no node is rejected, and counted as refused.
         """
         return self._add(at, "put", home, key, value, timestamp, ttl)
 
     def touch(self, at: float, key: str, *, ttl: float | None, home: int = 0) -> Self:
-        """A client beside the node `home` gives what it finds another ttl: see
-        `Cache.touch`; None for ever.
+        """A client on the node `home` gives an entry a new TTL. See
+        `Cache.touch`; None for no expiry.
         """
         return self._add(at, "touch", home, key, ttl)
 
     def remove(self, at: float, key: str, *, timestamp: int, home: int = 0) -> Self:
-        """A client beside the node `home` removes a key. timestamp: 0 to
-        2**63-1.
-        """
+        """A client on the node `home` removes a key. timestamp: 0 to 2**63-1."""
         return self._add(at, "remove", home, key, timestamp)
 
     def get(self, at: float, key: str, *, home: int = 0) -> Self:
-        """A client beside the node `home` gets a key. That the value is one
-        that was put so is checked.
+        """A client on the node `home` gets a key. The simulator checks that
+        the result matches an earlier put.
         """
         return self._add(at, "get", home, key)
 
-    # What happens to nodes.
+    # Node faults and membership changes.
 
     def crash(self, at: float, *, node: int, noticed_after: float = 0.0) -> Self:
-        """A node loses its memory at once. The others know after so many
-        seconds, 0 to 86,400.
+        """A node crashes and loses its memory. The others detect it after
+        `noticed_after` seconds, 0 to 86,400.
         """
         return self._add(at, "crash", node, noticed_after)
 
     def suspect(self, at: float, *, node: int) -> Self:
-        """A node is thought to be down and is not: it keeps its memory, and
-        messages that are under way reach it.
+        """A node is wrongly marked as down. It keeps its memory, and
+        messages in flight still reach it.
         """
         return self._add(at, "suspect", node)
 
     def recover(self, at: float, *, node: int) -> Self:
-        """A node that is down, or thought to be, comes back: with its memory
-        if it kept it, else empty.
+        """A crashed or suspected node comes back: with its memory if it
+        kept it, otherwise empty.
         """
         return self._add(at, "recover", node)
 
     def join(self, at: float, *, capacity: int | str = "1MiB") -> Self:
-        """A new node of so many bytes, 16 KiB to 1 TiB, joins. With those of
-        the start there may be 100.
+        """A new node joins. capacity: 16 KiB to 1 TiB. A scenario may have
+        100 nodes, including the initial ones.
         """
         return self._add(at, "join", capacity)
 
     def leave(self, at: float, *, node: int) -> Self:
-        """A node begins to leave for good: it owns nothing any more, and hands
-        over what it has until `dismiss`.
+        """A node starts to leave permanently. It stops being a replica, and
+        transfers its entries until `dismiss`.
         """
         return self._add(at, "leave", node)
 
     def dismiss(self, at: float, *, node: int) -> Self:
-        """A node that leaves is gone, if it has handed over all; else it stays
-        for now.
+        """Remove a leaving node if it has transferred all its entries.
+        Otherwise it stays.
         """
         return self._add(at, "dismiss", node)
 
-    # What happens between nodes.
+    # Network faults.
 
     def block(self, at: float, *, sender: int, receiver: int) -> Self:
-        """Messages from one node to another are lost from now on, one way, and
-        nobody knows.
+        """Drop messages from one node to another, in that direction only.
+        The cluster is not notified.
         """
         return self._add(at, "block", sender, receiver)
 
     def split(self, at: float, side_a: Iterable[int], side_b: Iterable[int] | None = None) -> Self:
-        """Messages between two sides are lost from now on, both ways, and
-        nobody knows.
+        """Partition the network: drop messages between two sides, in both
+        directions. The cluster is not notified.
 
-        side_b: every node that is not on side_a; None for these. Nodes that
-        join are on side_b, unless they are named.
+        side_b: None for all nodes that are not on side_a. Nodes that join
+        later are on side_b, unless they are listed.
         """
         return self._add(at, "split", list(side_a), None if side_b is None else list(side_b))
 
     def unblock(self, at: float) -> Self:
-        """Undoes every `block` and `split`."""
+        """Undo every `block` and `split`."""
         return self._add(at, "unblock")
 
     def cut(self, at: float, side_a: Iterable[int], side_b: Iterable[int] | None = None) -> Self:
-        """Two sides are cut from each other, and the cluster knows, as with
-        `Cache.cut`; sides are those of `split`.
+        """Partition the network and notify the cluster, as `Cache.cut`
+        does. The sides are as in `split`.
         """
         return self._add(at, "cut", list(side_a), None if side_b is None else list(side_b))
 
     def heal(self, at: float) -> Self:
-        """Undoes every `cut`."""
+        """Undo every `cut`."""
         return self._add(at, "heal")
 
     def run(self, *, until: float | None = None, broken: Iterable[int] = ()) -> ScenarioReport:
-        """Let it happen, then end all faults, and have the nodes gossip until
-        they agree.
+        """Run the steps, end all faults, and let the nodes gossip until
+        they converge.
 
         until: when the faults end, in seconds, from the last step to
         86,400; None for one second after the last step. broken: nodes that
-        do not come back at the end; the others must agree without them.
+        do not recover at the end; the others must converge without them.
 
-        Returns a ScenarioReport: what happened, what a get of each key
-        gives at the end, and in `violation` the first promise that was
-        broken, if one was. A scenario can be run again, and gives an equal
-        report. Raises ValueError, TypeError, OverflowError or
-        KeyTooLargeError for a bad argument, also one of a step or of the
-        class; nothing was done then.
+        Returns a ScenarioReport with statistics, the final value of each
+        key, and in `violation` the first violated invariant, if any.
+        Running a scenario again gives an equal report. Raises ValueError,
+        TypeError, OverflowError or KeyTooLargeError, before anything runs,
+        for an invalid argument of this call, a step or the constructor.
         """
         return run_scenario(
             self._steps,
@@ -255,14 +247,14 @@ class Scenario:
 
 
 class FleetScenario:
-    """A fleet of servers with some clients, and what happens to them when:
-    what `Cache.connect` does, on modelled servers.
+    """Simulated servers and clients, and a script of calls and faults. It
+    runs the code of `Cache.connect` against modelled servers.
 
-    Each step is a method, as those of `Scenario` are: it takes its time
-    `at` first, in seconds of virtual time since the beginning, 0 to
-    86,400, and returns the scenario. Servers and clients are numbered
-    from 0; a server that is added takes the next number. A client waits a
-    quarter of a second for a server. Nothing is checked before `run`.
+    Each step is a method, as in `Scenario`. Its first argument, `at`, is
+    the virtual time in seconds since the start, 0 to 86,400, and it returns
+    the scenario. Servers and clients are numbered from 0, and an added
+    server takes the next number. A client's timeout is a quarter of a
+    second. Nothing is validated before `run`.
 
     >>> day = FleetScenario(servers=3, replicas=2)
     >>> day = day.stop(0, server=0).put(1, "key", b"value", timestamp=1)
@@ -273,13 +265,13 @@ class FleetScenario:
     def __init__(
         self, *, seed: int = 0, servers: int = 3, replicas: int = 2, clients: int = 2, loss: float = 0.0
     ) -> None:
-        """Some servers; `run` raises ValueError or TypeError for a bad
-        argument.
+        """Describe the servers and clients. `run` raises ValueError or
+        TypeError for an invalid argument.
 
-        seed: decides all that is left to chance, 0 to 2**63-1. servers: at
-        the start, 1 to 16. replicas: copies of each entry, 1 to `servers`.
-        clients: processes that use the cache, 1 to 16. loss: the chance
-        that a message is lost, 0 to 1, in steps of 0.001.
+        seed: determines every random choice, 0 to 2**63-1. servers: the
+        initial number, 1 to 16. replicas: per entry, 1 to `servers`.
+        clients: processes that use the cache, 1 to 16. loss: the
+        probability that a message is lost, 0 to 1, in steps of 0.001.
         """
         self._steps: list[tuple[object, ...]] = []
         self._seed = seed
@@ -288,7 +280,7 @@ class FleetScenario:
         self._clients = clients
         self._loss = loss
 
-    # What clients do.
+    # Client calls.
 
     def put(
         self,
@@ -300,13 +292,13 @@ class FleetScenario:
         ttl: float | None = None,
         client: int = 0,
     ) -> Self:
-        """A client puts a value. timestamp: 0 to 2**63-1, or None for the
-        clock's. ttl: see `Cache.put`; None for ever.
+        """A client puts a value. timestamp: 0 to 2**63-1, or None to use
+        the clock. ttl: see `Cache.put`; None for no expiry.
         """
         return self._add(at, "put", client, key, value, timestamp, ttl)
 
     def touch(self, at: float, key: str, *, ttl: float | None, client: int = 0) -> Self:
-        """A client gives what it finds another ttl; None for ever."""
+        """A client gives an entry a new TTL; None for no expiry."""
         return self._add(at, "touch", client, key, ttl)
 
     def remove(self, at: float, key: str, *, timestamp: int | None = None, client: int = 0) -> Self:
@@ -314,8 +306,8 @@ class FleetScenario:
         return self._add(at, "remove", client, key, timestamp)
 
     def get(self, at: float, key: str, *, client: int = 0) -> Self:
-        """A client gets a key. That the answer is not older than promised is
-        checked.
+        """A client gets a key. The simulator checks that the result is no
+        staler than guaranteed.
         """
         return self._add(at, "get", client, key)
 
@@ -327,74 +319,72 @@ class FleetScenario:
         """A client removes a server: see `Cache.remove_server`."""
         return self._add(at, "remove_server", client, server)
 
-    # What happens to servers.
+    # Server faults.
 
     def stop(self, at: float, *, server: int) -> Self:
-        """A server is gone."""
+        """A server stops."""
         return self._add(at, "stop", server)
 
     def start(self, at: float, *, server: int, memory: Literal["kept", "saved", "lost"] = "lost") -> Self:
-        """A server that was stopped is back: with all that it had, with what
-        it had at its last `save`, or with nothing.
+        """A stopped server restarts: with all its data ("kept"), with the
+        data of its last `save` ("saved"), or empty ("lost").
         """
         return self._add(at, "start", server, memory)
 
     def save(self, at: float, *, server: int) -> Self:
-        """A server writes what it has to its disk."""
+        """A server persists its data to disk."""
         return self._add(at, "save", server)
 
     def evict(self, at: float, *, server: int, keys: int = 1) -> Self:
-        """A server evicts some keys, 1 to 255, whichever they are: also those
-        in which it notes what others missed.
+        """A server evicts 1 to 255 arbitrary keys, which may include its
+        hints of the writes that other servers missed.
         """
         return self._add(at, "evict", server, keys)
 
     def flush(self, at: float, *, server: int) -> Self:
-        """Somebody deletes everything on a server."""
+        """All keys of a server are deleted."""
         return self._add(at, "flush", server)
 
     def fill(self, at: float, *, server: int) -> Self:
-        """A server has no room for new values until `make_room`."""
+        """A server is out of memory for new values until `make_room`."""
         return self._add(at, "fill", server)
 
     def make_room(self, at: float, *, server: int) -> Self:
-        """A server has room again."""
+        """A server has free memory again."""
         return self._add(at, "make_room", server)
 
     def slow(self, at: float, *, server: int, by: float) -> Self:
-        """Messages to and from a server take so many seconds longer, 0 to
-        86,400.
-        """
+        """Delay messages to and from a server by `by` seconds, 0 to 86,400."""
         return self._add(at, "slow", server, by)
 
-    # What happens to clients.
+    # Client faults.
 
     def cut(self, at: float, *, client: int, server: int) -> Self:
-        """A client and a server do not hear each other until `heal`."""
+        """Partition a client from a server until `heal`."""
         return self._add(at, "cut", client, server)
 
     def heal(self, at: float, *, client: int, server: int) -> Self:
-        """Undoes a `cut`."""
+        """Undo a `cut`."""
         return self._add(at, "heal", client, server)
 
     def kill(self, at: float, *, client: int) -> Self:
-        """A client dies in the middle of what it does, and another takes its
-        number.
+        """A client dies in the middle of its call, and a new client takes
+        its number.
         """
         return self._add(at, "kill", client)
 
     def freeze(self, at: float, *, client: int, seconds: float) -> Self:
-        """A client does nothing for so long, and does not know it."""
+        """A client pauses for some seconds without noticing."""
         return self._add(at, "freeze", client, seconds)
 
     def run(self, *, until: float | None = None) -> ScenarioReport:
-        """Let it happen, then end all faults, and have one client repair once.
+        """Run the steps, end all faults, and let one client repair once.
 
         until: when the faults end, in seconds, from the last step to
         86,400; None for one second after the last step.
 
-        Returns a ScenarioReport as `Scenario.run` does, and raises what it
-        raises. A fleet has no rounds of gossip: `rounds` is 1, the repair.
+        Returns a ScenarioReport and raises errors as `Scenario.run` does.
+        Servers do not gossip, so `rounds` is 1, for the repair.
         """
         return run_fleet_scenario(
             self._steps,

@@ -1,7 +1,7 @@
-"""For the tests of programs that use a cache.
+"""Helpers for testing programs that use a cache.
 
-conftest.py:  from distributed_consistent_cache.testing import cache, clock      fixtures: a fresh cache, and its time
-a test:       with failing(cache): ..                                            no node answers until the end of it
+In conftest.py, `from distributed_consistent_cache.testing import cache, clock` provides pytest fixtures for an empty
+cache and its clock. In a test, `with failing(cache):` simulates an outage.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ if TYPE_CHECKING:
 try:
     import pytest
 except ImportError:
-    # `failing` is for other test programs, too.
+    # `failing` also works without pytest.
     __all__ = ["failing"]
 else:
     __all__ = ["cache", "clock", "failing"]
 
     @pytest.fixture
     def clock() -> ManualClock:
-        """The clock of the fixture `cache`: `clock.advance(60)` has entries end without waiting."""
+        """The clock of the `cache` fixture: `clock.advance(60)` expires entries without waiting."""
         return ManualClock()
 
     @pytest.fixture
     def cache(clock: ManualClock) -> Iterator[Cache[Any]]:
-        """A cache for one test: empty, of one node in this process, and closed afterwards."""
+        """An empty in-process cache with one node, which is closed after the test."""
         with Cache(nodes=1, clock=clock) as made:
             yield made
 
 
 @contextlib.contextmanager
 def failing(cache: Cache[Any]) -> Iterator[None]:
-    """Have no node of a cache answer until the end of the block, as when all servers are down.
+    """Simulate an outage of all nodes or servers until the end of the block.
 
-    Gets miss, puts raise NoLiveNodeError, and `get_or_compute` returns what
-    it computes. What was in the cache is there again afterwards.
+    Gets miss, puts raise NoLiveNodeError, and `get_or_compute` returns what it computes. The entries are available
+    again afterwards.
 
-    cache: any. One on servers is cut off from them; they go on for others.
+    cache: any cache. One on servers is cut off from them; other clients are not affected.
 
     >>> from distributed_consistent_cache import Cache
     >>> with Cache(nodes=1) as users:

@@ -1,1 +1,1 @@
-"""The cache as frameworks want one: a module for each."""
+"""Integrations with frameworks, one module each."""

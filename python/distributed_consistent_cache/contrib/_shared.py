@@ -1,7 +1,6 @@
-"""One cache for all threads of a process, as a framework's settings describe it.
+"""One cache per process for each location in a framework's settings. Used by all integrations.
 
-settings  ->  Shared.of(place, options)  ->  its cache, made at the first call     failures: logged, and counted
-              shared.ask("get", key)     ->  what the cache answers, or a miss
+The cache is created on first use. `Shared.call` turns cache errors into a fallback result, and logs and counts them.
 """
 
 from __future__ import annotations
@@ -20,134 +19,132 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
-# A cache that could not be made is tried again after so many seconds, and a kind of failure is logged as often.
-_SECONDS_BETWEEN: Final = 10.0
+# How often a failed creation of the cache is retried, and how often each type of error is logged.
+_INTERVAL_SECONDS: Final = 10.0
 LOCAL: Final = "local:"
-# Options that say how values from a network are told from forged ones.
+# Options that show that the user has decided how far to trust values from the network.
 _READS_SAFELY: Final = {"signing_key", "serializer", "decode", "unsigned"}
-# What is done when a new value has no room: the older one is not to stay.
-_FORGET: Final = {"put": "remove", "put_many": "remove_many"}
+# When a new value is too large, the old one must not stay. These operations remove it.
+_REMOVE_OPERATIONS: Final = {"put": "remove", "put_many": "remove_many"}
 
 
-def wants_key(place: str | Iterable[str], options: Mapping[str, Any]) -> bool:
-    """Whether values come from a network, and nothing is said yet of how they are read."""
-    places = place if isinstance(place, str) else ",".join(place)
-    return "://" in places.replace("unix://", "") and not _READS_SAFELY & options.keys()
+def wants_key(location: str | Iterable[str], options: Mapping[str, Any]) -> bool:
+    """Return whether values come from a network, and the options do not yet say how to read them safely."""
+    urls = location if isinstance(location, str) else ",".join(location)
+    return "://" in urls.replace("unix://", "") and not _READS_SAFELY & options.keys()
 
 
 def signing_keys(secrets: Iterable[str | bytes]) -> list[bytes]:
-    """Keys of this purpose alone, made of a site's secret ones, the newest first: it signs, and the one before it is
-    believed, too."""
+    """Derive signing keys from a site's secrets, newest first. The first signs; the second is also accepted."""
     newest = [secret.encode() if isinstance(secret, str) else secret for secret in secrets][:2]
     return [hmac.digest(secret, b"distributed_consistent_cache", "sha256") for secret in newest]
 
 
 class Shared:
-    """The cache of a place with these options, in this process.
+    """The cache of one location and its options, shared by all threads of this process.
 
-    place: URLs of servers, or "local:NAME" for `Cache.local`, or any other
-    name for nodes in this process.
+    location: URLs of servers, "local:NAME" for `Cache.local`, or any other name for an in-process cache.
     """
 
     _all: ClassVar[list[Shared]] = []
     _lock: ClassVar = threading.Lock()
 
     @classmethod
-    def of(cls, place: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
-        """The same for the same arguments."""
-        wanted = place if isinstance(place, str) else list(place), dict(options)
+    def of(cls, location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
+        """Return the instance for these arguments, creating it on first use."""
+        wanted = location if isinstance(location, str) else list(location), dict(options)
         with cls._lock:
             for shared in cls._all:
-                if (shared._place, shared._options) == wanted:
+                if (shared._location, shared._options) == wanted:
                     return shared
             cls._all.append(cls(*wanted))
             return cls._all[-1]
 
-    def __init__(self, place: str | list[str], options: dict[str, Any]) -> None:
-        self._place, self._options = place, options
-        self._making = threading.Lock()
+    def __init__(self, location: str | list[str], options: dict[str, Any]) -> None:
+        self._location, self._options = location, options
+        self._creation_lock = threading.Lock()
         self._cache: Cache[Any] | None = None
-        self._awaited: AsyncCache[Any] | None = None
-        self._error, self._again_at = CacheError(""), 0.0
-        self._told: dict[str, float] = {}
-        # How many calls each kind of error has failed.
+        self._async_cache: AsyncCache[Any] | None = None
+        self._error, self._retry_at = CacheError(""), 0.0
+        self._next_log_at: dict[str, float] = {}
+        # The number of failed calls, by error type.
         self.failures: Counter[str] = Counter()
 
     @property
-    def is_of_many(self) -> bool:
-        """Whether other processes have the same entries."""
-        return not isinstance(self._place, str) or "://" in self._place or self._place.startswith(LOCAL)
+    def is_multiprocess(self) -> bool:
+        """Whether other processes share the entries."""
+        return not isinstance(self._location, str) or "://" in self._location or self._location.startswith(LOCAL)
 
     def cache(self) -> Cache[Any]:
-        """Raises CacheError if it cannot be made, and ValueError or TypeError for a wrong option."""
-        return self._cache or self._made()
+        """Return the cache. Raises CacheError if it cannot be created, ValueError or TypeError for a bad option."""
+        return self._cache or self._get_or_create()
 
-    def awaited(self) -> AsyncCache[Any] | None:
-        """The same for coroutines; None if it has to be made first."""
-        return self._awaited
+    def async_cache(self) -> AsyncCache[Any] | None:
+        """Return the `AsyncCache`, or None if `open_async_cache` has not created it yet."""
+        return self._async_cache
 
-    def awaited_when_made(self) -> AsyncCache[Any]:
-        """The same, as `cache` is."""
+    def open_async_cache(self) -> AsyncCache[Any]:
+        """Return the `AsyncCache`, creating it if needed. Blocks and raises as `cache` does."""
         cache = self.cache()
-        with self._making:
-            self._awaited = self._awaited or AsyncCache(cache)
-            return self._awaited
+        with self._creation_lock:
+            self._async_cache = self._async_cache or AsyncCache(cache)
+            return self._async_cache
 
-    def _made(self) -> Cache[Any]:
-        with self._making:
+    def _get_or_create(self) -> Cache[Any]:
+        with self._creation_lock:
             if self._cache is None:
-                if time.monotonic() < self._again_at:
+                if time.monotonic() < self._retry_at:
                     raise self._error
                 try:
-                    self._cache = self._make()
+                    self._cache = self._create()
                 except CacheError as error:
-                    self._error, self._again_at = error, time.monotonic() + _SECONDS_BETWEEN
+                    self._error, self._retry_at = error, time.monotonic() + _INTERVAL_SECONDS
                     raise
             return self._cache
 
-    def _make(self) -> Cache[Any]:
-        place, options = self._place, dict(self._options)
-        if not isinstance(place, str) or "://" in place:
-            places = place if isinstance(place, list) else place.replace(";", ",").split(",")
-            # Whoever starts while no server is there goes on without.
+    def _create(self) -> Cache[Any]:
+        location, options = self._location, dict(self._options)
+        if not isinstance(location, str) or "://" in location:
+            urls = location if isinstance(location, list) else location.replace(";", ",").split(",")
+            # A process that starts while all servers are down runs without them.
             options.setdefault("connect_timeout", None)
-            return Cache.connect([one.strip() for one in places], **options)
-        if place.startswith(LOCAL):
-            return Cache.local(place.removeprefix(LOCAL), **options)
+            return Cache.connect([one.strip() for one in urls], **options)
+        if location.startswith(LOCAL):
+            return Cache.local(location.removeprefix(LOCAL), **options)
         return Cache(**{"nodes": 1, "node_capacity": "64MiB", **options})
 
-    def ask(self, verb: str, *given: Any, space: str | None = None, missed: Any = None, **named: Any) -> Any:
-        """What the cache answers, or its namespace of this name; `missed` if it cannot.
+    def call(
+        self, operation: str, *args: Any, namespace: str | None = None, fallback: Any = None, **kwargs: Any
+    ) -> Any:
+        """Call a method of the cache, or of one of its namespaces. Returns `fallback` if the cache fails.
 
-        Raises what pickle did if a value cannot be pickled, and as `cache`
-        does for a wrong option.
+        Raises pickle's error if a value cannot be pickled, and the errors of `cache` for an invalid option.
         """
         try:
-            cache = self.cache() if space is None else self.cache().namespace(space)
-            return getattr(cache, verb)(*given, **named)
+            cache = self.cache() if namespace is None else self.cache().namespace(namespace)
+            return getattr(cache, operation)(*args, **kwargs)
         except CacheError as error:
-            forget = self.refused(verb, error)
-        if forget is not None:
-            self.ask(forget, given[0], space=space)
-        return missed
+            remove = self.handle_error(operation, error)
+        if remove is not None:
+            self.call(remove, args[0], namespace=namespace)
+        return fallback
 
-    def refused(self, verb: str, error: CacheError) -> str | None:
-        """Counts a call that failed. Returns the verb that is to forget its keys, if there is one.
+    def handle_error(self, operation: str, error: CacheError) -> str | None:
+        """Record a failed call. Returns the operation that must remove its keys, if any.
 
-        A value that cannot be pickled is its caller's mistake: what pickle
-        raised is raised.
+        A value that cannot be pickled is the caller's mistake, so pickle's error is raised instead.
         """
-        if isinstance(error, SerializationError) and verb in {"add", *_FORGET}:
+        if isinstance(error, SerializationError) and operation in {"add", *_REMOVE_OPERATIONS}:
             raise error.__cause__ or error
-        self.failed(error)
-        return _FORGET.get(verb) if isinstance(error, ValueTooLargeError) else None
+        self.record_failure(error)
+        return _REMOVE_OPERATIONS.get(operation) if isinstance(error, ValueTooLargeError) else None
 
-    def failed(self, error: CacheError) -> None:
-        """Counts a call that the cache could not serve, and says so now and then."""
+    def record_failure(self, error: CacheError) -> None:
+        """Count a failed call, and log it at a limited rate."""
         kind = type(error).__name__
         self.failures[kind] += 1
-        if time.monotonic() >= self._told.get(kind, 0.0):
-            self._told[kind] = time.monotonic() + _SECONDS_BETWEEN
+        if time.monotonic() >= self._next_log_at.get(kind, 0.0):
+            self._next_log_at[kind] = time.monotonic() + _INTERVAL_SECONDS
             _LOG.warning(
                 "the cache goes on without an answer (%d such calls until now): %s", self.failures[kind], error
             )

@@ -1,8 +1,6 @@
-"""cachelib's cache API, which Flask-Session and others take.
+"""A cachelib backend, for Flask-Session and other users of cachelib.
 
-    app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=Cache("local:shop", near=None))
-
-cache.set(key, value, timeout)  ->  put(key, value, ttl=..)  ->  the `Cache`    CacheError: a miss, logged and counted
+app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=Cache("local:shop", near=None))
 """
 
 from __future__ import annotations
@@ -22,19 +20,15 @@ _MISS: Final = (None, -1)
 
 
 class Cache(BaseCache):
-    """A cache for whatever takes one of cachelib's.
+    """A cache with cachelib's API.
 
-    location: "valkey://host,valkey://other" for servers, "local:NAME" for one
-    that all workers of this host share, any other name for nodes in this
-    process, of 64 MiB. default_timeout: seconds, 0 for ever.
-    ignore_delete_many_errors: False has `delete_many` raise RuntimeError when
-    the cache cannot answer. key_prefix: caches with another one have keys of
-    their own, and `clear` leaves those alone. options: arguments of
-    `Cache.connect`, `Cache.local` or `Cache`; servers on a network want a
-    signing_key.
+    location: "valkey://host,valkey://other" for servers, "local:NAME" for a server shared by the workers of this host,
+    or any other name for an in-process cache of 64 MiB. default_timeout: seconds; 0 for no expiry.
+    ignore_delete_many_errors: if False, `delete_many` raises RuntimeError when the cache is unavailable. key_prefix:
+    each prefix has its own keys, and `clear` affects only those. options: arguments of `Cache.connect`, `Cache.local`
+    or `Cache`; use a signing_key for servers on a network.
 
-    A cache that cannot answer is a miss and keeps nothing: `failures` counts
-    such calls by the kind of error.
+    While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
     """
 
     def __init__(
@@ -47,52 +41,52 @@ class Cache(BaseCache):
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
         self._shared = Shared.of(location, options)
-        self._space = key_prefix or None
+        self._namespace = key_prefix or None
         self.failures = self._shared.failures
 
-    def _ask(self, verb: str, *given: Any, missed: Any = None, **named: Any) -> Any:
-        return self._shared.ask(verb, *given, space=self._space, missed=missed, **named)
+    def _call(self, operation: str, *args: Any, fallback: Any = None, **kwargs: Any) -> Any:
+        return self._shared.call(operation, *args, namespace=self._namespace, fallback=fallback, **kwargs)
 
     def _ttl(self, timeout: int | timedelta | None) -> float:
-        """Seconds. cachelib's 0 is for ever, and what is less has ended as soon as it is there."""
+        """Convert a timeout to a TTL in seconds. In cachelib, 0 means no expiry and a negative one expires at once."""
         seconds = self._normalize_timeout(timeout)
         return max(seconds, 0.001) if seconds else math.inf
 
     def get(self, key: str) -> Any:
-        return self._ask("get", key, missed=_MISS)[0]
+        return self._call("get", key, fallback=_MISS)[0]
 
     def get_many(self, *keys: str) -> list[Any]:
-        found = self._ask("get_many", keys, on_error="skip", missed={})
+        found = self._call("get_many", keys, on_error="skip", fallback={})
         return [found.get(key, _MISS)[0] for key in keys]
 
     def has(self, key: str) -> bool:
-        return bool(self._ask("__contains__", key))
+        return bool(self._call("__contains__", key))
 
     def set(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        return bool(self._ask("put", key, value, ttl=self._ttl(timeout)))
+        return bool(self._call("put", key, value, ttl=self._ttl(timeout)))
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        return bool(self._ask("add", key, value, ttl=self._ttl(timeout)))
+        return bool(self._call("add", key, value, ttl=self._ttl(timeout)))
 
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[str]:
-        refused = self._ask("put_many", mapping, ttl=self._ttl(timeout), missed=mapping)
-        return [key for key in mapping if key not in refused]
+        rejected = self._call("put_many", mapping, ttl=self._ttl(timeout), fallback=mapping)
+        return [key for key in mapping if key not in rejected]
 
     def delete(self, key: str) -> bool:
-        return bool(self._ask("remove", key))
+        return bool(self._call("remove", key))
 
     def delete_many(self, *keys: str) -> list[str]:
-        if self._ask("remove_many", keys) is not None:
+        if self._call("remove_many", keys) is not None:
             return list(keys)
         if not self.ignore_delete_many_errors:
             raise RuntimeError(f"Failed to delete keys: {list(keys)}")
         return []
 
     def clear(self) -> bool:
-        return self._ask("clear", missed=False) is None
+        return self._call("clear", fallback=False) is None
 
     def inc(self, key: str, delta: int = 1) -> int | None:
-        total: int | None = self._ask("incr", key, delta, ttl=self._ttl(None))
+        total: int | None = self._call("incr", key, delta, ttl=self._ttl(None))
         return total
 
     def dec(self, key: str, delta: int = 1) -> int | None:

@@ -1,9 +1,9 @@
-"""A backend of dogpile.cache.
+"""A dogpile.cache backend.
 
     make_region().configure("distributed_consistent_cache", arguments={"location": "local:shop"})
 
-region.set(..)            ->  a value, and when it was made, as plain data  ->  the `Cache`    CacheError: a miss
-region.get_or_create(..)  ->  a miss  ->  a lease: one creates, of all processes
+A value and its creation time are stored as plain data. On a miss, `get_or_create` takes a lease, so that only one
+process creates the value.
 """
 
 from __future__ import annotations
@@ -22,31 +22,29 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 _MISS: Final = (None, -1)
-# Who waits for another's value looks again after so long, and then after longer and longer.
-_PAUSE_SECONDS: Final = 0.002
-_PAUSE_SECONDS_MAX: Final = 0.05
+# A caller that waits for the lease polls, with exponential backoff between these bounds.
+_POLL_SECONDS: Final = 0.002
+_POLL_SECONDS_MAX: Final = 0.05
 
 
-# What a region kept before it had a serializer, or with one that it has no more, is a miss.
-def _value(kept: Any) -> Any:
-    return CachedValue(*kept) if isinstance(kept, tuple) else NO_VALUE
+# A value that was stored before the region gained or lost its serializer is a miss.
+def _value(stored: Any) -> Any:
+    return CachedValue(*stored) if isinstance(stored, tuple) else NO_VALUE
 
 
-def _serialized(kept: Any) -> Any:
-    return kept if isinstance(kept, bytes) else NO_VALUE
+def _serialized(stored: Any) -> Any:
+    return stored if isinstance(stored, bytes) else NO_VALUE
 
 
 class Backend(CacheBackend):
-    """A backend for regions.
+    """A backend for dogpile regions.
 
-    arguments: `location`, which is "valkey://host,valkey://other" for servers,
-    "local:NAME" for one that all processes of this host share, any other name
-    for nodes in this process, of 64 MiB; `lock_timeout`, seconds that one
-    process creates a value before another may, 10; and those of
+    arguments: `location` is "valkey://host,valkey://other" for servers, "local:NAME" for a server shared by the
+    processes of this host, or any other name for an in-process cache of 64 MiB. `lock_timeout` is the seconds that one
+    process may take to create a value before another may try; 10 by default. The others are arguments of
     `Cache.connect`, `Cache.local` or `Cache`.
 
-    A cache that cannot answer is a miss and keeps nothing: `failures` counts
-    such calls by the kind of error.
+    While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
@@ -56,18 +54,18 @@ class Backend(CacheBackend):
         self.failures = self._shared.failures
 
     def has_lock_timeout(self) -> bool:
-        return self._shared.is_of_many
+        return self._shared.is_multiprocess
 
     def get_mutex(self, key: str) -> CacheMutex | None:
-        # Threads of one process have a lock of dogpile's.
-        return _Mutex(self._shared, key, self._lock_timeout) if self._shared.is_of_many else None
+        # Within one process, dogpile's own thread lock is enough.
+        return _Mutex(self._shared, key, self._lock_timeout) if self._shared.is_multiprocess else None
 
     def _get(self, key: str) -> Any:
-        return self._shared.ask("get", key, missed=_MISS)[0]
+        return self._shared.call("get", key, fallback=_MISS)[0]
 
     def _get_many(self, keys: Iterable[str]) -> list[Any]:
         keys = list(keys)
-        found = self._shared.ask("get_many", keys, on_error="skip", missed={})
+        found = self._shared.call("get_many", keys, on_error="skip", fallback={})
         return [found.get(key, _MISS)[0] for key in keys]
 
     def get(self, key: str) -> Any:
@@ -77,53 +75,53 @@ class Backend(CacheBackend):
         return _serialized(self._get(key))
 
     def get_multi(self, keys: Iterable[str]) -> list[Any]:
-        return [_value(kept) for kept in self._get_many(keys)]
+        return [_value(stored) for stored in self._get_many(keys)]
 
     def get_serialized_multi(self, keys: Iterable[str]) -> list[Any]:
-        return [_serialized(kept) for kept in self._get_many(keys)]
+        return [_serialized(stored) for stored in self._get_many(keys)]
 
     def set(self, key: str, value: Any) -> None:
         self.set_serialized(key, tuple(value))
 
     def set_serialized(self, key: str, value: Any) -> None:
-        self._shared.ask("put", key, value)
+        self._shared.call("put", key, value)
 
     def set_multi(self, mapping: Mapping[str, Any]) -> None:
         self.set_serialized_multi({key: tuple(value) for key, value in mapping.items()})
 
     def set_serialized_multi(self, mapping: Mapping[str, Any]) -> None:
-        self._shared.ask("put_many", mapping)
+        self._shared.call("put_many", mapping)
 
     def delete(self, key: str) -> None:
-        self._shared.ask("remove", key)
+        self._shared.call("remove", key)
 
     def delete_multi(self, keys: Iterable[str]) -> None:
-        self._shared.ask("remove_many", keys)
+        self._shared.call("remove_many", keys)
 
 
 class _Mutex(CacheMutex):
-    """Who creates the value of a key. It saves work and is no lock: when the cache cannot tell, all who ask may."""
+    """A lease on creating a key's value. Not a strict lock: while the cache is unavailable, all callers get it."""
 
     def __init__(self, shared: Shared, key: str, seconds: float) -> None:
         self._shared, self._key, self._ms = shared, key, int(seconds * 1000)
-        # All threads of a region have one mutex. Who had it first gives it back first, as a rule.
+        # All threads of a region share one mutex. The first to acquire it is normally the first to release it.
         self._holders: deque[int] = deque()
 
     def _lease(self, holder: int, ms: int) -> bool:
-        """Whether this holder has it, for so long from now on; 0 gives it back."""
+        """Take the lease for `ms` milliseconds, or release it with 0. Returns whether this holder has it."""
         try:
             return self._shared.cache()._lease_fill(self._key, holder, ms)[0]
         except CacheError as error:
-            self._shared.failed(error)
+            self._shared.record_failure(error)
             return True
 
     def acquire(self, wait: bool = True) -> bool:
-        holder, pause = system_random.getrandbits(63) + 1, _PAUSE_SECONDS
+        holder, pause = system_random.getrandbits(63) + 1, _POLL_SECONDS
         while not self._lease(holder, self._ms):
             if not wait:
                 return False
             time.sleep(pause)
-            pause = min(2 * pause, _PAUSE_SECONDS_MAX)
+            pause = min(2 * pause, _POLL_SECONDS_MAX)
         self._holders.append(holder)
         return True
 

@@ -1,8 +1,6 @@
-"""Responses of `requests`, kept by requests-cache.
+"""A requests-cache backend. Responses are stored as plain data, in a namespace of the cache.
 
-    session = CachedSession(backend=Cache("local:shop"))
-
-session.get(url)  ->  a response as plain data  ->  a namespace of the cache     CacheError: a miss, logged and counted
+session = CachedSession(backend=Cache("local:shop"))
 """
 
 from __future__ import annotations
@@ -22,18 +20,16 @@ if TYPE_CHECKING:
 class Cache(BaseCache):
     """A backend for `CachedSession`.
 
-    location: "valkey://host,valkey://other" for servers, "local:NAME" for one
-    that all processes of this host share, any other name for nodes in this
-    process, of 64 MiB. cache_name: sessions with the same one share their
+    location: "valkey://host,valkey://other" for servers, "local:NAME" for a server shared by the processes of this
+    host, or any other name for an in-process cache of 64 MiB. cache_name: sessions with the same name share their
     responses. options: arguments of `Cache.connect`, `Cache.local` or `Cache`.
 
-    A cache that cannot answer is a miss and keeps nothing: `failures` counts
-    such calls by the kind of error.
+    While the cache is unavailable, reads miss and writes are dropped. `failures` counts such calls by error type.
     """
 
     def __init__(self, location: str | Iterable[str] = "", cache_name: str = "http_cache", **options: Any) -> None:
         super().__init__(cache_name)
-        # No response needs a pickle, so none is run, whoever wrote it.
+        # Responses are plain data, so never run a pickle, whoever wrote the entry.
         shared = Shared.of(location, {"decode": "plain", **options})
         self.failures = shared.failures
         self.responses = Storage(shared, f"{cache_name}:responses")
@@ -41,44 +37,43 @@ class Cache(BaseCache):
 
 
 class Storage(BaseStorage[str, Any]):
-    """The responses, or the redirects, of a `Cache`. To count them, or to go through them, looks at every key that the
-    cache has."""
+    """The responses or the redirects of a `Cache`. Counting and iterating scan all keys of the cache."""
 
     def __init__(self, shared: Shared, name: str) -> None:
         super().__init__(serializer=dict_serializer)
         self._shared, self._name = shared, name
 
-    def _ask(self, verb: str, *given: Any, missed: Any = None) -> Any:
-        return self._shared.ask(verb, *given, space=self._name, missed=missed)
+    def _call(self, operation: str, *args: Any, fallback: Any = None) -> Any:
+        return self._shared.call(operation, *args, namespace=self._name, fallback=fallback)
 
     def __getitem__(self, key: str) -> Any:
-        value, timestamp = self._ask("get", key, missed=(None, -1))
+        value, timestamp = self._call("get", key, fallback=(None, -1))
         if timestamp < 0:
             raise KeyError(key)
         return self.deserialize(key, value)
 
     def __setitem__(self, key: str, value: Any) -> None:
-        self._ask("put", key, self.serialize(value))
+        self._call("put", key, self.serialize(value))
 
     def __delitem__(self, key: str) -> None:
-        if not self._ask("remove", key):
+        if not self._call("remove", key):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return self._ask("__contains__", key, missed=False)
+        return self._call("__contains__", key, fallback=False)
 
     def __iter__(self) -> Iterator[str]:
         try:
-            yield from self._ask("__iter__", missed=())
+            yield from self._call("__iter__", fallback=())
         except CacheError as error:
-            # A server that others cannot stand in for has gone meanwhile.
-            self._shared.failed(error)
+            # A server failed during the scan, and no other has its keys.
+            self._shared.record_failure(error)
 
     def __len__(self) -> int:
-        return self._ask("__len__", missed=0)
+        return self._call("__len__", fallback=0)
 
     def items(self) -> Any:
-        """Those that are still there when it comes to them."""
+        """Return the keys and values. An entry that disappears during the iteration is skipped."""
         return ((key, value) for key in self if (value := self.get(key)) is not None)
 
     def values(self) -> Any:
@@ -86,9 +81,9 @@ class Storage(BaseStorage[str, Any]):
         return (value for _, value in self.items())
 
     def bulk_delete(self, keys: Iterable[str]) -> None:
-        """Delete many, of which some may not be there."""
-        self._ask("remove_many", keys)
+        """Delete several keys, ignoring those that are missing."""
+        self._call("remove_many", keys)
 
     def clear(self) -> None:
-        """Delete all, by one write."""
-        self._ask("clear")
+        """Delete all keys, with one write."""
+        self._call("clear")

@@ -1,10 +1,9 @@
-"""Responses of an ASGI app, kept by the rules in `_http.py`.
+"""ASGI middleware that caches responses by the rules in `_http.py`.
 
-    app.add_middleware(CacheMiddleware, cache=cache)        keeps what says `Cache-Control: max-age=60`, for a minute
+    app.add_middleware(CacheMiddleware, cache=cache)      # stores `Cache-Control: max-age=60` for a minute
 
-request  ->  its page is there  . . . . . . . . . . . . . . . . . . . . . . . . ->  it is the answer, or 304
-         ->  a miss: the first of many calls the app  ->  a page to keep  . . . ->  the answer of all who wait
-                                                      ->  not to be kept  . . . ->  each calls the app
+A hit is answered with the stored page, or with 304. Concurrent misses are coalesced: the first calls the app, and the
+others get its response. If that response is not cacheable, each of them calls the app itself.
 """
 
 from __future__ import annotations
@@ -32,168 +31,170 @@ if TYPE_CHECKING:
 
 _Result = TypeVar("_Result")
 
-# With these an app has the server send what is not seen here.
-_ELSEWHERE: Final = {"http.response.pathsend", "http.response.zerocopysend", "http.response.trailers"}
-# Nobody waits for a page that was not to be kept so many seconds ago; of so many pages this is known.
-_NOT_KEPT_SECONDS: Final = 60.0
-_NOT_KEPT_MAX: Final = 10_000
+# With these extensions, the app could send data that the middleware does not see.
+_BYPASS_EXTENSIONS: Final = {"http.response.pathsend", "http.response.zerocopysend", "http.response.trailers"}
+# Requests are not coalesced for this long after an uncacheable response. The second constant bounds the number of keys
+# that are tracked.
+_UNCACHEABLE_SECONDS: Final = 60.0
+_UNCACHEABLE_KEYS_MAX: Final = 10_000
 
 
 class CacheMiddleware:
-    """Keeps the responses of an app that say for how long.
+    """Caches the responses of an app that have an explicit lifetime.
 
-    cache: a `Cache` or an `AsyncCache`. body_max: bytes; longer responses are
-    not kept. A cache that cannot answer fails no request: `failures` counts
-    such calls by the kind of error.
+    cache: a `Cache` or an `AsyncCache`. body_max: bytes; longer responses are not stored. An unavailable cache fails no
+    request: `failures` counts such calls by error type.
     """
 
     def __init__(self, app: App, cache: Cache[Any] | AsyncCache[Any], *, body_max: int = 1_048_576) -> None:
         self.app, self.cache = app, cache if isinstance(cache, AsyncCache) else AsyncCache(cache)
-        self._body_max, self._turns = body_max, _Turns(self.cache)
-        # It makes no cache: it counts and logs.
+        self._body_max, self._driver = body_max, _NoStoreDriver(self.cache)
+        # Used only to count and log failures; it creates no cache.
         self._shared = Shared("", {})
         self.failures = self._shared.failures
-        # Until when nobody waits for what these keys would have.
-        self._not_kept: dict[str, float] = {}
+        # By key: until when its requests are not coalesced.
+        self._uncacheable_until: dict[str, float] = {}
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer a request."""
+        """Handle a request."""
         if scope["type"] != "http":
             await self.app(scope, receive, send)
             return
         request = Request(scope)
-        if not request.may_be_answered:
-            hear = partial(self._forget, request.path, send) if request.is_change else send
-            await self.app(scope, receive, hear)
+        if not request.is_cacheable:
+            send_response = partial(self._send_and_invalidate, request.path, send) if request.is_unsafe else send
+            await self.app(scope, receive, send_response)
             return
-        key, page = await self._look(request)
-        if page is not None and "no-cache" not in request.wants:
+        key, page = await self._lookup(request)
+        if page is not None and "no-cache" not in request.cache_control:
             await _respond(page, request, send, is_new=False)
-        elif "only-if-cached" in request.wants:
+        elif "only-if-cached" in request.cache_control:
             await _send(send, 504, [(b"content-length", b"0")], b"")
         elif request.method == "HEAD":
-            # It has no body that others could have.
+            # The response has no body that other requests could use.
             await self.app(scope, receive, send)
         else:
-            await self._ask_app(key, _Call(self.app, scope, receive, send, request, self._body_max), request, send)
+            await self._call_app(key, _Call(self.app, scope, receive, send, request, self._body_max), request, send)
 
-    async def _look(self, request: Request) -> tuple[str, Page | None]:
-        """Return the page for a request, if there is one, and its key."""
+    async def _lookup(self, request: Request) -> tuple[str, Page | None]:
+        """Return the key for a request, and its stored page if there is one."""
         page = await self._get(request.key)
-        if page is None or request.suits(page):
+        if page is None or request.matches(page):
             return request.key, page
-        key = request.key_beside(page)
+        key = request.variant_key(page)
         page = await self._get(key)
-        return key, page if page is not None and request.suits(page) else None
+        return key, page if page is not None and request.matches(page) else None
 
     async def _get(self, key: str) -> Page | None:
-        found = await self._asked(self.cache.get(key))
+        found = await self._or_none(self.cache.get(key))
         return None if found is None or found[1] < 0 else Page(*found[0])
 
-    async def _ask_app(self, key: str, call: _Call, request: Request, send: Send) -> None:
-        """Answer with what the app makes, for this request or for another of the same page."""
+    async def _call_app(self, key: str, call: _Call, request: Request, send: Send) -> None:
+        """Respond with the app's response to this request, or to a concurrent one for the same page."""
         try:
             await self._answer(key, call, request, send)
         finally:
-            # It may go on after its response.
+            # The app may keep running after its response.
             if call.task is not None:
                 await call.task
-        if call.page is not None and call.has_passed_on:
-            await self._keep(call.key, call.page, call.as_of)
+        if call.page is not None and call.was_streamed:
+            await self._store(call.key, call.page, call.as_of)
 
     async def _answer(self, key: str, call: _Call, request: Request, send: Send) -> None:
-        page, asks_itself = None, "no-cache" in request.wants or "authorization" in request.headers
-        if not (asks_itself or self._is_not_kept(key)):
-            page = await self._turn(key, call)
-            if page is not None and not request.suits(page):
-                key = request.key_beside(page)
-                page = await self._turn(key, call)
-        is_new = call.task is not None or page is None or not request.suits(page)
+        page, must_call_app = None, "no-cache" in request.cache_control or "authorization" in request.headers
+        if not (must_call_app or self._is_uncacheable(key)):
+            page = await self._coalesce(key, call)
+            if page is not None and not request.matches(page):
+                key = request.variant_key(page)
+                page = await self._coalesce(key, call)
+        is_new = call.task is not None or page is None or not request.matches(page)
         if is_new:
             page = await self._make(key, call)
         if page is not None:
             await _respond(page, request, send, is_new=is_new)
 
-    def _is_not_kept(self, key: str) -> bool:
-        return self._not_kept.get(key, 0.0) > time.monotonic()
+    def _is_uncacheable(self, key: str) -> bool:
+        return self._uncacheable_until.get(key, 0.0) > time.monotonic()
 
-    async def _turn(self, key: str, call: _Call) -> Page | None:
-        """Return what the first of many makes who miss a page: that may be this call."""
+    async def _coalesce(self, key: str, call: _Call) -> Page | None:
+        """Return the page that the first of several concurrent misses produces, which may be this call."""
 
         async def make() -> Page | None:
-            # Who waited for another may know by now.
-            return None if self._is_not_kept(key) else await self._make(key, call)
+            # The request that this one waited for may have found the page uncacheable.
+            return None if self._is_uncacheable(key) else await self._make(key, call)
 
-        made = await self._asked(resolve(self._turns, key, make, Policy(), None))
+        made = await self._or_none(resolve(self._driver, key, make, Policy(), None))
         page = unwrap(made)
         return None if page is None else Page(*page)
 
     async def _make(self, key: str, call: _Call) -> Page | None:
-        """Call the app, unless that was done, and keep the page."""
+        """Call the app unless this request already has, and store the page."""
         if call.task is not None:
             return await call.decided
-        # First the time, then what the page is made of.
+        # Take the timestamp before the app reads its data, so that any later invalidation wins.
         page = await call.begin(key, self.cache.cache.now())
         if page is not None:
-            self._not_kept.pop(key, None)
-            await self._keep(key, page, call.as_of)
+            self._uncacheable_until.pop(key, None)
+            await self._store(key, page, call.as_of)
             return page
-        if len(self._not_kept) >= _NOT_KEPT_MAX:
-            self._not_kept.clear()
-        self._not_kept[key] = time.monotonic() + _NOT_KEPT_SECONDS
+        if len(self._uncacheable_until) >= _UNCACHEABLE_KEYS_MAX:
+            self._uncacheable_until.clear()
+        self._uncacheable_until[key] = time.monotonic() + _UNCACHEABLE_SECONDS
         return None
 
-    # ---- what is kept
+    # ---- storing and invalidating pages
 
-    async def _keep(self, key: str, page: Page, as_of: int) -> None:
-        """Keep a page that was begun then, unless one of its tags was cleared meanwhile."""
-        found = [(tag, await self._asked(self._stamp(tag, as_of))) for tag in page.tags]
+    async def _store(self, key: str, page: Page, as_of: int) -> None:
+        """Store a page that was started at `as_of`, unless one of its tags has been cleared since."""
+        found = [(tag, await self._or_none(self._stamp(tag, as_of))) for tag in page.tags]
         stamps = [(tag, stamp) for tag, stamp in found if stamp is not None]
         if len(stamps) == len(found):
-            await self._asked(self.cache._put_tagged(key, tuple(page), as_of, page.ttl, stamps))
+            await self._or_none(self.cache._put_tagged(key, tuple(page), as_of, page.ttl, stamps))
 
     async def _stamp(self, tag: str, as_of: int) -> int | None:
-        """Return the timestamp of a tag's entry, which a clear replaces; None if it was cleared since."""
-        is_cleared, timestamp = await tag_stamp(self._turns, tag)
+        """Return the timestamp of a tag's entry, or None if the tag has been cleared since `as_of`."""
+        is_cleared, timestamp = await tag_stamp(self._driver, tag)
         return None if timestamp < 0 or (is_cleared and timestamp >= as_of) else timestamp
 
-    async def _forget(self, path: str, send: Send, message: Message) -> None:
-        """Send what the app answers to a change; first forget the pages of its path."""
+    async def _send_and_invalidate(self, path: str, send: Send, message: Message) -> None:
+        """Send the response to an unsafe request. If it succeeded, first invalidate the pages of its path."""
         if message["type"] == "http.response.start" and message["status"] < 400:
-            await self._asked(self.cache.clear_tag(path))
+            await self._or_none(self.cache.clear_tag(path))
         await send(message)
 
-    async def _asked(self, answer: Coroutine[Any, Any, _Result]) -> _Result | None:
-        """Return what the cache answers, or None if it cannot."""
+    async def _or_none(self, answer: Coroutine[Any, Any, _Result]) -> _Result | None:
+        """Await a cache call. Returns None, and records the failure, if the cache fails."""
         try:
             return await answer
         except CacheError as error:
-            self._shared.failed(error)
+            self._shared.record_failure(error)
             return None
 
 
-class _Turns(AsyncDriver):
-    """The cache as who computes a page sees it. The page was put by then, with a ttl of its own."""
+class _NoStoreDriver(AsyncDriver):
+    """A driver that only coalesces requests. The middleware stores the page itself, with the page's own TTL."""
 
     async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
-        """See `Driver`."""
+        """Report success without storing anything."""
         return True
 
 
 class _Call:
     """One call of the app.
 
-    What may be kept is held back until it is whole. What is not to be kept
-    passes on as it comes, and so does what does not say how long it is.
+    A cacheable response is buffered until it is complete. An uncacheable response, or one of unknown length, is
+    streamed to the client.
     """
 
     def __init__(self, app: App, scope: Message, receive: Receive, send: Send, request: Request, body_max: int) -> None:
-        extensions = {name: what for name, what in (scope.get("extensions") or {}).items() if name not in _ELSEWHERE}
-        self._call_app = partial(app, {**scope, "extensions": extensions}, receive, self._hear)
+        extensions = {
+            name: what for name, what in (scope.get("extensions") or {}).items() if name not in _BYPASS_EXTENSIONS
+        }
+        self._call_app = partial(app, {**scope, "extensions": extensions}, receive, self._on_message)
         self._send, self._request, self._body_max = send, request, body_max
         self._draft: Page | None = None
         self._body = bytearray()
-        # What is held back, and whether more may be.
+        # The buffered messages, and whether buffering continues.
         self._held: list[Message] = []
         self._holds = True
         self.decided: asyncio.Future[Page | None] = asyncio.get_running_loop().create_future()
@@ -202,14 +203,14 @@ class _Call:
         self.task: asyncio.Task[None] | None = None
 
     @property
-    def has_passed_on(self) -> bool:
-        """Whether it was no answer for others: its page was whole when the visitor had it."""
+    def was_streamed(self) -> bool:
+        """Whether the response was streamed, so that its page was complete too late for waiting requests."""
         return not self._holds
 
     async def begin(self, key: str, as_of: int) -> Page | None:
-        """Return the page when it is whole; or None, as soon as the response passes on or there is none."""
+        """Start the app. Returns the complete page, or None as soon as the response is streamed or there is none."""
         self.key, self.as_of = key, as_of
-        # The app may go on after its response.
+        # The app may keep running after its response.
         self.task = asyncio.create_task(self._run())
         try:
             return await self.decided
@@ -227,8 +228,8 @@ class _Call:
         if not self.decided.done():
             self.decided.set_result(page)
 
-    async def _hear(self, message: Message) -> None:
-        """Take what the app sends."""
+    async def _on_message(self, message: Message) -> None:
+        """Handle a message that the app sends."""
         if message["type"] == "http.response.start":
             message["headers"] = headers = list(message.get("headers", ()))
             draft = self._request.draft(message["status"], headers)
@@ -253,13 +254,13 @@ class _Call:
         if len(self._body) > self._body_max:
             self._draft, self._holds = None, False
         elif not message.get("more_body", False):
-            self.page = draft.whole(bytes(self._body))
+            self.page = draft.with_body(bytes(self._body))
         elif draft.length is None:
             self._holds = False
 
 
 async def _respond(page: Page, request: Request, send: Send, *, is_new: bool) -> None:
-    """Send a page, or say that the visitor has it."""
+    """Send a page, or 304 if the client already has it."""
     status, headers, body = page.status, page.headers, page.body
     if request.has(page):
         status, body = 304, b""
@@ -270,6 +271,6 @@ async def _respond(page: Page, request: Request, send: Send, *, is_new: bool) ->
 
 
 async def _send(send: Send, status: int, headers: list[tuple[bytes, bytes]], body: bytes) -> None:
-    # A copy: a middleware further out may add this visitor's cookie to the list.
+    # Copy the list: an outer middleware may append this client's cookie to it.
     await send({"type": "http.response.start", "status": status, "headers": list(headers)})
     await send({"type": "http.response.body", "body": body})
