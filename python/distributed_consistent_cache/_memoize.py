@@ -338,12 +338,12 @@ def memoized(
             f"memoize is for functions, not {type(function).__name__}: write @cache.memoize(ttl=60) above a def"
         )
     if isinstance(function, (Memoized, BoundMemoized)):
-        raise TypeError(f"{function!r} is memoized already")
+        raise TypeError(f"{function!r} is already memoized")
     if not hasattr(function, "__qualname__") or inspect.isclass(function):
-        raise TypeError(f"memoize is for functions, and {function!r} is none: call it in a def, and memoize that")
+        raise TypeError(f"memoize is for functions, and {function!r} is not one: wrap it in a def and memoize that")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(
-            f"{function.__qualname__} is a generator, which can be read once: return a list to have it memoized"
+            f"{function.__qualname__} is a generator, which can be consumed only once: return a list instead"
         )
     key_builder = KeyBuilder(function, version, key)
     kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized

@@ -66,7 +66,7 @@ class CacheMapping(MutableMapping[str, _Value]):
         whole = cache if isinstance(cache, Cache) else cache._root()
         if newest > whole.now() + _SKEW_MICROSECONDS:
             raise ValueError(
-                f"{quoted(key)} has a timestamp that is above the clock's: use `put` and the next one; nothing changed"
+                f"{quoted(key)} has a timestamp in the future; nothing changed. Use `put` with a higher timestamp"
             )
 
     def __delitem__(self, key: object) -> None:
@@ -101,7 +101,7 @@ class CacheMapping(MutableMapping[str, _Value]):
             value, timestamp = self.cache.pop(key)
             if timestamp >= 0:
                 return key, value
-        raise KeyError("there is nothing in the cache")
+        raise KeyError("the cache is empty")
 
     def pop(self, key: object, *default: Any) -> Any:
         """Remove an entry and return its value. If there is none, return the default or raise KeyError."""

@@ -269,7 +269,7 @@ class TestWhereThereIsNoCache:
     def test_nobody_said_where(self, command: list[str]) -> None:
         done = run(*command)
         assert done.returncode == 2
-        assert "say where the cache is: --url URL, or set DCCACHE_URL" in done.stderr
+        assert "no cache given: pass --url URL, or set DCCACHE_URL" in done.stderr
 
     @pytest.mark.parametrize(
         "wrong",
@@ -286,13 +286,13 @@ class TestWhereThereIsNoCache:
     def test_it_is_no_url(self, command: list[str], wrong: str) -> None:
         for done in (run(*command, "--url", wrong), run(*command, url=wrong)):
             assert done.returncode == 2
-            assert f"'{wrong}' is no URL like http://127.0.0.1:8080" in done.stderr
+            assert f"'{wrong}' is not a URL like http://127.0.0.1:8080" in done.stderr
 
     def test_a_password_in_a_url_is_not_printed(self, command: list[str]) -> None:
         wrong = "http://user:secret@127.0.0.1:8080"
         for done in (run(*command, "--url", wrong), run(*command, url=wrong)):
             assert (done.returncode, "secret" in done.stderr) == (2, False)
-            assert "a served cache asks for no user and no password" in " ".join(done.stderr.split())
+            assert "a served cache takes no user name or password" in " ".join(done.stderr.split())
 
     @pytest.mark.parametrize(
         "answer",

@@ -143,7 +143,7 @@ def test_what_the_cache_cannot_keep_is_returned_to_all_who_wait(
     results = run_threads(20, lambda _: cache.get_or_compute("lock", lock, ttl=60))
     assert len(calls) <= 3, "who came while it was computed waits for one more at most"
     assert set(results) <= set(calls)
-    assert [record.getMessage() for record in caplog.records if "cannot be kept" in record.getMessage()]
+    assert [record.getMessage() for record in caplog.records if "cannot be stored" in record.getMessage()]
 
 
 def test_what_is_stale_is_an_answer_while_one_computes(make_cache: MakeCache, run_threads: Any) -> None:
@@ -199,7 +199,7 @@ def test_a_caller_waits_no_longer_than_it_says(cache: Cache[Any], run_threads: A
         return value
 
     first, second = sorted(run_threads(2, call))
-    assert "is computed by another for longer than 0.1 seconds" in first
+    assert "timed out after 0.1 seconds waiting for another caller" in first
     assert second == "value 1"
 
 

@@ -45,7 +45,7 @@ def test_all_who_set_a_default_at_once_have_the_same(cache: Cache[Any], run_thre
 
 def test_what_is_above_the_clock_is_not_overwritten_in_silence(cache: Cache[Any]) -> None:
     cache.put("row", "far", timestamp=2**62)
-    with pytest.raises(ValueError, match="above the clock's"), pytest.warns(TimestampWarning):
+    with pytest.raises(ValueError, match="timestamp in the future"), pytest.warns(TimestampWarning):
         cache.mapping()["row"] = "near"
     assert cache.get("row")[0] == "far"
 

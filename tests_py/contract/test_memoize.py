@@ -109,7 +109,7 @@ def test_scalars_of_numpy_are_the_numbers_they_are(cache: Cache[Any]) -> None:
 
 def test_what_nothing_tells_apart_is_refused_with_words(cache: Cache[Any]) -> None:
     call = counted(cache)
-    with pytest.raises(TypeError, match=r"nothing tells one builtins\.object from another"):
+    with pytest.raises(TypeError, match=r"cannot build a cache key from builtins\.object"):
         call(object())
     by_id = counted(cache, key=lambda what, **_: id(what))
     thing = object()
@@ -262,7 +262,7 @@ def test_what_is_not_the_same_has_another_key(cache: Cache[Any]) -> None:
     assert call.key_for(np.int64(5)) == call.key_for(5)
     assert call.key_for(np.longdouble(5)) == call.key_for(np.longdouble(5))
     for nobody_knows in (lambda: 1, Sub("Rome", (1, 2)), Slotted()):
-        with pytest.raises(TypeError, match="nothing tells one"):
+        with pytest.raises(TypeError, match="cannot build a cache key"):
             call(nobody_knows)
 
 

@@ -60,7 +60,7 @@ def test_add_and_incr_tell_of_a_remove_in_another_unit(make_cache: MakeCache) ->
     cache.remove("key", time.time_ns())
     with pytest.warns(TimestampWarning, match="the remove before it"):
         assert not cache.add("key", 1)
-    with pytest.raises(CacheError, match="removed with a timestamp above the clock's"):
+    with pytest.raises(CacheError, match="removed with a timestamp in the future"):
         cache.incr("key")
 
 

@@ -75,7 +75,7 @@ def test_any_default_will_do_and_so_will_a_helper_that_calls_itself(memoize: Any
         return down(number)
 
     assert [call(3), call(3, missing), call.cache_info()] == [0, 0, (1, 1)]
-    with pytest.raises(TypeError, match="nothing tells"):
+    with pytest.raises(TypeError, match="cannot build a cache key"):
         call(3, object())
 
 

@@ -82,7 +82,7 @@ def test_a_worker_runs_groups_chords_and_retries(
         assert "nothing there" in repr(in_a_chord.get(propagate=False, **how))
 
         lost = chord([forget_count.s(), words.s("one")], total.s()).apply_async()
-        assert "has lost how many" in repr(lost.get(propagate=False, **how))
+        assert "has lost the chord" in repr(lost.get(propagate=False, **how))
     """)
 
 

@@ -77,7 +77,7 @@ def test_a_folder_that_others_can_enter_is_refused() -> None:
     home = _local.home()
     home.mkdir(mode=0o700)
     home.chmod(0o755)
-    with pytest.raises(CacheError, match=r"only its user can enter: remove it; nothing was connected"):
+    with pytest.raises(CacheError, match=r"only its owner can access: remove it; nothing was connected"):
         Cache.local("shop")
     assert list(home.iterdir()) == []
 
@@ -122,9 +122,9 @@ def test_the_servers_of_the_system_come_before_that_of_the_extra(
 
 def test_of_a_program_that_does_not_work_it_says_where_it_is_told_why(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_local, "program", lambda: "/bin/ls")
-    with pytest.raises(CacheError, match="/bin/ls does not work") as raised:
+    with pytest.raises(CacheError, match="/bin/ls failed to start") as raised:
         Cache.local("shop")
-    log = Path(str(raised.value).partition("what it said is in ")[2].partition(";")[0])
+    log = Path(str(raised.value).partition("its log is ")[2].partition(";")[0])
     assert "--port" in log.read_text()
 
 

@@ -16,7 +16,7 @@ from .. import Cache
 from .._text import table
 from .progress import Progress
 
-HELP: Final = "measure how fast it is here, beside a dict that holds pickles"
+HELP: Final = "benchmark the cache on this machine against a dict of pickles"
 
 KEYS: Final = 1_000
 PROTOCOL: Final = 5
@@ -31,11 +31,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_seconds,
         default=SECONDS,
         metavar="S",
-        help=f"about so long, 0.5 to 600; {SECONDS:g} if not given",
+        help=f"approximate duration, 0.5 to 600 (default: {SECONDS:g})",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
-        "The fastest of many rounds that take turns. `make bench` in a clone measures more. "
+        "Reports the fastest of many alternating rounds. `make bench` in a clone measures more. "
         "Exit code: 0, 2 for wrong usage, 130 if interrupted."
     )
 

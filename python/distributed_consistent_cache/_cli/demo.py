@@ -73,7 +73,7 @@ class Pass:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Describe the exit codes. The command has no options."""
-    parser.epilog = "Exit code: 0 if every claim it makes holds, 1 if one does not, 130 if interrupted."
+    parser.epilog = "Exit code: 0 if every claim holds, 1 if one does not, 130 if interrupted."
 
 
 def run(_: argparse.Namespace) -> int:

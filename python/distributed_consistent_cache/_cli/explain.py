@@ -6,7 +6,7 @@ from typing import Any, Final
 from .._text import duration, size, tables, wrapped
 from . import http_client
 
-HELP: Final = "tell why a served cache finds a key or not: what each of its owners knows"
+HELP: Final = "show why a key of a served cache is a hit or a miss, and the state of each replica"
 
 
 EXIT_MISS: Final = 3
@@ -18,7 +18,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     http_client.add_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
-        "It is no use of the key and changes nothing. Exit code: 0 if a get would find it, 3 if not, 1 if no cache "
+        "Changes nothing, not even LRU order. Exit code: 0 if a get would find it, 3 if not, 1 if no cache "
         "answers, 2 for wrong usage, 130 if interrupted."
     )
 
@@ -28,7 +28,7 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         arguments.key.encode()
     except UnicodeEncodeError:
-        arguments.parser.error("KEY is no text that can be sent")
+        arguments.parser.error("KEY is not valid Unicode")
 
     def code(explained: dict[str, Any]) -> int:
         return 0 if explained["hit"] else EXIT_MISS

@@ -23,7 +23,7 @@ from .progress import Progress
 # The result of an action, and the function that formats it as text. Its `well` field decides the exit code.
 Said: TypeAlias = tuple[dict[str, Any], Callable[[dict[str, Any]], str]]
 
-HELP: Final = "look after the servers of a cache on Valkey or Redis servers"
+HELP: Final = "administer the Valkey or Redis servers of a cache"
 
 SERVERS_VARIABLE: Final = "DCCACHE_SERVERS"
 PREFIX_VARIABLE: Final = "DCCACHE_PREFIX"
@@ -36,30 +36,30 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
     for action, what in (
-        ("status", "tell how each server is, and what is wrong with how it is set up"),
-        ("add", "have a server join, and hand its share of the keys to it"),
-        ("remove", "have a server leave, and hand what it has to the others; then it may be switched off"),
-        ("repair", "bring every server what it lacks"),
-        ("check", "compare the copies of all keys; changes nothing"),
+        ("status", "show the state and the configuration problems of each server"),
+        ("add", "add a server and rebalance the keys"),
+        ("remove", "remove a server and move its keys to the others; it can then be shut down"),
+        ("repair", "copy missing and outdated entries to every replica"),
+        ("check", "compare the replicas of all keys; changes nothing"),
     ):
         subparser = actions.add_parser(action, help=what, description=what)
         if action == "add":
-            subparser.add_argument("url", metavar="URL", help="where it is; one logs in there as at the others")
+            subparser.add_argument("url", metavar="URL", help="the new server; it uses the same login as the others")
         if action == "remove":
-            subparser.add_argument("server", metavar="ID", type=int, help="its number in `status`")
+            subparser.add_argument("server", metavar="ID", type=int, help="the server's id in `status`")
         subparser.add_argument(
             "--server",
             action="append",
             dest="servers",
             metavar="URL",
-            help="a server of the cache, as for Cache.connect; may be given more than once. Without one, those that "
-            f"${SERVERS_VARIABLE} names, with spaces between: nobody else sees the passwords in them there",
+            help="a server of the cache, as for Cache.connect; may be repeated (default: the space-separated URLs "
+            f"in ${SERVERS_VARIABLE}, which keeps passwords out of the process list)",
         )
-        subparser.add_argument("--prefix", help=f"that of the cache; ${PREFIX_VARIABLE}, or dcc: if that is not set")
+        subparser.add_argument("--prefix", help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}, or dcc:)")
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
         subparser.set_defaults(parser=subparser)
     parser.epilog = (
-        "Exit code: 0 if all is well, 3 if a server is not live or copies do not agree, 1 if no server answers or "
+        "Exit code: 0 if healthy, 3 if a server is not live or replicas differ, 1 if no server answers or "
         "there is no such cache, 2 for wrong usage, 130 if interrupted."
     )
 
@@ -71,7 +71,7 @@ def run(arguments: argparse.Namespace) -> int:
     parser: argparse.ArgumentParser = arguments.parser
     urls = arguments.servers or os.environ.get(SERVERS_VARIABLE, "").split()
     if not urls:
-        parser.error(f"say where a server of the cache is: --server URL, or set {SERVERS_VARIABLE}")
+        parser.error(f"no server given: pass --server URL, or set {SERVERS_VARIABLE}")
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE, "dcc:")
     try:
         # For every action: this fails if the cache does not exist, where `connect` would create it.
@@ -199,9 +199,7 @@ def _rebalance(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     try:
         return _repair(arguments, cache)
     except KeyboardInterrupt:
-        why = (
-            "The change is made. Processes that use the cache go on handing keys over, or `dccache fleet repair` does."
-        )
+        why = "The change is made. Clients of the cache finish the rebalancing, or run `dccache fleet repair`."
         print(wrapped(why), file=sys.stderr)
         raise
 

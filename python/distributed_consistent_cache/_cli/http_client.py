@@ -42,19 +42,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_url,
         default=os.environ.get(URL_VARIABLE),
         metavar="URL",
-        help=f"where Cache.serve said that it serves, as http://127.0.0.1:8080; ${URL_VARIABLE} if not given",
+        help=f"the URL from Cache.serve, such as http://127.0.0.1:8080 (default: ${URL_VARIABLE})",
     )
     # For usage errors that are detected after parsing.
     parser.set_defaults(parser=parser)
 
 
 def _url(text: str) -> str:
-    wrong = argparse.ArgumentTypeError(f"{shown(text)!r} is no URL like http://127.0.0.1:8080")
+    wrong = argparse.ArgumentTypeError(f"{shown(text)!r} is not a URL like http://127.0.0.1:8080")
     try:
         parts = urllib.parse.urlsplit(text)
         if "@" in parts.netloc:
             # Do not print the URL: it may contain a password.
-            why = "a served cache asks for no user and no password: leave them out of the URL"
+            why = "a served cache takes no user name or password: leave them out of the URL"
             raise argparse.ArgumentTypeError(why)
         is_url = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
     except ValueError as error:
@@ -69,7 +69,7 @@ def address(arguments: argparse.Namespace) -> str:
     """Return the URL of the cache. Exits with a usage error if none was given."""
     parser: argparse.ArgumentParser = arguments.parser
     if not arguments.url:
-        parser.error(f"say where the cache is: --url URL, or set {URL_VARIABLE}")
+        parser.error(f"no cache given: pass --url URL, or set {URL_VARIABLE}")
     try:
         return _connectable(_url(arguments.url).rstrip("/"))
     except argparse.ArgumentTypeError as error:
@@ -119,7 +119,7 @@ def understood(url: str) -> Iterator[None]:
     try:
         yield
     except (AttributeError, LookupError, TypeError, ValueError, ArithmeticError, RecursionError) as error:
-        raise UnreachableError(f"what answers at {shown(url)} is no cache of this kind") from error
+        raise UnreachableError(f"unexpected response from {shown(url)}: not a cache of this kind") from error
 
 
 def fetch(url: str, path: str, **query: str) -> str:
@@ -138,7 +138,7 @@ def fetch(url: str, path: str, **query: str) -> str:
         error.close()
         raise UnreachableError(f"{where} answers {error.code} {shown(str(error.reason))} to {path}") from error
     except UnicodeDecodeError as error:
-        raise UnreachableError(f"what answers at {where} is no cache: it is not in UTF-8") from error
+        raise UnreachableError(f"unexpected response from {where}: not UTF-8") from error
     except (OSError, http.client.HTTPException, ValueError) as error:
         reason = getattr(error, "reason", None) or error
         raise UnreachableError(f"no cache answers at {where}: {shown(str(reason))}") from error
@@ -177,9 +177,9 @@ def _read(answer: Any) -> bytes:
         parts.append(part)
         room -= len(part)
         if room < 0:
-            raise UnreachableError("what answers is no cache: it says more than 16 MiB")
+            raise UnreachableError("unexpected response: more than 16 MiB")
         if time.monotonic() > until:
-            raise UnreachableError(f"no whole answer within {ANSWER_SECONDS_MAX:g} s")
+            raise UnreachableError(f"no complete response within {ANSWER_SECONDS_MAX:g} s")
     if answer.length:
         raise http.client.IncompleteRead(b"".join(parts), answer.length)
     return b"".join(parts)
@@ -194,7 +194,7 @@ def fetch_json(url: str, path: str, **query: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise UnreachableError(f"what answers at {shown(url)} is no cache") from error
+        raise UnreachableError(f"unexpected response from {shown(url)}: not a JSON object") from error
     if not isinstance(value, dict):
-        raise UnreachableError(f"what answers at {shown(url)} is no cache")
+        raise UnreachableError(f"unexpected response from {shown(url)}: not a JSON object")
     return value

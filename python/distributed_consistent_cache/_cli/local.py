@@ -29,7 +29,7 @@ if sys.platform != "win32":
 # The result of an action: as JSON, as text, and its exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
 
-HELP: Final = "look after the servers that Cache.local starts on this host"
+HELP: Final = "manage the servers that Cache.local starts on this host"
 
 EXIT_FAILED: Final = 1
 EXIT_NOT_SO: Final = 3
@@ -41,23 +41,23 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
     for action, what in (
-        ("list", "tell which servers run"),
-        ("status", "tell how one is"),
-        ("start", "have one run until `stop`, also while nobody uses it"),
-        ("stop", "end one that nobody uses; one that is used ends after its last user"),
+        ("list", "list the running servers"),
+        ("status", "show the state of a server"),
+        ("start", "start a server and keep it running until `stop`, even while it is unused"),
+        ("stop", "stop an unused server; one that is in use stops after its last user"),
     ):
         subparser = actions.add_parser(action, help=what, description=what)
         if action != "list":
             subparser.add_argument("name", metavar="NAME", help="as for Cache.local")
         if action == "start":
             subparser.add_argument(
-                "--memory", metavar="SIZE", help="what it may use, such as 1GiB; else 256MiB, or as it is"
+                "--memory", metavar="SIZE", help="memory limit, such as 1GiB (default: unchanged, or 256MiB)"
             )
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
         subparser.set_defaults(parser=subparser)
     parser.epilog = (
-        "Exit code: 0 if it is so, 3 if the server of `status` does not run or that of `stop` is used, 1 if it cannot "
-        "be done, 2 for wrong usage, 130 if interrupted."
+        "Exit code: 0 on success, 3 if `status` finds no running server or `stop` finds it in use, 1 on failure, "
+        "2 for wrong usage, 130 if interrupted."
     )
 
 
@@ -66,7 +66,9 @@ def run(arguments: argparse.Namespace) -> int:
     parser: argparse.ArgumentParser = arguments.parser
     try:
         if sys.platform == "win32":
-            raise CacheError("Cache.local is not for Windows: run a server, and use Cache.connect and `dccache fleet`")
+            raise CacheError(
+                "Cache.local is not available on Windows: run a server, and use Cache.connect and `dccache fleet`"
+            )
         result, text, code = ACTIONS[arguments.action](arguments)
     except ValueError as error:
         parser.error(str(error))

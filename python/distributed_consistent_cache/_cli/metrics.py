@@ -15,7 +15,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's options."""
     http_client.add_arguments(parser)
     parser.add_argument(
-        "--json", action="store_true", help="print one JSON object, each sample's name with its labels and its value"
+        "--json", action="store_true", help="print one JSON object that maps each sample's name and labels to its value"
     )
     parser.epilog = "Exit code: 0, 1 if no cache answers, 2 for wrong usage, 130 if interrupted."
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from .. import _core, _text, simulation
 from .progress import COLUMNS_MAX, Progress
 
-HELP: Final = "simulate clusters in a bad world, one for each seed, and check every promise"
+HELP: Final = "run one fault-injection simulation per seed and check every invariant"
 
 SEEDS: Final = 1000
 SEEDS_MAX: Final = 2**32
@@ -59,23 +59,21 @@ class Run:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's options."""
-    parser.add_argument("--nodes", type=int, metavar="N", help="nodes of each cluster, 1 to 16; else each seed picks")
+    parser.add_argument("--nodes", type=int, metavar="N", help="nodes per cluster, 1 to 16 (default: by seed)")
+    parser.add_argument("--replicas", type=int, metavar="R", help="replicas per entry, 1 to N (default: by seed)")
     parser.add_argument(
-        "--replicas", type=int, metavar="R", help="copies of each entry, 1 to the nodes; else each seed picks"
+        "--seeds", type=_count, default=SEEDS, metavar="COUNT", help=f"number of seeds (default: {SEEDS})"
     )
+    parser.add_argument("--first-seed", type=int, default=0, metavar="S", help="the first seed (default: 0)")
     parser.add_argument(
-        "--seeds", type=_count, default=SEEDS, metavar="COUNT", help=f"how many seeds; {SEEDS} if not given"
-    )
-    parser.add_argument("--first-seed", type=int, default=0, metavar="S", help="the first of them; 0 if not given")
-    parser.add_argument(
-        "--fleet", action="store_true", help="caches on Valkey or Redis servers instead; each seed picks the sizes"
+        "--fleet", action="store_true", help="simulate caches on Valkey or Redis servers; each seed picks the sizes"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     # For usage errors that are detected after parsing.
     parser.set_defaults(parser=parser)
     parser.epilog = (
-        "The same seed is the same execution, on every machine. "
-        "Exit code: 0 if every promise was kept, 1 if one was broken, 2 for wrong usage, 130 if interrupted."
+        "A seed gives the same execution on every machine. "
+        "Exit code: 0 if every invariant held, 1 if one was violated, 2 for wrong usage, 130 if interrupted."
     )
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from .. import SnapshotError, _core, _text
 from .progress import Progress
 
-HELP: Final = "say what a snapshot of a cache holds, or verify that it is whole"
+HELP: Final = "show what a snapshot holds, or verify its integrity"
 
 EXIT_BROKEN: Final = 1
 
@@ -23,14 +23,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
     for action, what in (
-        ("info", "say what it holds; reads its header and its footer only"),
-        ("verify", "read all of it, and say whether it is what was saved"),
+        ("info", "show what it holds; reads only the header and the footer"),
+        ("verify", "read the whole file and check its integrity"),
     ):
         subparser = actions.add_parser(action, help=what, description=what)
         subparser.add_argument("path", metavar="PATH", help="a file that Cache.save wrote")
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
-        "Nothing is restored, and no value is unpickled. Exit code: 0 if the file is a snapshot (and whole, for "
+        "Nothing is restored, and no value is unpickled. Exit code: 0 if the file is a snapshot (and intact, for "
         "verify), 1 if it is not or cannot be read, 2 for wrong usage, 130 if interrupted."
     )
 

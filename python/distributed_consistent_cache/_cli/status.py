@@ -6,7 +6,7 @@ from typing import Any, Final
 from .._text import duration, percent, size, tables, wrapped
 from . import http_client
 
-HELP: Final = "tell how a served cache is: its nodes or servers, what they hold, what was found"
+HELP: Final = "show the state of a served cache: nodes or servers, memory, hits and misses"
 
 EXIT_NODE_DOWN: Final = 3
 

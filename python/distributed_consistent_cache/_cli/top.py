@@ -15,7 +15,7 @@ from .._text import all_shown, duration, percent, shown, size, table, tables, wr
 from . import http_client
 from .status import copies, counted, is_on_servers, limit, nodes_table, process
 
-HELP: Final = "watch a served cache: calls a second, hits, latencies, nodes or servers"
+HELP: Final = "watch a served cache: calls per second, hits, latencies, nodes or servers"
 
 INTERVAL_SECONDS: Final = 2.0
 
@@ -33,12 +33,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_interval,
         default=INTERVAL_SECONDS,
         metavar="SECONDS",
-        help=f"between two looks, 0.1 to 3600; {INTERVAL_SECONDS:g} if not given",
+        help=f"time between samples, 0.1 to 3600 (default: {INTERVAL_SECONDS:g})",
     )
-    parser.add_argument("--count", type=_count, metavar="N", help="end after so many looks; else with Ctrl-C")
-    parser.add_argument("--json", action="store_true", help="print one JSON object a line for each look")
+    parser.add_argument("--count", type=_count, metavar="N", help="stop after N samples (default: run until Ctrl-C)")
+    parser.add_argument("--json", action="store_true", help="print each sample as one line of JSON")
     parser.epilog = (
-        "Where the output is no terminal, one look comes after the other, without control characters. "
+        "If the output is not a terminal, samples are printed in sequence, without control characters. "
         "Exit code: 0, also after Ctrl-C, 1 if no cache answers, 2 for wrong usage."
     )
 

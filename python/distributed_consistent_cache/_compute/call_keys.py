@@ -195,7 +195,7 @@ def _text_of_argument(parameter: inspect.Parameter, value: Any) -> str:
 
 def _unkeyable(kind: type) -> TypeError:
     return TypeError(
-        f"nothing tells one {_class(kind)} from another: give it a method __cache_key__, or give memoize a key="
+        f"cannot build a cache key from {_class(kind)}: give it a __cache_key__ method, or pass key= to memoize"
     )
 
 

@@ -153,7 +153,8 @@ class _Call:
         if stale_value is not None:
             return self._serve_stale(stale_value)
         raise TimeoutError(
-            f"{quoted(self.key)} is computed by another for longer than {self.policy.timeout:g} seconds, and goes on"
+            f"timed out after {self.policy.timeout:g} seconds waiting for another caller to compute "
+            f"{quoted(self.key)}; that computation continues"
         )
 
     async def _lead(self, waiter: Waiter, stale_value: tuple[Any] | None, *, ahead: bool = False) -> tuple[Any] | None:
@@ -194,7 +195,7 @@ class _Call:
             if stale_value is None or not self.policy.stale_on_error:
                 return Raised(error)
             self.singleflight.back_off(self.key)
-            log_raised(f"{quoted(self.key)} could not be computed; what was there is the answer")
+            log_raised(f"{quoted(self.key)} could not be computed; the stale value was returned")
             return self._serve_stale(stale_value)
         finally:
             # A task whose event loop is gone is finalized in another context.
@@ -239,7 +240,7 @@ class _Call:
         except (CacheError, MemoryError) as error:
             is_stored = False
             if self.singleflight.should_log(type(error)):
-                log_raised(f"{quoted(self.key)} was computed and cannot be kept: each call computes it anew")
+                log_raised(f"{quoted(self.key)} was computed but cannot be stored, so every call recomputes it")
         is_stored = is_stored and not await self._is_cleared(as_of)
         if not is_stored:
             self._count("fills_lost")
@@ -273,6 +274,6 @@ class _Call:
                 unwrap(None if computed is None else computed[0])
         except Exception:  # noqa: BLE001 - there is no caller to raise it to
             self.singleflight.back_off(self.key)
-            log_raised(f"{quoted(self.key)} could not be computed ahead of its end; it is computed when it has ended")
+            log_raised(f"{quoted(self.key)} could not be refreshed in the background; it is recomputed when it expires")
         finally:
             self.singleflight.leave(self.key, waiter)

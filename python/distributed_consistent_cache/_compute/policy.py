@@ -53,7 +53,7 @@ def parse_tags(tags: Any) -> tuple[str, ...]:
     """Validate a `tags` argument. Raises TypeError unless it is an iterable of str."""
     names = tuple(tags) if isinstance(tags, Iterable) and not isinstance(tags, (str, bytes)) else (None,)
     if not all(isinstance(tag, str) for tag in names):
-        raise TypeError(f'tags is {quoted(tags)}, but must be names, as ("products",); nothing was done')
+        raise TypeError(f'tags is {quoted(tags)}, but must be strings, such as ("products",); nothing was done')
     return names
 
 
@@ -89,15 +89,15 @@ class Policy(NamedTuple):
         if on_error not in ("raise", "stale"):
             raise ValueError(f'on_error is {quoted(on_error)}, but must be "raise" or "stale"; nothing was done')
         if ttl is None and (stale is not None or refresh_ahead is not None or jitter):
-            raise ValueError("stale, refresh_ahead and jitter go with a ttl; nothing was done")
+            raise ValueError("stale, refresh_ahead and jitter require a ttl; nothing was done")
         if on_error == "stale" and stale is None:
             raise ValueError(
-                'on_error="stale" goes with stale, the seconds that a value may be used after its ttl; nothing was done'
+                'on_error="stale" requires stale, the seconds that a value may be used after its ttl; nothing was done'
             )
         for name, part in (("refresh_ahead", refresh_ahead), ("jitter", jitter)):
             if part is not None and not (isinstance(part, SupportsFloat) and 0 <= float(part) < 1):
                 raise ValueError(
-                    f"{name} is {quoted(part)}, but must be a part of the ttl: from 0 to below 1; nothing was done"
+                    f"{name} is {quoted(part)}, but must be a fraction of the ttl, 0 to below 1; nothing was done"
                 )
         return cls(
             None if ttl is None else _seconds("ttl", ttl),

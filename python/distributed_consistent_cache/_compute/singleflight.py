@@ -133,13 +133,14 @@ class SingleFlight:
                 return True
             if ancestors and _would_deadlock(ancestors, waiter):
                 raise RecursionError(
-                    f"to compute {quoted(key)} needs {quoted(key)} itself, or what waits for it; nothing was stored. "
-                    "(A task that goes on without being awaited begins with context=contextvars.Context().)"
+                    f"deadlock: computing {quoted(key)} needs {quoted(key)} itself, or a key that waits for it; "
+                    "nothing was stored. If a factory starts a task that it does not await, create that task with "
+                    "context=contextvars.Context()"
                 )
             if leader is not None and leader.is_on_running_loop() and not waiter.is_on_running_loop():
                 raise RecursionError(
-                    f"{quoted(key)} is computed by a task of this event loop, which this call would hold up: "
-                    "await AsyncCache(cache).get_or_compute(..); nothing was stored"
+                    f"{quoted(key)} is being computed by a task of this event loop, which this call would block; "
+                    "nothing was stored. Use await AsyncCache(cache).get_or_compute(..)"
                 )
             for ancestor in ancestors:
                 ancestor.needs[waiter] = None

@@ -96,7 +96,7 @@ def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[
 def _check_options(options: dict[str, Any]) -> None:
     """Raise the errors of `Cache.connect` for invalid options, before anything is started."""
     if wrong := sorted(options.keys() & {"nodes", "node_capacity"}):
-        raise TypeError(f'Cache.local has one server and no {wrong[0]}: say memory="256MiB"; nothing was started')
+        raise TypeError(f'Cache.local has one server and no {wrong[0]}: pass memory="256MiB"; nothing was started')
     try:
         Cache.connect("unix://", **options)
     except ValueError as error:
@@ -126,7 +126,7 @@ class User:
         while not supervisor.try_lock(self.lock, fcntl.LOCK_SH):
             # The supervisor holds the lock while it checks for users, and while it shuts down.
             if time.monotonic() - started > TIMEOUT_SECONDS:
-                raise _error(f"the server in {self.folder} does not end")
+                raise _error(f"the server in {self.folder} did not shut down in time")
             time.sleep(0.002)
         # The mtime tells the supervisor about a user that comes and goes between two checks.
         os.utime(self.lock)
@@ -156,7 +156,7 @@ def start(folder: Path) -> None:
         raise _error(HOW_TO_INSTALL)
     _run([_python(), "-I", "-S", supervisor.__file__, str(folder), server])
     if not supervisor.is_ready(folder / supervisor.SOCKET):
-        raise _error(f"{server} does not work; what it said is in {folder / supervisor.LOG}")
+        raise _error(f"{server} failed to start; its log is {folder / supervisor.LOG}")
 
 
 def _restart(user: "weakref.ref[User]") -> None:
@@ -185,7 +185,7 @@ def _make_private_folder(folder: Path) -> None:
         )
         raise _error(f"{folder.parent} {why}")
     if not stat.S_ISDIR(found.st_mode) or found.st_mode & 0o077:
-        raise _error(f"{folder.parent} is no folder that only its user can enter: remove it")
+        raise _error(f"{folder.parent} must be a folder that only its owner can access: remove it")
     folder.mkdir(mode=0o700, exist_ok=True)
 
 
@@ -196,7 +196,7 @@ def _python() -> str:
     for candidate in (*own, f"{sys.prefix}/bin/python", f"{sys.base_prefix}/bin/{name}", name, "python3"):
         if found := shutil.which(candidate):
             return found
-    raise _error("there is no python3 on the PATH, which is to look after the server")
+    raise _error("there is no python3 on the PATH, and it is needed to supervise the server")
 
 
 def _run(command: list[str]) -> None:
@@ -206,7 +206,7 @@ def _run(command: list[str]) -> None:
     try:
         process.wait(TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
-        raise _error(f"the server did not answer within {TIMEOUT_SECONDS:g} seconds") from None
+        raise _error(f"the server did not respond within {TIMEOUT_SECONDS:g} seconds") from None
     finally:
         process.kill()
         process.wait()

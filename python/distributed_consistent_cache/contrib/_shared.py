@@ -146,5 +146,5 @@ class Shared:
         if time.monotonic() >= self._next_log_at.get(kind, 0.0):
             self._next_log_at[kind] = time.monotonic() + _INTERVAL_SECONDS
             _LOG.warning(
-                "the cache goes on without an answer (%d such calls until now): %s", self.failures[kind], error
+                "a cache call failed and was skipped (%d such failures so far): %s", self.failures[kind], error
             )

@@ -34,7 +34,7 @@ _PASSWORD: Final = re.compile(r"(?<=//)([^:/@]*):[^/@]*(?=@)")
 
 
 def _on_retry(error: Exception, pauses: Iterator[float], _: int) -> float:
-    _LOG.warning("a result of a task is not stored yet, and this is tried again: %s", error)
+    _LOG.warning("a task result could not be stored, retrying: %s", error)
     return next(pauses)
 
 
@@ -56,7 +56,7 @@ class Backend(KeyValueStoreBackend):
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         if not url:
-            raise ImproperlyConfigured("say where results are kept, as in dccache+local://NAME")
+            raise ImproperlyConfigured("the result backend needs a URL, such as dccache+local://NAME")
         # With several servers, one that dies may lose the latest count. Celery then polls the results instead.
         self.implements_incr = "," not in url
         super().__init__(app, url=url, **kwargs)
@@ -92,7 +92,9 @@ class Backend(KeyValueStoreBackend):
 
     def set(self, key: str, value: str | bytes) -> None:
         if not self._call_with_retry("put", key, value, ttl=self.expires or math.inf):
-            raise BackendStoreError("what is stored there is of a clock that is ahead; nothing changed")
+            raise BackendStoreError(
+                "the stored result has a newer timestamp, from a clock that is ahead; nothing changed"
+            )
 
     def delete(self, key: str) -> None:
         self._shared.cache().remove(key)
@@ -117,7 +119,7 @@ class Backend(KeyValueStoreBackend):
     def incr(self, key: str) -> int:
         total = self._count(key, 1) - _CHORD_BASE
         if total < -_UNSENT:
-            raise ChordError("the cache has lost how many tasks of the chord are done")
+            raise ChordError("the cache has lost the chord's count of finished tasks")
         return total
 
     def _count(self, key: str, by: int) -> int:
