@@ -23,6 +23,17 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// [`Error::Closed`]; nothing was done.
     pub fn clear(&self) -> Result<(), Error> {
+        self.clear_and_count().map(drop)
+    }
+
+    /// Clears the cache and returns the number of values removed.
+    ///
+    /// Each partition counts as many values as its fullest replica had, so no key is looked at. That is exact while the
+    /// replicas agree. It is too low if they evicted different keys, and too high if one has missed a remove.
+    ///
+    /// # Errors
+    /// [`Error::Closed`]; nothing was done.
+    pub fn clear_and_count(&self) -> Result<u64, Error> {
         let changes = self.changes.lock();
         self.check_open()?;
         // Nodes that begin from now on know it.
@@ -42,7 +53,11 @@ impl<R: Runtime> Cluster<R> {
         self.routes.publish(&next);
         self.view.store(Arc::new(next));
         drop(changes);
+        let (now_ms, mut counts) = (self.runtime.now_ms(), vec![0; usize::from(before.partitions())]);
         for node in old {
+            for (partition, count) in node.live_counts(now_ms) {
+                counts[usize::from(partition)] = count.max(counts[usize::from(partition)]);
+            }
             let (bytes, waiting) = (node.bytes_held() as u64, Arc::clone(&self.bytes_to_free));
             waiting.fetch_add(bytes, Ordering::Relaxed);
             workers::beside(move || {
@@ -51,6 +66,6 @@ impl<R: Runtime> Cluster<R> {
                 waiting.fetch_sub(bytes, Ordering::Relaxed);
             });
         }
-        Ok(())
+        Ok(counts.iter().sum())
     }
 }

@@ -150,6 +150,16 @@ impl Node {
         Some(tally)
     }
 
+    /// The number of live values in each partition that the node holds. Looks at no entry except expired ones that have not
+    /// been collected yet.
+    pub fn live_counts(&self, now_ms: u64) -> Vec<(PartitionId, u64)> {
+        let mut counts: Vec<_> = self.held.iter().map(|(id, held)| (*id, held.tally.live())).collect();
+        for place in self.memory.ended(now_ms).filter_map(|at| self.place(self.memory.partition(at))) {
+            counts[place].1 -= 1;
+        }
+        counts
+    }
+
     /// Whether all that is here of a partition is noted as seen: it is not while part of an answer is awaited.
     pub fn is_all_noted(&self, partition: PartitionId) -> bool {
         self.place(partition).is_some_and(|place| !self.held[place].1.is_partial)
