@@ -13,6 +13,8 @@ pub mod observe;
 #[cfg(feature = "python")]
 mod py;
 #[cfg(feature = "fleet")]
+pub mod remote;
+#[cfg(feature = "fleet")]
 pub mod resp;
 pub mod ring;
 pub mod simulation;

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use distributed_consistent_cache::resp::Reply;
-use distributed_consistent_cache::wire::{EventLoop, SentByLoop, Server, Settings, Unreached};
+use distributed_consistent_cache::wire::{ConnectionError, EventLoop, SentByLoop, Server, Settings};
 
 use crate::servers::with_each;
 use crate::wire::{LONG, ask, commands};
@@ -43,7 +43,7 @@ fn echo(event_loop: &Arc<EventLoop>, server: &Arc<Server>, word: &[u8]) -> SentB
     event_loop.send(server, &commands(&[&[b"ECHO", word]]), PATIENCE).expect("it is up")
 }
 
-fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<Vec<u8>, Unreached> {
+fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<Vec<u8>, ConnectionError> {
     run(event_loop, sent.arrive())?;
     let mut word = Vec::new();
     sent.lend(&mut |_, reply| {
@@ -79,8 +79,8 @@ fn a_server_that_says_nothing_ends_the_wait_of_all_and_is_asked_anew() {
         answer(&event_loop, &echo(&event_loop, &server, b"there")).expect("an answer");
         real.signal(libc::SIGSTOP);
         let (one, other) = (echo(&event_loop, &server, b"one"), echo(&event_loop, &server, b"other"));
-        assert_eq!(answer(&event_loop, &one), Err(Unreached::Timeout));
-        assert_eq!(answer(&event_loop, &other), Err(Unreached::Timeout));
+        assert_eq!(answer(&event_loop, &one), Err(ConnectionError::Timeout));
+        assert_eq!(answer(&event_loop, &other), Err(ConnectionError::Timeout));
         real.signal(libc::SIGCONT);
         assert_eq!(answer(&event_loop, &echo(&event_loop, &server, b"again")).as_deref(), Ok(&b"again"[..]));
     });
@@ -95,7 +95,7 @@ fn what_had_not_left_when_the_server_hung_up_is_known_not_to_be_done() {
         let sent = echo(&event_loop, &other, b"late");
         // The end of the connection is heard of before anything is written.
         let ended = run_with(&event_loop, sent.arrive(), || event_loop.read());
-        assert!(matches!(ended, Err(Unreached::Lost(_))));
+        assert!(matches!(ended, Err(ConnectionError::Lost(_))));
         assert!(!sent.has_left());
     });
 }

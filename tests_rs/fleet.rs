@@ -3,36 +3,41 @@
 use std::time::Duration;
 
 use distributed_consistent_cache::Error;
-use distributed_consistent_cache::fleet::ask::{Answer, Ask, Carrier, Put};
-use distributed_consistent_cache::fleet::document::Document;
-use distributed_consistent_cache::fleet::read::Found;
-use distributed_consistent_cache::fleet::record::{Header, Record};
-use distributed_consistent_cache::fleet::view::State;
-use distributed_consistent_cache::fleet::write::{How, Outcome};
-use distributed_consistent_cache::fleet::{Fleet, Settings, finish};
 use distributed_consistent_cache::model::config::Quorum;
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::version::{Timestamp, Version};
-use distributed_consistent_cache::model::write::{Only, Write};
+use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, Shared, WriteOptions, WriteOutcome};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::fleet::Fleet;
+use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::member::State;
+use distributed_consistent_cache::remote::protocol::record::{Header, Record};
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, Response, Transport};
 use distributed_consistent_cache::simulation::fleet;
 use distributed_consistent_cache::simulation::fleet::direct::Direct;
 use distributed_consistent_cache::simulation::fleet::server::Memory;
-use distributed_consistent_cache::store::Refused;
+use distributed_consistent_cache::store::RejectReason;
+use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
 
 const HOUR_MS: u64 = 3_600_000;
 
-pub(crate) fn connect(servers: &Direct, copies: u8) -> Fleet<Direct> {
-    let list = Document::first(&servers.addresses(), copies, HOUR_MS).expect("valid");
-    let client = finish(Fleet::connect(servers.another(), Settings::default(), list));
-    finish(client.sync()).expect("open");
+pub(crate) fn client_of<T: Transport>(transport: T, settings: Settings, list: Topology) -> Client<Fleet<T>> {
+    Client { backend: block_on(Fleet::connect(transport, Shared::new(settings), list)) }
+}
+
+pub(crate) fn connect(servers: &Direct, copies: u8) -> Client<Fleet<Direct>> {
+    let list = Topology::first(&servers.addresses(), copies, HOUR_MS).expect("valid");
+    let client = client_of(servers.another(), Settings::default(), list);
+    block_on(client.sync()).expect("open");
     client
 }
 
 /// Two servers that both own everything, and a client.
-pub(crate) fn pair() -> (Direct, Fleet<Direct>) {
+pub(crate) fn pair() -> (Direct, Client<Fleet<Direct>>) {
     let servers = Direct::new(2);
     let client = connect(&servers, 2);
     (servers, client)
@@ -46,29 +51,34 @@ pub(crate) fn at(timestamp: u64) -> Timestamp {
     Timestamp::new(timestamp).expect("small")
 }
 
-pub(crate) fn put(client: &Fleet<Direct>, name: &str, value: &str, timestamp: u64) -> Result<Outcome, Error> {
+pub(crate) fn put(
+    client: &Client<Fleet<Direct>>,
+    name: &str,
+    value: &str,
+    timestamp: u64,
+) -> Result<WriteOutcome, Error> {
     let value = Value::new(value.as_bytes()).expect("short");
-    finish(client.write(Write::put(key(name), at(timestamp), value), &How::default()))
+    block_on(client.write(Write::put(key(name), at(timestamp), value), &WriteOptions::default()))
 }
 
-fn remove(client: &Fleet<Direct>, name: &str, timestamp: u64) -> Result<Outcome, Error> {
-    finish(client.write(Write::remove(key(name), at(timestamp)), &How::default()))
+fn remove(client: &Client<Fleet<Direct>>, name: &str, timestamp: u64) -> Result<WriteOutcome, Error> {
+    block_on(client.write(Write::remove(key(name), at(timestamp)), &WriteOptions::default()))
 }
 
 /// The value, or why there is none.
-pub(crate) fn get(client: &Fleet<Direct>, name: &str) -> Result<String, Miss> {
-    match finish(client.read(key(name))).expect("open") {
-        Found::Value(record) => Ok(String::from_utf8(record.value.into_owned()).expect("text")),
-        Found::Nothing(why) => Err(why),
+pub(crate) fn get(client: &Client<Fleet<Direct>>, name: &str) -> Result<String, Miss> {
+    match block_on(client.read(key(name))).expect("open") {
+        Lookup::Hit(record) => Ok(String::from_utf8(record.value.into_owned()).expect("text")),
+        Lookup::Miss(why) => Err(why),
     }
 }
 
 /// A second passes, and the client does what it does in the background.
-pub(crate) fn second(client: &Fleet<Direct>) {
-    finish(client.carrier().rest(1_000));
-    finish(client.beat());
-    finish(client.tend());
-    finish(client.beat());
+pub(crate) fn second(client: &Client<Fleet<Direct>>) {
+    block_on(client.backend.transport().sleep(1_000));
+    block_on(client.backend.heartbeat());
+    block_on(client.backend.repair_tick());
+    block_on(client.backend.heartbeat());
 }
 
 #[test]
@@ -91,12 +101,12 @@ fn a_server_that_missed_writes_is_not_asked_until_it_has_them() {
         servers.servers.borrow_mut()[down].is_up = false;
         assert_eq!(put(&client, "user:1", "new", 2 + 10 * down as u64).expect("taken").reached, 1);
         servers.servers.borrow_mut()[down].is_up = true;
-        let other = finish(Fleet::connect(servers.another(), Settings::default(), (*client.view().document).clone()));
-        assert_eq!(other.view().state(down as u8), State::Behind);
+        let other = client_of(servers.another(), Settings::default(), (*client.backend.view().topology).clone());
+        assert_eq!(other.backend.view().state(down as u8), State::Behind);
         assert_eq!([get(&client, "user:1"), get(&other, "user:1")], [Ok("new".to_owned()), Ok("new".to_owned())]);
         second(&client);
-        assert_eq!(client.view().state(down as u8), State::Live);
-        let copies = finish(client.explain(key("user:1"))).expect("open");
+        assert_eq!(client.backend.view().state(down as u8), State::Live);
+        let copies = block_on(client.inspect(key("user:1"))).expect("open");
         assert!(copies.iter().all(|copy| copy.held == copies[0].held), "{copies:?}");
     }
 }
@@ -110,12 +120,12 @@ fn a_server_that_forgot_what_another_missed_is_asked_beside_it() {
         put(&client, "user:1", "new", 2).expect("taken");
         servers.servers.borrow_mut()[down].is_up = true;
         servers.servers.borrow_mut()[1 - down].forget_others();
-        let other = finish(Fleet::connect(servers.another(), Settings::default(), (*client.view().document).clone()));
-        assert_eq!([down, 1 - down].map(|id| other.view().state(id as u8)), [State::Live, State::Cold]);
+        let other = client_of(servers.another(), Settings::default(), (*client.backend.view().topology).clone());
+        assert_eq!([down, 1 - down].map(|id| other.backend.view().state(id as u8)), [State::Live, State::Cold]);
         assert_eq!(get(&other, "user:1").as_deref(), Ok("new"));
         second(&client);
-        finish(other.beat());
-        assert_eq!([0, 1].map(|id| other.view().state(id)), [State::Live; 2]);
+        block_on(other.backend.heartbeat());
+        assert_eq!([0, 1].map(|id| other.backend.view().state(id)), [State::Live; 2]);
     }
 }
 
@@ -127,7 +137,7 @@ fn what_nobody_took_leaves_no_hint_and_raises() {
     assert_eq!(get(&client, "user:1"), Err(Miss::ServerDown));
     servers.servers.borrow_mut().iter_mut().for_each(|server| server.is_up = true);
     second(&client);
-    assert!(client.view().standings().iter().all(|server| server.state == State::Live));
+    assert!(client.backend.view().members().iter().all(|server| server.state == State::Live));
     assert_eq!(get(&client, "user:1"), Err(Miss::NeverSeen));
 }
 
@@ -146,7 +156,7 @@ fn a_server_that_restarts_empty_is_filled_and_one_that_comes_back_old_is_not_bel
         servers.restart(restarted, |server| server.memory = Memory::default());
         assert_eq!(get(&client, "a").as_deref(), Ok("new"));
         second(&client);
-        assert_eq!(client.view().state(restarted as u8), State::Live);
+        assert_eq!(client.backend.view().state(restarted as u8), State::Live);
         assert_eq!(servers.servers.borrow()[restarted].keys().count(), 2, "a value and a tombstone");
     }
 }
@@ -162,7 +172,7 @@ fn what_was_removed_and_forgotten_does_not_come_back_with_old_memory() {
         remove(&client, "user:1", 2).expect("taken");
         // It is away for longer than removes are remembered.
         servers.servers.borrow_mut()[0].is_up = false;
-        finish(client.carrier().rest(HOUR_MS + 1_000));
+        block_on(client.backend.transport().sleep(HOUR_MS + 1_000));
         second(&client);
         servers.restart(0, |server| server.memory = old);
         second(&client);
@@ -173,13 +183,13 @@ fn what_was_removed_and_forgotten_does_not_come_back_with_old_memory() {
 }
 
 /// What a server has of a key after these asks.
-fn left_after(asks: Vec<Ask<'static>>) -> Option<Version> {
+fn left_after(requests: Vec<Request<'static>>) -> Option<Version> {
     let servers = Direct::new(1);
     let server = &mut servers.servers.borrow_mut()[0];
-    let sweep = Ask::Sweep(vec![b"key".to_vec()]);
-    asks.into_iter().chain([sweep]).for_each(|ask| drop(server.answer(ask, 1_000_000)));
-    match server.answer(Ask::Head(b"key".into()), 1_000_000) {
-        Answer::Head(header) => header.map(|header| header.version),
+    let sweep = Request::Sweep(vec![b"key".to_vec()]);
+    requests.into_iter().chain([sweep]).for_each(|ask| drop(server.answer(ask, 1_000_000)));
+    match server.answer(Request::Head(b"key".into()), 1_000_000) {
+        Response::Head(header) => header.map(|header| header.version),
         other => panic!("{other:?}"),
     }
 }
@@ -188,11 +198,16 @@ fn left_after(asks: Vec<Ask<'static>>) -> Option<Version> {
 fn a_clear_parts_what_was_known_before_it_from_what_was_written_since() {
     let header = |timestamp, written_ms| Header::new(Version::put(at(timestamp), 7), written_ms, Form::Raw);
     let put_after = |cleared, timestamp, written_ms| {
-        Ask::Put(Put::copy(b"key".into(), Record::without_value(header(timestamp, written_ms)), None, cleared))
+        Request::Put(PutRequest::copy(
+            b"key".into(),
+            Record::without_value(header(timestamp, written_ms)),
+            None,
+            cleared,
+        ))
     };
     let put = |timestamp, written_ms| put_after(None, timestamp, written_ms);
-    let clear = |written_ms| Ask::Clear(Header::clear(at(0), written_ms));
-    let forget = |timestamp, written_ms| Ask::Forget(b"key".into(), header(timestamp, written_ms));
+    let clear = |written_ms| Request::Clear(Header::clear(at(0), written_ms));
+    let forget = |timestamp, written_ms| Request::Forget(b"key".into(), header(timestamp, written_ms));
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 10)]), Some(header(1, 0).version));
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 22)]), None);
     // The server missed the clear, and hears of it with the first write that was made after it.
@@ -209,14 +224,14 @@ fn all_clients_have_conditions_decided_by_one_server() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
     for restarted in [0, 1] {
-        finish(client.carrier().rest(2_000));
+        block_on(client.backend.transport().sleep(2_000));
         servers.restart(restarted, |server| server.memory = Memory::default());
-        finish(other.beat());
+        block_on(other.backend.heartbeat());
         second(&client);
-        assert_eq!(client.view().state(restarted as u8), State::Live);
+        assert_eq!(client.backend.view().state(restarted as u8), State::Live);
         // Only one of them has heard that it is whole again.
-        assert_eq!(other.view().state(restarted as u8), State::Cold);
-        let deciders = [&client, &other].map(|client| client.view().decider([0, 1].into_iter()));
+        assert_eq!(other.backend.view().state(restarted as u8), State::Cold);
+        let deciders = [&client, &other].map(|client| client.backend.view().decider([0, 1].into_iter()));
         assert_eq!(deciders, [Some(1 - restarted as u8); 2]);
     }
 }
@@ -229,17 +244,17 @@ fn a_server_that_is_emptied_again_or_was_away_while_it_was_filled_is_filled_agai
         servers.servers.borrow_mut()[0].memory = Memory::default();
         second(&client);
         second(&client);
-        assert_eq!(client.view().state(0), State::Live);
+        assert_eq!(client.backend.view().state(0), State::Live);
     }
     servers.restart(0, |server| server.memory = Memory::default());
-    finish(client.beat());
+    block_on(client.backend.heartbeat());
     servers.leave_after(0, 3);
-    finish(client.tend());
-    assert_ne!(client.view().state(0), State::Live, "it has gone in the middle of it");
+    block_on(client.backend.repair_tick());
+    assert_ne!(client.backend.view().state(0), State::Live, "it has gone in the middle of it");
     servers.servers.borrow_mut()[0].is_up = true;
     second(&client);
     second(&client);
-    assert_eq!(client.view().state(0), State::Live);
+    assert_eq!(client.backend.view().state(0), State::Live);
 }
 
 #[test]
@@ -248,12 +263,12 @@ fn what_a_server_missed_is_brought_though_another_lost_count_of_it() {
     servers.servers.borrow_mut()[0].is_up = false;
     put(&client, "user:1", "Ada", 1).expect("taken");
     servers.servers.borrow_mut()[0].is_up = true;
-    finish(client.beat());
+    block_on(client.backend.heartbeat());
     servers.servers.borrow_mut()[1].lose_count();
-    finish(client.tend());
+    block_on(client.backend.repair_tick());
     second(&client);
     second(&client);
-    assert_eq!([0, 1].map(|id| client.view().state(id)), [State::Live; 2]);
+    assert_eq!([0, 1].map(|id| client.backend.view().state(id)), [State::Live; 2]);
 }
 
 #[test]
@@ -277,15 +292,16 @@ fn keys_are_handed_over_when_servers_join_and_leave() {
     let names: Vec<String> = (0..40).map(|number| format!("user:{number}")).collect();
     assert!(names.iter().all(|name| put(&client, name, name, 1).expect("taken").newest));
     servers.add();
-    finish(client.add_server("sim:2", 1)).expect("most agree");
-    finish(client.remove_server(0)).expect("most agree");
+    block_on(client.backend.add_server("sim:2", 1)).expect("most agree");
+    block_on(client.backend.remove_server(0)).expect("most agree");
     // The other has not heard of it, and then it has.
     assert!(names.iter().all(|name| get(&other, name).as_ref() == Ok(name)));
-    assert!(finish(client.sync()).expect("open").complete);
+    assert!(block_on(client.sync()).expect("open").complete);
     second(&other);
     for client in [&client, &other] {
         assert!(names.iter().all(|name| get(client, name).as_ref() == Ok(name)));
-        let members: Vec<u8> = client.view().document.members.iter().map(|member| member.seat.id).collect();
+        let members: Vec<u8> =
+            client.backend.view().topology.members.iter().map(|member| member.member_id.id).collect();
         assert_eq!(members, [1, 2]);
     }
 }
@@ -294,16 +310,18 @@ fn keys_are_handed_over_when_servers_join_and_leave() {
 fn only_one_of_two_adds_wins_and_a_touch_changes_the_end() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
-    let add = |client: &Fleet<Direct>, value: &str| {
-        let write = Write::put(key("lock"), client.stamp(), Value::new(value.as_bytes()).expect("short"));
-        finish(client.write(write.only(Only::IfAbsent).by_clock(true), &How::default())).expect("taken").newest
+    let add = |client: &Client<Fleet<Direct>>, value: &str| {
+        let write = Write::put(key("lock"), client.backend.stamp(), Value::new(value.as_bytes()).expect("short"));
+        block_on(client.write(write.only(Condition::IfAbsent).by_clock(true), &WriteOptions::default()))
+            .expect("taken")
+            .newest
     };
     assert_eq!((add(&client, "mine"), add(&other, "theirs")), (true, false));
     assert_eq!(get(&other, "lock").as_deref(), Ok("mine"));
-    let soon = Lifetime::new(client.now_ms(), Some(Duration::from_millis(500)));
-    assert_eq!(finish(client.touch(key("lock"), soon)), Ok(true));
+    let soon = Lifetime::new(client.backend.now_ms(), Some(Duration::from_millis(500)));
+    assert_eq!(block_on(client.touch(key("lock"), soon)), Ok(true));
     assert_eq!(get(&other, "lock").as_deref(), Ok("mine"));
-    finish(client.carrier().rest(600));
+    block_on(client.backend.transport().sleep(600));
     assert_eq!(get(&other, "lock"), Err(Miss::Expired));
     assert!(add(&other, "theirs"));
 }
@@ -313,13 +331,13 @@ fn a_forked_child_wants_a_lease_under_a_name_of_its_own() {
     let (_, client) = pair();
     assert!(put(&client, "key", "value", 1).expect("taken").newest);
     let compares = || {
-        let before = client.counts().report(0.0).compared;
-        finish(client.carrier().rest(1_000));
-        finish(client.tend());
-        client.counts().report(0.0).compared > before
+        let before = client.backend.shared().counts.report().compared;
+        block_on(client.backend.transport().sleep(1_000));
+        block_on(client.backend.repair_tick());
+        client.backend.shared().counts.report().compared > before
     };
     assert!(compares() && compares());
-    client.in_child();
+    client.backend.in_child();
     assert!(!compares(), "the parent has it");
 }
 
@@ -327,14 +345,14 @@ fn a_forked_child_wants_a_lease_under_a_name_of_its_own() {
 fn one_process_computes_what_many_miss_and_what_it_put_is_seen() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
-    let lease = |of: &Fleet<Direct>, holder, ms| finish(of.lease_fill(key("row"), holder, ms)).expect("open");
+    let lease = |of: &Client<Fleet<Direct>>, holder, ms| block_on(of.lease_fill(key("row"), holder, ms)).expect("open");
     assert_eq!((lease(&client, 1, 500), lease(&other, 2, 500)), ((true, None), (false, None)));
     assert!(put(&client, "row", "value", 1).expect("taken").newest);
     assert_eq!(lease(&client, 1, 0), (true, Some(None)));
     assert_eq!(lease(&other, 2, 500), (true, Some(None)));
     assert!(!lease(&client, 1, 500).0);
     // Who had it died.
-    finish(client.carrier().rest(600));
+    block_on(client.backend.transport().sleep(600));
     assert!(lease(&client, 1, 500).0);
 }
 
@@ -343,17 +361,21 @@ fn all_keys_are_found_and_cleared_and_what_is_put_afterwards_counts() {
     let (_, client) = pair();
     assert!((1..=9).all(|number| put(&client, &format!("user:{number}"), "value", number).expect("taken").newest));
     let mut found = 0;
-    finish(client.keys(async |live| {
+    block_on(client.keys(async |live| {
         found += live.len();
         Ok(())
     }))
     .expect("open");
-    assert_eq!((found, finish(client.clear())), (9, Ok(())));
+    assert_eq!((found, block_on(client.clear())), (9, Ok(())));
     assert_eq!(get(&client, "user:9"), Err(Miss::NeverSeen));
     assert!(put(&client, "user:9", "again", 1).expect("taken").newest, "whatever its timestamp");
     assert_eq!(get(&client, "user:9").as_deref(), Ok("again"));
-    assert_eq!((finish(client.clear()), get(&client, "user:9")), (Ok(()), Err(Miss::NeverSeen)), "at the same moment");
-    client.close();
+    assert_eq!(
+        (block_on(client.clear()), get(&client, "user:9")),
+        (Ok(()), Err(Miss::NeverSeen)),
+        "at the same moment"
+    );
+    client.backend.shared().close();
     assert_eq!(put(&client, "user:9", "late", 11), Err(Error::Closed));
 }
 
@@ -364,7 +386,7 @@ fn a_clear_is_heard_of_by_a_server_that_was_down_and_by_a_client_that_was_not_to
         let other = connect(&servers, 2);
         put(&client, "user:1", "old", 7).expect("taken");
         servers.servers.borrow_mut()[down].is_up = false;
-        finish(client.clear()).expect("one is up");
+        block_on(client.clear()).expect("one is up");
         servers.servers.borrow_mut()[down].is_up = true;
         // It has not heard of the clear, and neither has one of the servers: what it puts is there all the same.
         assert!(put(&other, "user:2", "new", 3).expect("taken").newest);
@@ -379,10 +401,10 @@ fn a_clear_is_heard_of_by_a_server_that_was_down_and_by_a_client_that_was_not_to
         for client in [&client, &other, &connect(&servers, 2)] {
             assert_eq!((get(client, "user:1"), get(client, "user:2").as_deref()), (Err(Miss::NeverSeen), Ok("new")));
         }
-        finish(other.sync()).expect("open");
+        block_on(other.sync()).expect("open");
         assert_eq!(get(&other, "user:1"), Err(Miss::NeverSeen));
         let mut keys = Vec::new();
-        let list = finish(client.keys(async |live| {
+        let list = block_on(client.keys(async |live| {
             keys.extend(live.iter().map(|(key, _)| key.bytes().to_vec()));
             Ok(())
         }));
@@ -393,18 +415,22 @@ fn a_clear_is_heard_of_by_a_server_that_was_down_and_by_a_client_that_was_not_to
 #[test]
 fn what_a_clock_decided_before_a_clear_is_late_and_a_write_without_a_timestamp_is_not() {
     let (servers, client) = pair();
-    let (other, before) = (connect(&servers, 2), client.stamp());
-    finish(client.clear()).expect("taken");
+    let (other, before) = (connect(&servers, 2), client.backend.stamp());
+    block_on(client.clear()).expect("taken");
     for client in [&client, &other] {
         assert!(!put(client, "report", "made of what was there before", before.get()).expect("answered").newest);
-        assert!(matches!(finish(client.why_refused(key("now"), before, true)), Refused::ByClockAhead(_)));
-        assert!(put(client, "now", "value", client.stamp().get()).is_ok());
+        assert!(matches!(block_on(client.why_refused(key("now"), before, true)), RejectReason::ByClockAhead(_)));
+        assert!(put(client, "now", "value", client.backend.stamp().get()).is_ok());
         assert_eq!(get(client, "now").as_deref(), Ok("value"), "its stamp was old, not the write");
     }
     assert_eq!(get(&client, "report"), Err(Miss::NeverSeen));
     // A snapshot is a copy: what is in it was written when it was.
     let write = Write::put(key("restored"), before, Value::new(b"value").expect("short"));
-    assert!(finish(client.write(write, &How { as_copy: true, ..How::default() })).expect("taken").newest);
+    assert!(
+        block_on(client.write(write, &WriteOptions { as_copy: true, ..WriteOptions::default() }))
+            .expect("taken")
+            .newest
+    );
     assert_eq!(get(&other, "restored").as_deref(), Ok("value"));
 }
 
@@ -413,15 +439,15 @@ fn a_server_that_missed_a_clear_takes_a_lower_timestamp_after_it_and_keeps_that(
     for down in 0..2 {
         let (servers, client) = pair();
         put(&client, "user:1", "cleared", 7).expect("taken");
-        let Ok(Found::Value(cleared)) = finish(client.read(key("user:1"))) else { panic!("it was put") };
+        let Ok(Lookup::Hit(cleared)) = block_on(client.read(key("user:1"))) else { panic!("it was put") };
         let before = servers.servers.borrow()[down].memory.clone();
-        finish(client.clear()).expect("taken");
+        block_on(client.clear()).expect("taken");
         servers.servers.borrow_mut()[down].memory = before;
         assert_eq!(put(&client, "user:1", "new", 3).expect("taken").reached, 2);
         // The repair of a process that has not heard of the clear arrives late.
-        let late = Ask::Put(Put::copy(b"user:1".into(), cleared, None, None));
-        servers.servers.borrow_mut()[down].answer(late, client.carrier().now_us());
-        finish(client.sync()).expect("open");
+        let late = Request::Put(PutRequest::copy(b"user:1".into(), cleared, None, None));
+        servers.servers.borrow_mut()[down].answer(late, client.backend.transport().now_us());
+        block_on(client.sync()).expect("open");
         assert_eq!(get(&client, "user:1").as_deref(), Ok("new"));
     }
 }
@@ -430,53 +456,53 @@ fn a_server_that_missed_a_clear_takes_a_lower_timestamp_after_it_and_keeps_that(
 fn a_stamp_that_is_ahead_of_all_owners_is_refused_and_one_slow_clock_refuses_nothing() {
     let (servers, client) = pair();
     let set = |server: usize, ahead_us| servers.servers.borrow_mut()[server].ahead_us = ahead_us;
-    let write = |client: &Fleet<Direct>, name: &str, only| {
-        let write = Write::put(key(name), client.stamp(), Value::new(b"Ada").expect("short"));
-        finish(client.write(write.only(only).by_clock(true), &How::default())).map(|outcome| outcome.reached)
+    let write = |client: &Client<Fleet<Direct>>, name: &str, only| {
+        let write = Write::put(key(name), client.backend.stamp(), Value::new(b"Ada").expect("short"));
+        block_on(client.write(write.only(only).by_clock(true), &WriteOptions::default())).map(|outcome| outcome.reached)
     };
     (0..2).for_each(|server| set(server, 60_000_000));
     second(&client);
     // Clocks are set back, and no beat has told of it yet.
     set(0, 0);
-    assert_eq!(write(&client, "user:1", Only::Always), Ok(2), "what one took, both have at once");
+    assert_eq!(write(&client, "user:1", Condition::Always), Ok(2), "what one took, both have at once");
     set(1, 0);
-    assert!(matches!(write(&client, "user:2", Only::Always), Err(Error::Server { .. })));
-    assert!(matches!(finish(client.remove_by_clock(key("user:2"), None)), Err(Error::Server { .. })));
-    assert_eq!(put(&client, "user:3", "of the user", client.stamp().get()).expect("taken").reached, 2);
+    assert!(matches!(write(&client, "user:2", Condition::Always), Err(Error::Server { .. })));
+    assert!(matches!(block_on(client.remove_by_clock(key("user:2"), None)), Err(Error::Server { .. })));
+    assert_eq!(put(&client, "user:3", "of the user", client.backend.stamp().get()).expect("taken").reached, 2);
 
     // One of three is known to be slow, and decides.
     let servers = Direct::new(3);
     servers.servers.borrow_mut()[1..].iter_mut().for_each(|server| server.ahead_us = 60_000_000);
-    assert_eq!(write(&connect(&servers, 3), "user:1", Only::IfAbsent), Ok(3));
+    assert_eq!(write(&connect(&servers, 3), "user:1", Condition::IfAbsent), Ok(3));
 }
 
 #[test]
 fn what_a_clock_stamped_before_it_was_set_back_is_sent_nowhere_and_is_to_be_made_again() {
     let (servers, client) = pair();
-    let wrong = at(client.stamp().get() + HOUR_MS * 1000);
+    let wrong = at(client.backend.stamp().get() + HOUR_MS * 1000);
     let write = Write::put(key("user:1"), wrong, Value::new(b"Ada").expect("short")).by_clock(true);
-    assert!(!finish(client.write(write, &How::default())).expect("no server is to blame").newest);
-    assert_eq!(finish(client.why_refused(write.key, wrong, true)), Refused::ByClockAhead(Duration::ZERO));
+    assert!(!block_on(client.write(write, &WriteOptions::default())).expect("no server is to blame").newest);
+    assert_eq!(block_on(client.why_refused(write.key, wrong, true)), RejectReason::ByClockAhead(Duration::ZERO));
     assert!(servers.servers.borrow().iter().all(|server| server.keys().next().is_none()));
 }
 
 #[test]
 fn a_clear_that_only_a_server_took_that_leaves_is_not_acknowledged() {
     let (servers, client) = pair();
-    finish(client.remove_server(1)).expect("both agree");
+    block_on(client.backend.remove_server(1)).expect("both agree");
     servers.servers.borrow_mut()[0].is_up = false;
-    assert_eq!(finish(client.clear()), Err(Error::Quorum { required: 1, reached: 0 }));
+    assert_eq!(block_on(client.clear()), Err(Error::Quorum { required: 1, reached: 0 }));
 }
 
 #[test]
 fn a_touch_does_not_bring_back_what_was_cleared_and_the_memory_is_given_back() {
     let (servers, client) = pair();
     put(&client, "user:1", "old", 7).expect("taken");
-    let record = finish(client.header(key("user:1"))).expect("open").expect("there");
-    finish(client.clear()).expect("taken");
-    let how = How { since_ms: Some(record.written_ms), ..How::default() };
+    let record = block_on(client.header(key("user:1"))).expect("open").expect("there");
+    block_on(client.clear()).expect("taken");
+    let options = WriteOptions { since_ms: Some(record.written_ms), ..WriteOptions::default() };
     let write = Write::put(key("user:1"), at(7), Value::new(b"old").expect("short"));
-    assert!(!finish(client.write(write, &how)).expect("answered").newest);
+    assert!(!block_on(client.write(write, &options)).expect("answered").newest);
     assert_eq!(get(&client, "user:1"), Err(Miss::NeverSeen));
     (0..6).for_each(|_| second(&client));
     assert!(servers.servers.borrow().iter().all(|server| server.keys().next().is_none()));
@@ -486,7 +512,7 @@ fn a_touch_does_not_bring_back_what_was_cleared_and_the_memory_is_given_back() {
 fn a_remove_by_the_clock_shuts_out_no_later_version_of_the_users() {
     let (_, client) = pair();
     put(&client, "user:1", "version 7", 7).expect("taken");
-    assert!(finish(client.remove_by_clock(key("user:1"), None)).expect("taken").newest);
+    assert!(block_on(client.remove_by_clock(key("user:1"), None)).expect("taken").newest);
     assert_eq!(get(&client, "user:1"), Err(Miss::Removed));
     assert!(put(&client, "user:1", "version 8", 8).expect("taken").newest);
 }
@@ -497,10 +523,10 @@ fn a_quorum_is_asked_for_by_every_verb_and_all_are_those_that_can_be_reached() {
     put(&client, "user:1", "Ada", 7).expect("taken");
     servers.servers.borrow_mut()[0].is_up = false;
     let too_few = Error::Quorum { required: 2, reached: 1 };
-    let read = |quorum| finish(client.read_by(&[key("user:1")], Some(quorum))).expect("open").remove(0);
+    let read = |quorum| block_on(client.read_many(&[key("user:1")], Some(quorum))).expect("open").remove(0);
     assert_eq!(read(Quorum::Count(2)), Err(too_few.clone()));
-    assert!(matches!(read(Quorum::All), Ok(Found::Value(_))));
-    let remove = |quorum| finish(client.remove_by_clock(key("user:1"), Some(quorum))).map(|outcome| outcome.newest);
+    assert!(matches!(read(Quorum::All), Ok(Lookup::Hit(_))));
+    let remove = |quorum| block_on(client.remove_by_clock(key("user:1"), Some(quorum))).map(|outcome| outcome.newest);
     assert_eq!([Quorum::Count(2), Quorum::All].map(remove), [Err(too_few), Ok(true)]);
 }
 

@@ -2,23 +2,24 @@
 
 use std::time::Duration;
 
-use distributed_consistent_cache::Error;
-use distributed_consistent_cache::fleet::ask::{Ask, Carrier, Errand};
-use distributed_consistent_cache::fleet::record::Header;
-use distributed_consistent_cache::fleet::view::State;
-use distributed_consistent_cache::fleet::write::How;
-use distributed_consistent_cache::fleet::{Fleet, Settings, finish};
 use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::Write;
-use distributed_consistent_cache::near;
+use distributed_consistent_cache::remote::backend::{Backend, Settings, WriteOptions};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::fleet::Fleet;
+use distributed_consistent_cache::remote::protocol::member::State;
+use distributed_consistent_cache::remote::protocol::record::Header;
+use distributed_consistent_cache::remote::protocol::request::{LeaseKind, Request, Transport};
 use distributed_consistent_cache::simulation::fleet::direct::Direct;
 use distributed_consistent_cache::simulation::fleet::server::Memory;
+use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::{Error, near};
 
-use crate::fleet::{at, connect, get, key, pair, put, second};
+use crate::fleet::{at, client_of, connect, get, key, pair, put, second};
 
 /// A pair that has "old" under "key", twice: each of its servers is once the one that something happens to.
-fn either() -> impl Iterator<Item = (Direct, Fleet<Direct>, usize)> {
+fn either() -> impl Iterator<Item = (Direct, Client<Fleet<Direct>>, usize)> {
     (0..2).map(|server| {
         let (servers, client) = pair();
         put(&client, "key", "old", 5).expect("taken");
@@ -34,7 +35,7 @@ fn while_down<T>(servers: &Direct, server: usize, run: impl FnOnce() -> T) -> T 
 }
 
 /// No client hears of it.
-fn tell(servers: &Direct, server: usize, ask: Ask<'static>) {
+fn tell(servers: &Direct, server: usize, ask: Request<'static>) {
     servers.servers.borrow_mut()[server].answer(ask, servers.now_us());
 }
 
@@ -43,14 +44,14 @@ fn held(servers: &Direct, server: usize) -> Option<Header> {
 }
 
 fn evict(servers: &Direct, server: usize) {
-    tell(servers, server, Ask::Forget(b"key".into(), held(servers, server).expect("it is there")));
+    tell(servers, server, Request::Forget(b"key".into(), held(servers, server).expect("it is there")));
 }
 
 #[test]
 fn a_beat_tells_a_server_of_the_clear_that_it_missed() {
     for (servers, client, down) in either() {
-        while_down(&servers, down, || finish(client.clear())).expect("one is up");
-        finish(client.beat());
+        while_down(&servers, down, || block_on(client.clear())).expect("one is up");
+        block_on(client.backend.heartbeat());
         assert!(servers.servers.borrow()[down].cleared.is_some());
     }
 }
@@ -58,13 +59,15 @@ fn a_beat_tells_a_server_of_the_clear_that_it_missed() {
 #[test]
 fn the_hint_of_a_cleared_remove_does_not_hide_what_was_put_since() {
     for (servers, client, down) in either() {
-        while_down(&servers, down, || finish(client.write(Write::remove(key("key"), at(9)), &How::default())))
-            .expect("one is up");
-        finish(client.beat());
-        finish(client.clear()).expect("taken");
+        while_down(&servers, down, || {
+            block_on(client.write(Write::remove(key("key"), at(9)), &WriteOptions::default()))
+        })
+        .expect("one is up");
+        block_on(client.backend.heartbeat());
+        block_on(client.clear()).expect("taken");
         put(&client, "key", "new", 1).expect("taken");
         evict(&servers, down);
-        finish(client.repair(false));
+        block_on(client.backend.repair(false));
         assert_eq!([0, 1].map(|server| held(&servers, server).map(|held| held.version.timestamp)), [Some(at(1)); 2]);
     }
 }
@@ -73,9 +76,10 @@ fn the_hint_of_a_cleared_remove_does_not_hide_what_was_put_since() {
 fn a_touch_that_read_before_it_heard_of_a_clear_brings_nothing_back() {
     for (servers, client, cleared) in either() {
         evict(&servers, cleared);
-        tell(&servers, cleared, Ask::Clear(Header::clear(at(0), client.now_ms() + 1)));
-        finish(servers.rest(10));
-        finish(client.touch(key("key"), Lifetime::new(client.now_ms(), Some(Duration::from_secs(60))))).expect("open");
+        tell(&servers, cleared, Request::Clear(Header::clear(at(0), client.backend.now_ms() + 1)));
+        block_on(servers.sleep(10));
+        block_on(client.touch(key("key"), Lifetime::new(client.backend.now_ms(), Some(Duration::from_secs(60)))))
+            .expect("open");
         second(&client);
         assert!(get(&client, "key").is_err());
     }
@@ -84,10 +88,10 @@ fn a_touch_that_read_before_it_heard_of_a_clear_brings_nothing_back() {
 #[test]
 fn a_value_that_has_just_expired_refuses_an_older_put() {
     let (servers, client) = pair();
-    let lifetime = Lifetime::new(client.now_ms(), Some(Duration::from_millis(100)));
+    let lifetime = Lifetime::new(client.backend.now_ms(), Some(Duration::from_millis(100)));
     let write = Write::put_expiring(key("key"), at(5), Value::new(b"new").expect("short"), lifetime);
-    finish(client.write(write, &How::default())).expect("taken");
-    finish(servers.rest(500));
+    block_on(client.write(write, &WriteOptions::default())).expect("taken");
+    block_on(servers.sleep(500));
     assert!(!put(&client, "key", "old", 4).expect("answered").newest);
 }
 
@@ -96,22 +100,22 @@ fn a_minority_of_servers_does_not_change_the_ring() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);
     servers.add();
-    let added = while_down(&servers, 1, || while_down(&servers, 2, || finish(client.add_server("sim:3", 1))));
+    let added = while_down(&servers, 1, || while_down(&servers, 2, || block_on(client.backend.add_server("sim:3", 1))));
     assert!(matches!(added, Err(Error::Quorum { required: 2, reached: 1 })), "{added:?}");
     second(&client);
-    assert_eq!(client.view().document.members.len(), 3);
+    assert_eq!(client.backend.view().topology.members.len(), 3);
 }
 
 #[test]
 fn the_ring_is_not_changed_while_one_server_says_that_it_is_anothers_turn() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);
-    tell(&servers, 1, Ask::Lease { errand: Errand::Change, holder: u64::MAX, ms: 60_000 });
-    assert!(finish(client.remove_server(0)).is_err());
+    tell(&servers, 1, Request::Lease { kind: LeaseKind::Change, holder: u64::MAX, ms: 60_000 });
+    assert!(block_on(client.backend.remove_server(0)).is_err());
     servers.add();
-    assert!(finish(client.add_server("sim:3", 1)).is_err());
-    finish(servers.rest(60_000));
-    assert_eq!(finish(client.add_server("sim:3", 1)), Ok(()));
+    assert!(block_on(client.backend.add_server("sim:3", 1)).is_err());
+    block_on(servers.sleep(60_000));
+    assert_eq!(block_on(client.backend.add_server("sim:3", 1)), Ok(()));
 }
 
 #[test]
@@ -119,10 +123,10 @@ fn a_process_that_slept_asks_the_servers_that_joined_meanwhile_before_it_reads()
     let servers = Direct::new(1);
     let (client, sleeper) = (connect(&servers, 1), connect(&servers, 1));
     servers.add();
-    finish(client.add_server("sim:1", 1)).expect("all agree");
-    assert!(finish(client.sync()).expect("open").complete);
+    block_on(client.backend.add_server("sim:1", 1)).expect("all agree");
+    assert!(block_on(client.sync()).expect("open").complete);
     assert!(get(&sleeper, "key").is_err());
-    assert_eq!(sleeper.view().state(1), State::Live);
+    assert_eq!(sleeper.backend.view().state(1), State::Live);
 }
 
 #[test]
@@ -130,7 +134,7 @@ fn a_process_that_slept_hears_first_which_server_missed_writes() {
     for (servers, client, down) in either() {
         let sleeper = connect(&servers, 2);
         while_down(&servers, down, || put(&client, "key", "new", 6)).expect("one is up");
-        finish(servers.rest(2_000));
+        block_on(servers.sleep(2_000));
         assert_eq!(get(&sleeper, "key").as_deref(), Ok("new"));
     }
 }
@@ -142,7 +146,7 @@ fn a_server_that_restarts_with_old_memory_is_not_believed_before_a_beat_or_after
         put(&client, "key", "new", 6).expect("taken");
         servers.restart(restarted, |server| server.memory = old);
         assert_eq!(get(&client, "key").as_deref(), Ok("new"));
-        finish(client.beat());
+        block_on(client.backend.heartbeat());
         assert_eq!(get(&client, "key").as_deref(), Ok("new"));
         evict(&servers, 1 - restarted);
         assert!(get(&client, "key").is_err(), "a miss, and not what only the cold one has");
@@ -154,11 +158,11 @@ fn a_hint_stays_until_its_server_has_the_write() {
     for messages in 0..6 {
         for (servers, client, down) in either() {
             while_down(&servers, down, || put(&client, "key", "new", 6)).expect("one is up");
-            finish(client.beat());
+            block_on(client.backend.heartbeat());
             servers.leave_after(down, messages);
-            finish(client.repair(false));
+            block_on(client.backend.repair(false));
             servers.leave_after(down, u64::MAX);
-            finish(client.beat());
+            block_on(client.backend.heartbeat());
             assert_eq!(get(&client, "key").as_deref(), Ok("new"), "it left after {messages} messages");
         }
     }
@@ -169,7 +173,7 @@ fn a_server_stays_cold_while_it_cannot_be_compared_with_another() {
     for (servers, client, emptied) in either() {
         servers.restart(emptied, |server| server.memory = Memory::default());
         while_down(&servers, 1 - emptied, || second(&client));
-        assert_eq!(client.view().state(emptied as u8), State::Cold);
+        assert_eq!(client.backend.view().state(emptied as u8), State::Cold);
     }
 }
 
@@ -190,12 +194,12 @@ fn the_next_ring_counts_only_when_all_keys_are_handed_over_and_all_clients_know_
     let names: Vec<String> = (0..40).map(|number| format!("user:{number}")).collect();
     assert!(names.iter().all(|name| put(&client, name, "old", 1).is_ok()));
     servers.add();
-    finish(client.add_server("sim:1", 1)).expect("all agree");
+    block_on(client.backend.add_server("sim:1", 1)).expect("all agree");
     servers.servers.borrow_mut()[1].is_full = true;
     second(&client);
-    assert!(client.view().document.is_moving(), "the new one has taken nothing");
+    assert!(client.backend.view().topology.is_moving(), "the new one has taken nothing");
     servers.servers.borrow_mut()[1].is_full = false;
-    assert!(finish(client.sync()).expect("open").complete);
+    assert!(block_on(client.sync()).expect("open").complete);
     assert!(names.iter().all(|name| put(&other, name, "new", 2).is_ok()));
     assert!(names.iter().all(|name| get(&client, name).as_deref() == Ok("new")));
 }
@@ -207,18 +211,18 @@ fn an_answer_by_an_earlier_connection_does_not_count_though_a_beat_has_overtaken
     let earlier = link();
     servers.restart(0, |_| {});
     second(&client);
-    assert_eq!([earlier, link()].map(|link| client.view().state_on(0, link)), [State::Unheard, State::Live]);
+    assert_eq!([earlier, link()].map(|link| client.backend.view().state_on(0, link)), [State::Unheard, State::Live]);
 }
 
 #[test]
 fn what_is_near_is_an_answer_for_half_as_long_while_a_server_is_behind() {
     let (servers, client) = pair();
     let near = Some(near::Settings { bytes: 1 << 20, ttl: None, staleness: Duration::from_secs(4) });
-    let document = (*client.view().document).clone();
-    let reader = finish(Fleet::connect(servers.another(), Settings { near, ..Settings::default() }, document));
+    let topology = (*client.backend.view().topology).clone();
+    let reader = client_of(servers.another(), Settings { near, ..Settings::default() }, topology);
     let is_trusted_for_three_seconds = || {
-        finish(reader.beat());
-        reader.trust_near(|_| Some(servers.now_us()));
+        block_on(reader.backend.heartbeat());
+        reader.backend.trust_near(|_| Some(servers.now_us()));
         reader.near().expect("it has one").is_trusted(servers.now_us() + 3_000_000)
     };
     assert!(is_trusted_for_three_seconds());

@@ -6,32 +6,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use distributed_consistent_cache::embedded::runtime::simulated::Chance;
-use distributed_consistent_cache::fleet::ask::{Answer, Ask, Carrier, Errand, Exchange, Put, Subject, Unanswered};
-use distributed_consistent_cache::fleet::document::{Document, Seat};
-use distributed_consistent_cache::fleet::over_wire::OverWire;
-use distributed_consistent_cache::fleet::read::Found;
-use distributed_consistent_cache::fleet::record::{Header, Record};
-use distributed_consistent_cache::fleet::servers::Options;
-use distributed_consistent_cache::fleet::view::State;
-use distributed_consistent_cache::fleet::write::How;
-use distributed_consistent_cache::fleet::{Fleet, Settings, finish};
 use distributed_consistent_cache::model::hash::KeyPrint;
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::version::{Timestamp, Version};
-use distributed_consistent_cache::model::write::{Only, Write};
+use distributed_consistent_cache::model::write::{Condition, Write};
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, WriteOptions};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::connect::Options;
+use distributed_consistent_cache::remote::fleet::Fleet;
+use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
+use distributed_consistent_cache::remote::protocol::record::{Header, Record};
+use distributed_consistent_cache::remote::protocol::request::{
+    LeaseKind, PutRequest, Request, Response, ServerBatch, Subject, Transport, TransportError,
+};
+use distributed_consistent_cache::remote::transport::RespTransport;
 use distributed_consistent_cache::simulation::fleet::direct::Direct;
-use distributed_consistent_cache::wire;
-use distributed_consistent_cache::{Cache, Config};
+use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::{Cache, Config, wire};
 
+use crate::fleet::client_of;
 use crate::servers::{RealServer, programs, with_each};
 
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-fn carrier(urls: &[String]) -> OverWire {
+fn transport(urls: &[String]) -> RespTransport {
     let named = urls.iter().map(|url| url.parse().expect("a URL")).collect();
-    OverWire::new(named, "shop:", TIMEOUT, wire::Settings::default())
+    RespTransport::new(named, "shop:", TIMEOUT, wire::Settings::default())
 }
 
 /// Versions that nearly tie, around the numbers at which a server's arithmetic would go wrong.
@@ -46,46 +49,46 @@ fn version(chance: &mut Chance) -> Version {
     Version::put(timestamp, [0, 1, 1 << 31, 1 << 32, 1 << 47, u64::MAX][chance.below(6) as usize]).with_expiry(lifetime)
 }
 
-fn ask(chance: &mut Chance) -> Ask<'static> {
-    let seat = Seat { id: 1 + chance.below(2) as u8, since: 1 };
+fn ask(chance: &mut Chance) -> Request<'static> {
+    let member_id = MemberId { id: 1 + chance.below(2) as u8, since: 1 };
     let names: [&[u8]; 5] = [b"a", b"b", b"", b"~c", b"\0\xFF"];
     let key = names[chance.below(5) as usize].to_vec();
     let header = Header::new(version(chance), chance.below(1 << 48), Form::of(chance.below(3) as u16));
     match chance.below(14) {
-        0 => Ask::Read(key.into()),
-        1 => Ask::Head(key.into()),
-        2 => Ask::Forget(key.into(), header),
-        3 => Ask::Beat(Arc::new([Seat { id: 1, since: 1 }, Seat { id: 2, since: 1 }])),
-        4 => Ask::Brought(seat, vec![(key, header)]),
-        5 => Ask::Begin(
-            if chance.permille(500) { Subject::Own(1, seat) } else { Subject::Other(seat) },
+        0 => Request::Read(key.into()),
+        1 => Request::Head(key.into()),
+        2 => Request::Forget(key.into(), header),
+        3 => Request::Heartbeat(Arc::new([MemberId { id: 1, since: 1 }, MemberId { id: 2, since: 1 }])),
+        4 => Request::Brought(member_id, vec![(key, header)]),
+        5 => Request::Begin(
+            if chance.permille(500) { Subject::Own(1, member_id) } else { Subject::Other(member_id) },
             chance.below(2) + 1,
         ),
-        6 => Ask::End(
-            if chance.permille(500) { Subject::Own(1, seat) } else { Subject::Other(seat) },
+        6 => Request::End(
+            if chance.permille(500) { Subject::Own(1, member_id) } else { Subject::Other(member_id) },
             chance.below(2) + 1,
         ),
-        12 if chance.permille(200) => Ask::Clear(Header::clear(header.version.timestamp, header.written_ms >> 1)),
-        12 => Ask::Sweep(names.iter().map(|name| name.to_vec()).collect()),
-        7 if chance.permille(500) => Ask::Hints(seat),
+        12 if chance.permille(200) => Request::Clear(Header::clear(header.version.timestamp, header.written_ms >> 1)),
+        12 => Request::Sweep(names.iter().map(|name| name.to_vec()).collect()),
+        7 if chance.permille(500) => Request::Hints(member_id),
         7 => {
-            let errand = if chance.permille(500) { Errand::Repair } else { Errand::Fill(KeyPrint::of(&key)) };
-            Ask::Lease { errand, holder: 1 + chance.below(2), ms: chance.below(2) * 100_000 }
+            let kind = if chance.permille(500) { LeaseKind::Repair } else { LeaseKind::Fill(KeyPrint::of(&key)) };
+            Request::Lease { kind, holder: 1 + chance.below(2), ms: chance.below(2) * 100_000 }
         }
         _ => {
             let value = if header.is_remove() { Vec::new() } else { chance.bits().to_be_bytes().to_vec() };
             let only = match chance.below(8) {
-                0 => Only::IfAbsent,
-                2 => Only::Copy,
-                1 => Only::IfNothingSince(version(chance).timestamp),
-                3 => Only::IfAbsent.again(),
-                4 => Only::IfNothingSince(version(chance).timestamp).again(),
-                _ => Only::Always,
+                0 => Condition::IfAbsent,
+                2 => Condition::Copy,
+                1 => Condition::IfNothingSince(version(chance).timestamp),
+                3 => Condition::IfAbsent.again(),
+                4 => Condition::IfNothingSince(version(chance).timestamp).again(),
+                _ => Condition::Always,
             };
-            let missed = if chance.permille(300) { vec![seat] } else { Vec::new() };
+            let missed = if chance.permille(300) { vec![member_id] } else { Vec::new() };
             let record = Record { header, value: value.into() };
             let cleared = chance.permille(200).then(|| Header::clear(version(chance).timestamp, chance.below(1 << 47)));
-            Ask::Put(Put {
+            Request::Put(PutRequest {
                 key: key.into(),
                 record,
                 keep_ms: None,
@@ -99,11 +102,13 @@ fn ask(chance: &mut Chance) -> Ask<'static> {
 }
 
 /// An answer as text, without what differs between a server and its model.
-fn shown(answer: &Answer) -> String {
+fn shown(answer: &Response) -> String {
     match answer {
         // In any order, and some of them.
-        Answer::Hints(hints) => format!("hints: {}", hints.is_empty()),
-        Answer::Beat(beat) => format!("{:?} {:?} {:?} {:?}", beat.filled, beat.missed, beat.document, beat.cleared),
+        Response::Hints(hints) => format!("hints: {}", hints.is_empty()),
+        Response::Heartbeat(heartbeat) => {
+            format!("{:?} {:?} {:?} {:?}", heartbeat.filled, heartbeat.missed, heartbeat.topology, heartbeat.cleared)
+        }
         other => format!("{other:?}"),
     }
 }
@@ -111,23 +116,23 @@ fn shown(answer: &Answer) -> String {
 #[test]
 fn scripts_do_what_their_model_does_also_where_numbers_are_large() {
     with_each(&[], |server| {
-        let (real, model) = (carrier(&[server.url()]), Direct::new(1));
-        real.meet(&Document::first(&[server.url()], 1, 1).expect("valid").members);
-        model.meet(&Document::first(&model.addresses(), 1, 1).expect("valid").members);
+        let (real, model) = (transport(&[server.url()]), Direct::new(1));
+        real.set_members(&Topology::first(&[server.url()], 1, 1).expect("valid").members);
+        model.set_members(&Topology::first(&model.addresses(), 1, 1).expect("valid").members);
         let mut chance = Chance::new(7);
         for message in 0..3_000 {
-            let mut asks: Vec<_> = (0..1 + chance.below(5)).map(|_| ask(&mut chance)).collect();
-            if let Some(Ask::Put(put)) = asks.last() {
+            let mut requests: Vec<_> = (0..1 + chance.below(5)).map(|_| ask(&mut chance)).collect();
+            if let Some(Request::Put(put)) = requests.last() {
                 let (key, held) = (put.key.clone(), put.record.header);
-                asks.push(Ask::Renew { key, held, header: Header { written_ms: 1, ..held }, keep_ms: None });
+                requests.push(Request::Renew { key, held, header: Header { written_ms: 1, ..held }, keep_ms: None });
             }
-            let answers = |exchanges: Vec<Exchange<'_>>| {
-                let heard = exchanges.into_iter().next().expect("one").heard;
-                heard.map(|heard| heard.answers.iter().map(shown).collect::<Vec<_>>())
+            let responses = |batches: Vec<ServerBatch<'_>>| {
+                let heard = batches.into_iter().next().expect("one").heard;
+                heard.map(|heard| heard.responses.iter().map(shown).collect::<Vec<_>>())
             };
-            let said = answers(finish(real.exchange(vec![Exchange::new(0, asks.clone())])));
-            let expected = answers(finish(model.exchange(vec![Exchange::new(0, asks.clone())])));
-            assert_eq!(said, expected, "message {message}: {asks:#?}");
+            let said = responses(block_on(real.execute(vec![ServerBatch::new(0, requests.clone())])));
+            let expected = responses(block_on(model.execute(vec![ServerBatch::new(0, requests.clone())])));
+            assert_eq!(said, expected, "message {message}: {requests:#?}");
         }
     });
 }
@@ -147,7 +152,7 @@ fn what_somebody_else_has_under_our_prefix_is_an_error_and_stays() {
         let sent = plain.send(&commands, deadline).expect("it is up");
         plain.receive(sent, deadline, &mut |_, _| {}).expect("it is up");
         for name in ["text", "list"] {
-            let error = finish(client.read(Key::new(name.as_bytes()).expect("short"))).expect_err("not ours");
+            let error = block_on(client.read(Key::new(name.as_bytes()).expect("short"))).expect_err("not ours");
             assert!(error.to_string().contains("choose another prefix"), "{error}");
             assert!(put(&client, name, "mine").is_err());
         }
@@ -156,31 +161,35 @@ fn what_somebody_else_has_under_our_prefix_is_an_error_and_stays() {
     });
 }
 
-fn connect(urls: &[String], copies: u8) -> Fleet<OverWire> {
-    let list = Document::first(urls, copies, 3_600_000).expect("valid");
-    let client = finish(Fleet::connect(carrier(urls), Settings::default(), list));
-    assert!(finish(client.sync()).expect("open").complete);
+fn connect(urls: &[String], copies: u8) -> Client<Fleet<RespTransport>> {
+    let list = Topology::first(urls, copies, 3_600_000).expect("valid");
+    let client = client_of(transport(urls), Settings::default(), list);
+    assert!(block_on(client.sync()).expect("open").complete);
     client
 }
 
 /// How many servers have it.
-fn put(client: &Fleet<OverWire>, name: &str, value: &str) -> Result<u8, distributed_consistent_cache::Error> {
+fn put(
+    client: &Client<Fleet<RespTransport>>,
+    name: &str,
+    value: &str,
+) -> Result<u8, distributed_consistent_cache::Error> {
     let value = Value::new(value.as_bytes()).expect("short");
-    let write = Write::put(Key::new(name.as_bytes()).expect("short"), client.stamp(), value);
-    finish(client.write(write.by_clock(true), &How::default())).map(|outcome| outcome.reached)
+    let write = Write::put(Key::new(name.as_bytes()).expect("short"), client.backend.stamp(), value);
+    block_on(client.write(write.by_clock(true), &WriteOptions::default())).map(|outcome| outcome.reached)
 }
 
 /// Beats until all servers are so: it is looked for now and then whether one is back.
-fn until(client: &Fleet<OverWire>, are: impl Fn(State) -> bool) {
-    let is_so = || client.view().standings().iter().all(|of| are(of.state));
+fn until(client: &Client<Fleet<RespTransport>>, are: impl Fn(State) -> bool) {
+    let is_so = || client.backend.view().members().iter().all(|of| are(of.state));
     for _ in 0..200 {
         if is_so() {
             return;
         }
-        finish(client.carrier().rest(50));
-        finish(client.beat());
+        block_on(client.backend.transport().sleep(50));
+        block_on(client.backend.heartbeat());
     }
-    panic!("{:?}", client.view().standings());
+    panic!("{:?}", client.backend.view().members());
 }
 
 #[test]
@@ -192,10 +201,10 @@ fn one_of_three_servers_is_killed_and_nothing_is_lost_and_it_comes_back_empty_an
     let urls: Vec<_> = servers.iter().map(RealServer::url).collect();
     let (client, other) = (connect(&urls, 2), connect(&urls, 2));
     let names: Vec<_> = (0..500).map(|number| format!("user:{number}")).collect();
-    let has_all = |client: &Fleet<OverWire>| {
+    let has_all = |client: &Client<Fleet<RespTransport>>| {
         names
             .iter()
-            .all(|name| matches!(finish(client.read(Key::new(name.as_bytes()).expect("short"))), Ok(Found::Value(_))))
+            .all(|name| matches!(block_on(client.read(Key::new(name.as_bytes()).expect("short"))), Ok(Lookup::Hit(_))))
     };
     assert!(names.iter().all(|name| put(&client, name, name) == Ok(2)));
     let mut servers_left = servers.split_off(1);
@@ -205,13 +214,13 @@ fn one_of_three_servers_is_killed_and_nothing_is_lost_and_it_comes_back_empty_an
     });
     assert!(has_all(&other), "it is empty, and known to be");
     until(&client, |state| state > State::Down);
-    assert!(finish(client.sync()).expect("open").complete);
+    assert!(block_on(client.sync()).expect("open").complete);
     until(&other, |state| state == State::Live);
     // Now another one goes: what it shared with the first is there.
     drop(servers_left.pop());
     assert!(has_all(&other));
-    let nobody = finish(other.carrier().exchange(vec![Exchange::new(99, vec![Ask::Document])]));
-    assert_eq!(nobody[0].heard.as_ref().err(), Some(&Unanswered::Down));
+    let nobody = block_on(other.backend.transport().execute(vec![ServerBatch::new(99, vec![Request::Topology])]));
+    assert_eq!(nobody[0].heard.as_ref().err(), Some(&TransportError::Down));
 }
 
 #[test]
@@ -236,8 +245,8 @@ fn a_connection_that_is_cut_costs_neither_a_read_nor_a_put() {
         });
         while !cuts.is_finished() {
             calls.fetch_add(1, Ordering::Relaxed);
-            let found = finish(client.read(Key::new(b"user:1").expect("short")));
-            assert!(matches!(found, Ok(Found::Value(_))), "{found:?}");
+            let found = block_on(client.read(Key::new(b"user:1").expect("short")));
+            assert!(matches!(found, Ok(Lookup::Hit(_))), "{found:?}");
             assert_eq!(put(&client, "user:1", "Ada"), Ok(1));
         }
     });

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Each room of the house, and the rooms that it may use: a folder, or a folder in one. What is not named is used by nobody.
-const MAY_USE: [(&str, &[&str]); 24] = [
+const MAY_USE: &[(&str, &[&str])] = &[
     ("model", &[]),
     ("system", &["model"]),
     ("telemetry", &["model", "system"]),
@@ -26,15 +26,24 @@ const MAY_USE: [(&str, &[&str]); 24] = [
     ("resp", &[]),
     ("wire", &["model", "system", "resp"]),
     ("near", &["model", "system", "telemetry", "store", "ring", "embedded/protocol", "embedded/node"]),
+    ("remote/protocol", &["model", "wire"]),
+    ("remote/transport", &["model", "system", "resp", "wire", "remote/protocol"]),
+    ("remote/backend", &["model", "telemetry", "values", "store", "near", "remote/protocol"]),
+    ("remote/fleet", &["model", "telemetry", "ring", "remote/protocol", "remote/backend"]),
     (
-        "fleet",
-        &["model", "system", "telemetry", "values", "store", "observe", "ring", "snapshot", "resp", "wire", "near"],
+        "remote",
+        &["model", "system", "telemetry", "values", "store", "observe", "snapshot", "resp", "wire", "near", "remote"],
     ),
-    ("simulation", &["store", "snapshot", "model", "telemetry", "values", "ring", "wire", "near", "fleet", "embedded"]),
+    ("fleet", &["remote"]),
+    (
+        "simulation",
+        &["store", "snapshot", "model", "telemetry", "values", "ring", "wire", "near", "remote", "embedded", "system"],
+    ),
     ("monitor", &["store", "observe", "model", "system", "telemetry"]),
-    ("api", &["store", "snapshot", "model", "system", "telemetry", "values", "embedded", "fleet"]),
+    ("api", &["store", "snapshot", "model", "system", "telemetry", "values", "embedded", "remote"]),
+    ("remote/client", &["model", "store", "near", "remote/protocol", "remote/backend"]),
     ("py/pickle", &["model", "system", "values", "py"]),
-    ("py/views", &["observe", "model", "telemetry", "embedded/cluster", "fleet", "py"]),
+    ("py/views", &["observe", "model", "telemetry", "embedded/cluster", "remote", "py"]),
     ("py/simulation", &["model", "system", "values", "embedded/runtime", "simulation", "py"]),
     (
         "py",
@@ -49,7 +58,7 @@ const MAY_USE: [(&str, &[&str]); 24] = [
             "monitor",
             "embedded",
             "near",
-            "fleet",
+            "remote",
             "py",
         ],
     ),
@@ -62,10 +71,6 @@ const FOREIGN: [&str; 7] = ["std::time", "std::thread", "std::net", "log::", "py
 /// A file has one idea, and a function can be read at once. Tests, tables of data and docstrings for Python do not count.
 const FILE_LINES_MAX: usize = 450;
 const FUNCTION_LINES_MAX: usize = 70;
-
-/// What may be longer, and why.
-const MAY_BE_LONGER: [(&str, &str); 1] =
-    [("py/cache.rs", "all methods of a Python class stand in one block, and `Cache` has some fifty")];
 
 fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).expect("a folder of sources").map(|entry| entry.expect("an entry").path());
@@ -106,6 +111,17 @@ fn no_arrow_points_up_or_sideways() {
 }
 
 #[test]
+fn only_the_engine_chooses_a_backend() {
+    let files = files();
+    for (file, used) in &arrows(&files) {
+        let name = file.join("/");
+        let may_name_one = ["remote/engine", "remote/connect", "remote/fleet", "simulation"];
+        let backend = used.iter().map(|other| other.join("/")).find(|other| other.starts_with("remote/fleet"));
+        assert!(backend.is_none() || may_name_one.iter().any(|room| name.starts_with(room)), "{name} uses {backend:?}");
+    }
+}
+
+#[test]
 fn deciders_know_no_clock_no_thread_and_no_log() {
     for (file, code) in files().iter().filter(|(file, _)| file.len() > 1 || file[0] != "embedded") {
         let is_decider = DECIDERS.contains(&room_of(&file.join("/")));
@@ -121,7 +137,7 @@ fn deciders_know_no_clock_no_thread_and_no_log() {
 fn python_code_is_called_only_where_the_end_of_the_process_aborts_nothing() {
     for (file, code) in files().iter().filter(|(file, _)| file[0] == "py") {
         for of_pyo3 in [".call((", ".call0(", ".call1(", ".call_method", ".try_iter(", ".str()", "PyErr::warn"] {
-            assert!(!code.contains(of_pyo3), "{} has {of_pyo3}: see py/unwinding.rs", file.join("/"));
+            assert!(!code.contains(of_pyo3), "{} has {of_pyo3}: see py/runtime/unwinding.rs", file.join("/"));
         }
     }
 }
@@ -190,12 +206,7 @@ fn files_and_functions_are_short_enough_to_be_read() {
             long.insert((name.clone(), format!("{function} has {length} lines")));
         }
     }
-    let excepted = |name: &String| MAY_BE_LONGER.iter().any(|(file, _)| file == name);
-    let too_long: Vec<_> = long.iter().filter(|(name, _)| !excepted(name)).collect();
-    assert!(too_long.is_empty(), "split where there are two ideas: {too_long:#?}");
-    for (file, why) in MAY_BE_LONGER {
-        assert!(long.iter().any(|(name, _)| name == file), "{file} is short by now, and no exception any more: {why}");
-    }
+    assert!(long.is_empty(), "split where there are two ideas: {long:#?}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
 use distributed_consistent_cache::model::hybrid_clock;
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::version::Timestamp;
-use distributed_consistent_cache::store::Refused;
+use distributed_consistent_cache::store::RejectReason;
 use distributed_consistent_cache::{Cache, Config, Quorum};
 
 use super::expiry::{key, put};
@@ -238,6 +238,6 @@ fn why_a_write_was_refused_is_found_also_where_only_those_that_serve_on_know() {
     for name in &names {
         let now = hybrid_clock::now();
         assert!(!is_newest(&cluster, name, now.get()), "{name} is of another unit");
-        assert!(matches!(cluster.why_refused(key(name), now, true), Refused::ByOtherUnit(_)), "{name}");
+        assert!(matches!(cluster.why_refused(key(name), now, true), RejectReason::ByOtherUnit(_)), "{name}");
     }
 }

@@ -7,7 +7,7 @@ use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
-use distributed_consistent_cache::near::{Begun, Here, Near, Settings};
+use distributed_consistent_cache::near::{FillToken, Here, Near, Settings};
 use distributed_consistent_cache::telemetry::counters::Miss;
 
 const SECOND: u64 = 1_000_000;
@@ -23,14 +23,14 @@ fn key(name: &str) -> Key<'_> {
 }
 
 /// Servers gave this version of a key.
-fn keep(near: &Near, begun: Begun, name: &str, timestamp: u64) {
+fn insert(near: &Near, token: FillToken, name: &str, timestamp: u64) {
     let timestamp = Timestamp::new(timestamp).expect("in range");
     let write = Write::put(key(name), timestamp, Value::new(b"a value").expect("short"));
-    near.keep(begun, write.key, write.version, write.value.expect("a put"), 1);
+    near.insert(token, write.key, write.version, write.value.expect("a put"), 1);
 }
 
 fn fetch(near: &Near, name: &str, timestamp: u64) {
-    keep(near, near.begin(key(name)), name, timestamp);
+    insert(near, near.begin(key(name)), name, timestamp);
 }
 
 fn read(near: &Near, name: &str, now_us: u64) -> Here {
@@ -47,7 +47,7 @@ fn what_was_read_is_here_until_it_is_changed() {
     assert_eq!(read(&near, "a", 1), Here::Unknown);
     fetch(&near, "a", 5);
     assert_eq!(read(&near, "a", 1), value(5));
-    near.forget(key("a"));
+    near.invalidate(key("a"));
     assert_eq!(read(&near, "a", 1), Here::Unknown);
     // An older one may be the newest that servers have: they evict.
     fetch(&near, "a", 3);
@@ -59,9 +59,9 @@ fn what_was_read_is_here_until_it_is_changed() {
 #[test]
 fn that_there_is_nothing_is_known_as_well() {
     let near = near();
-    near.keep_miss(near.begin(key("a")), key("a"), Miss::Removed, 1);
+    near.insert_miss(near.begin(key("a")), key("a"), Miss::Removed, 1);
     assert_eq!(read(&near, "a", 1), Here::Nothing(Miss::Removed));
-    near.forget(key("a"));
+    near.invalidate(key("a"));
     fetch(&near, "a", 0);
     assert_eq!(read(&near, "a", 1), value(0));
 }
@@ -69,13 +69,13 @@ fn that_there_is_nothing_is_known_as_well() {
 #[test]
 fn what_was_changed_while_it_was_on_its_way_is_not_kept() {
     let near = near();
-    let begun = near.begin(key("a"));
-    near.forget(key("a"));
-    keep(&near, begun, "a", 5);
+    let token = near.begin(key("a"));
+    near.invalidate(key("a"));
+    insert(&near, token, "a", 5);
     assert_eq!(read(&near, "a", 1), Here::Unknown);
-    let begun = near.begin(key("a"));
-    near.forget_all();
-    keep(&near, begun, "a", 5);
+    let token = near.begin(key("a"));
+    near.invalidate_all();
+    insert(&near, token, "a", 5);
     assert_eq!(read(&near, "a", 1), Here::Unknown);
 }
 
@@ -132,7 +132,7 @@ fn values_end_here_as_they_do_on_servers_and_after_a_time_of_their_own() {
     let lifetime = Lifetime::new(1, Some(Duration::from_millis(3)));
     let timestamp = Timestamp::new(1).expect("in range");
     let write = Write::put_expiring(key("b"), timestamp, Value::new(b"a value").expect("short"), lifetime);
-    near.keep(near.begin(key("b")), write.key, write.version, write.value.expect("a put"), 1);
+    near.insert(near.begin(key("b")), write.key, write.version, write.value.expect("a put"), 1);
     assert_eq!((at("b", 3), at("b", 4)), (value(1), Here::Unknown));
 }
 
@@ -159,16 +159,16 @@ fn a_change_and_a_fetch_at_once_never_leave_what_was_changed() {
             scope.spawn(|| {
                 for _ in 0..20_000 {
                     // What servers have is read between the beginning and the end of a fetch.
-                    let begun = near.begin(key("a"));
+                    let token = near.begin(key("a"));
                     let has = load();
-                    keep(&near, begun, "a", has);
+                    insert(&near, token, "a", has);
                 }
             });
         }
         scope.spawn(|| {
             for written in 1..20_000 {
                 newest.store(written, std::sync::atomic::Ordering::SeqCst);
-                near.forget(key("a"));
+                near.invalidate(key("a"));
                 if let Here::Value(timestamp) = read(&near, "a", 1) {
                     assert!(timestamp.get() >= written, "{timestamp} is here, and {written} is what servers have");
                 }

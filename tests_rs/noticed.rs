@@ -17,7 +17,7 @@ use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::known::Known;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::{Timestamp, Version};
-use distributed_consistent_cache::model::write::{Only, Write};
+use distributed_consistent_cache::model::write::{Condition, Write};
 use distributed_consistent_cache::{Cache, Config, Error, Quorum};
 
 fn peer_of(number: u64, node: NodeId) -> Peer {
@@ -248,7 +248,7 @@ fn a_cut_between_any_two_of_a_hundred_nodes_is_one() {
 fn a_condition_that_held_has_held_though_somebody_writes_before_all_owners_know() {
     let config = Config::new(2, Some(2)).expect("valid").gossip_interval(None).expect("valid");
     let cache = Cache::new(config);
-    let mut writing = cache.begin(put("count", b"1", 1).only(Only::IfAbsent), None, None).expect("it fits");
+    let mut writing = cache.begin(put("count", b"1", 1).only(Condition::IfAbsent), None, None).expect("it fits");
     let outcome = loop {
         match cache.turn(&mut writing).expect("all are live") {
             Turn::Send(to, request) => {

@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use distributed_consistent_cache::wire::{RefusalKind, STEP_BYTES, Unreached};
+use distributed_consistent_cache::wire::{ConnectionError, STEP_BYTES, ServerErrorKind};
 
 use crate::servers::free_port;
 use crate::wire::{LONG, SHORT, ask, ask_until_there, commands, refused, server};
@@ -67,7 +67,7 @@ fn a_late_answer_reaches_nobody() {
         }
     });
     let server = server(&url);
-    assert_eq!(ask(&server, &[b"GET", b"a"], SHORT), Err(Unreached::Timeout));
+    assert_eq!(ask(&server, &[b"GET", b"a"], SHORT), Err(ConnectionError::Timeout));
     ask_until_there(&server);
     let began = Instant::now();
     while began.elapsed() < 3 * SHORT {
@@ -98,7 +98,7 @@ fn replies_in_pieces_are_whole_and_those_that_are_none_end_the_connection() {
         });
         let server = server(&url);
         match (ask(&server, &[b"GET", b"a"], LONG), found) {
-            (Err(Unreached::Lost(why)), Err(expected)) => assert!(why.contains(expected), "{said:?}: {why}"),
+            (Err(ConnectionError::Lost(why)), Err(expected)) => assert!(why.contains(expected), "{said:?}: {why}"),
             (answer, found) => {
                 assert_eq!(answer.map_err(|why| why.to_string()), found.map_err(str::to_owned), "{said:?}")
             }
@@ -109,21 +109,21 @@ fn replies_in_pieces_are_whole_and_those_that_are_none_end_the_connection() {
 #[test]
 fn what_is_no_server_of_ours_is_told_by_name() {
     for (said, kind, advice) in [
-        ("HTTP/1.1 400 Bad Request\r\n\r\n", Some(RefusalKind::Foreign), "HTTP/1.1 400"),
-        ("ERROR\r\n", Some(RefusalKind::Foreign), "no Valkey and no Redis"),
-        ("\u{15}\u{3}\u{1}", Some(RefusalKind::Foreign), "speaks TLS"),
-        ("+OK\r\n", Some(RefusalKind::Foreign), "does not say who it is"),
+        ("HTTP/1.1 400 Bad Request\r\n\r\n", Some(ServerErrorKind::Foreign), "HTTP/1.1 400"),
+        ("ERROR\r\n", Some(ServerErrorKind::Foreign), "no Valkey and no Redis"),
+        ("\u{15}\u{3}\u{1}", Some(ServerErrorKind::Foreign), "speaks TLS"),
+        ("+OK\r\n", Some(ServerErrorKind::Foreign), "does not say who it is"),
         ("", None, "says nothing"),
-        ("-DENIED Redis is running in protected mode\r\n", Some(RefusalKind::Protected), "set a password"),
-        ("-ERR max number of clients reached\r\n", Some(RefusalKind::TooManyClients), "maxclients"),
+        ("-DENIED Redis is running in protected mode\r\n", Some(ServerErrorKind::Protected), "set a password"),
+        ("-ERR max number of clients reached\r\n", Some(ServerErrorKind::TooManyClients), "maxclients"),
         (
             "-ERR unknown command `HELLO`, with args beginning with: `3`, `AUTH`, `app`, `sesame`, \r\n",
-            Some(RefusalKind::UnknownCommand),
+            Some(ServerErrorKind::UnknownCommand),
             "it lacks a command",
         ),
-        ("%2\r\n+server\r\n+redis\r\n+version\r\n+6.2.14\r\n", Some(RefusalKind::TooOld), "Redis 7.0"),
-        ("%2\r\n+server\r\n+redis\r\n+mode\r\n+sentinel\r\n", Some(RefusalKind::Sentinel), "Sentinel"),
-        ("%1\r\n+version\r\n+7.2.0\r\n-NOPERM no\r\n-LOADING it loads\r\n", Some(RefusalKind::Loading), "soon"),
+        ("%2\r\n+server\r\n+redis\r\n+version\r\n+6.2.14\r\n", Some(ServerErrorKind::TooOld), "Redis 7.0"),
+        ("%2\r\n+server\r\n+redis\r\n+mode\r\n+sentinel\r\n", Some(ServerErrorKind::Sentinel), "Sentinel"),
+        ("%1\r\n+version\r\n+7.2.0\r\n-NOPERM no\r\n-LOADING it loads\r\n", Some(ServerErrorKind::Loading), "soon"),
     ] {
         let url = fake(move |_, mut stream| {
             hear(&mut stream);
@@ -163,7 +163,7 @@ fn a_long_answer_may_take_long_as_long_as_it_goes_on() {
         assert_eq!(long.join().expect("no panic"), Ok(PARTS * STEP_BYTES));
     });
     let began = Instant::now();
-    assert_eq!(ask(&server(&says(PARTS - 2)), &[b"GET", b"long"], SHORT), Err(Unreached::Timeout));
+    assert_eq!(ask(&server(&says(PARTS - 2)), &[b"GET", b"long"], SHORT), Err(ConnectionError::Timeout));
     assert!(began.elapsed() < LONG / 2, "it has ceased to come");
 }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use distributed_consistent_cache::resp::{Commands, Reply};
-use distributed_consistent_cache::wire::{Refusal, RefusalKind, Server, Settings, Unreached};
+use distributed_consistent_cache::wire::{ConnectionError, Server, ServerError, ServerErrorKind, Settings};
 
 use crate::servers::{RealServer, free_port, programs, with_each};
 
@@ -33,7 +33,7 @@ pub(crate) fn commands(all: &[&[&[u8]]]) -> Commands {
 }
 
 /// What the server answers to one command, as text.
-pub(crate) fn ask(server: &Server, words: &[&[u8]], time: Duration) -> Result<Vec<u8>, Unreached> {
+pub(crate) fn ask(server: &Server, words: &[&[u8]], time: Duration) -> Result<Vec<u8>, ConnectionError> {
     let deadline = Instant::now() + time;
     let sent = server.send(&commands(&[words]), deadline)?;
     let mut answer = Vec::new();
@@ -121,11 +121,11 @@ fn a_server_that_hangs_costs_one_call_and_is_found_again() {
         ask(&server, &[b"SET", b"key", b"before"], LONG).expect("an answer");
         real.signal(libc::SIGSTOP);
         let began = Instant::now();
-        assert_eq!(ask(&server, &[b"GET", b"key"], SHORT), Err(Unreached::Timeout));
+        assert_eq!(ask(&server, &[b"GET", b"key"], SHORT), Err(ConnectionError::Timeout));
         assert!(began.elapsed() >= SHORT && began.elapsed() < LONG, "{:?}", began.elapsed());
         let began = Instant::now();
         for _ in 0..100 {
-            assert!(matches!(ask(&server, &[b"GET", b"key"], LONG), Err(Unreached::Down(_))));
+            assert!(matches!(ask(&server, &[b"GET", b"key"], LONG), Err(ConnectionError::Down(_))));
         }
         assert!(began.elapsed() < SHORT, "{:?}", began.elapsed());
         assert!(server.health().down.is_some());
@@ -145,7 +145,7 @@ fn a_server_that_is_killed_is_down_at_once_and_another_life_of_it_is_known() {
         real.restart(|| {
             let began = Instant::now();
             assert!(ask(&server, &[b"PING"], LONG).is_err());
-            assert!(matches!(ask(&server, &[b"PING"], LONG), Err(Unreached::Down(_))));
+            assert!(matches!(ask(&server, &[b"PING"], LONG), Err(ConnectionError::Down(_))));
             assert!(began.elapsed() < LONG / 2, "{:?}", began.elapsed());
         });
         ask_until_there(&server);
@@ -177,7 +177,9 @@ fn a_connection_that_is_cut_in_the_middle_gives_errors_and_never_anothers_answer
                                 assert_eq!(answer, word.as_bytes());
                                 answered.fetch_add(1, Ordering::Relaxed);
                             }
-                            Err(Unreached::Lost(_) | Unreached::Down(_)) => drop(lost.fetch_add(1, Ordering::Relaxed)),
+                            Err(ConnectionError::Lost(_) | ConnectionError::Down(_)) => {
+                                lost.fetch_add(1, Ordering::Relaxed);
+                            }
                             Err(why) => panic!("{why}"),
                         }
                     }
@@ -197,10 +199,10 @@ fn a_connection_that_is_cut_in_the_middle_gives_errors_and_never_anothers_answer
 }
 
 /// Why a server is of no use, or down.
-pub(crate) fn refused(url: &str) -> (Option<RefusalKind>, String) {
+pub(crate) fn refused(url: &str) -> (Option<ServerErrorKind>, String) {
     match ask(&server(url), &[b"PING"], Duration::from_millis(500)) {
-        Err(Unreached::Refused(why)) => (Some(why.kind), why.to_string()),
-        Err(Unreached::Down(why)) => (None, why.to_string()),
+        Err(ConnectionError::Refused(why)) => (Some(why.kind), why.to_string()),
+        Err(ConnectionError::Down(why)) => (None, why.to_string()),
         other => panic!("{url}: {other:?}"),
     }
 }
@@ -208,17 +210,17 @@ pub(crate) fn refused(url: &str) -> (Option<RefusalKind>, String) {
 #[test]
 fn servers_that_are_set_up_otherwise_are_refused_with_advice() {
     with_each(&["--requirepass", "sesame"], |real| {
-        assert_eq!(refused(&real.url()).0, Some(RefusalKind::NoPassword));
-        assert_eq!(refused(&real.url().replace("//", "//:open@")).0, Some(RefusalKind::WrongPassword));
+        assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::NoPassword));
+        assert_eq!(refused(&real.url().replace("//", "//:open@")).0, Some(ServerErrorKind::WrongPassword));
         let server = server(&real.url().replace("//", "//:sesame@"));
         assert_eq!(ask(&server, &[b"ECHO", b"in"], LONG).as_deref(), Ok(&b"in"[..]));
         ask(&server, &[b"ACL", b"SETUSER", b"app", b"on", b">s/me", b"~*", b"+get"], LONG).expect("an answer");
         let app = self::server(&real.url().replace("//", "//app:s%2Fme@"));
         assert!(app.connect(Instant::now() + LONG).expect("it may come in").run_id.is_none());
     });
-    with_each(&["--cluster-enabled", "yes"], |real| assert_eq!(refused(&real.url()).0, Some(RefusalKind::Cluster)));
+    with_each(&["--cluster-enabled", "yes"], |real| assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::Cluster)));
     with_each(&["--replicaof", "127.0.0.1", "1"], |real| {
-        assert_eq!(refused(&real.url()).0, Some(RefusalKind::Replica))
+        assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::Replica))
     });
 }
 
@@ -230,10 +232,10 @@ fn a_server_that_became_a_replica_is_down_until_it_takes_writes_again() {
         ask(&operator, &[b"REPLICAOF", b"127.0.0.1", b"1"], LONG).expect("an answer");
         let error = ask(&server, &[b"SET", b"a", b"2"], LONG).expect("an answer");
         assert!(error.starts_with(b"Error"));
-        server.refuse(Arc::new(Refusal::of(b"READONLY You can't write against a read only replica.")));
+        server.refuse(Arc::new(ServerError::of(b"READONLY You can't write against a read only replica.")));
         for _ in 0..3 {
             assert!(
-                matches!(ask(&server, &[b"GET", b"a"], LONG), Err(Unreached::Refused(why)) if why.kind == RefusalKind::Replica)
+                matches!(ask(&server, &[b"GET", b"a"], LONG), Err(ConnectionError::Refused(why)) if why.kind == ServerErrorKind::Replica)
             );
         }
         ask(&operator, &[b"REPLICAOF", b"NO", b"ONE"], LONG).expect("an answer");
@@ -355,10 +357,18 @@ fn over_tls_both_sides_are_who_they_say() {
             continue;
         };
         let url = format!("valkeys://localhost:{port}?cacert={authority}");
-        assert_eq!(refused(&url).0, Some(RefusalKind::Certificate), "it asks for a certificate of ours");
+        assert_eq!(refused(&url).0, Some(ServerErrorKind::Certificate), "it asks for a certificate of ours");
         let url = format!("{url}&cert={own}&key={key}");
-        assert_eq!(refused(&url.replace("localhost", "127.0.0.1")).0, Some(RefusalKind::Certificate), "another name");
-        assert_eq!(refused(&format!("valkeys://localhost:{port}")).0, Some(RefusalKind::Certificate), "not trusted");
+        assert_eq!(
+            refused(&url.replace("localhost", "127.0.0.1")).0,
+            Some(ServerErrorKind::Certificate),
+            "another name"
+        );
+        assert_eq!(
+            refused(&format!("valkeys://localhost:{port}")).0,
+            Some(ServerErrorKind::Certificate),
+            "not trusted"
+        );
         let (_, without) = refused(&format!("valkey://localhost:{port}"));
         assert!(without.contains("speaks TLS"), "{without}");
         let server = server(&url);

@@ -6,8 +6,8 @@
 
 #![no_main]
 
-use distributed_consistent_cache::fleet::document::Document;
-use distributed_consistent_cache::fleet::record::Record;
+use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::record::Record;
 use distributed_consistent_cache::model::hash::digest;
 use libfuzzer_sys::fuzz_target;
 
@@ -22,18 +22,18 @@ fn record(bytes: &[u8]) {
     }
 }
 
-fn document(number: u32, rest: &str) {
+fn topology(number: u32, rest: &str) {
     let text = format!("dcc-fleet 1 {number} {}\n{rest}", digest(rest.as_bytes()) as u32);
-    let Some(document) = Document::parse(&text) else { return };
-    assert_eq!(*document.to_text(), text);
-    let (present, next) = document.rings();
-    assert_eq!(next.is_some(), document.is_moving());
+    let Some(topology) = Topology::parse(&text) else { return };
+    assert_eq!(*topology.to_text(), text);
+    let (present, next) = topology.rings();
+    assert_eq!(next.is_some(), topology.is_moving());
     assert!(!present.members().is_empty());
-    let joined = document.with("valkey://fuzz", 1);
-    let left = document.without(document.members[0].seat.id);
-    for next in [joined, left, Ok(document.settled())].into_iter().flatten() {
-        assert!(next.rank() > document.rank());
-        assert_eq!(Document::parse(&next.to_text()).as_ref(), Some(&next));
+    let joined = topology.with("valkey://fuzz", 1);
+    let left = topology.without(topology.members[0].member_id.id);
+    for next in [joined, left, Ok(topology.settled())].into_iter().flatten() {
+        assert!(next.rank() > topology.rank());
+        assert_eq!(Topology::parse(&next.to_text()).as_ref(), Some(&next));
     }
 }
 
@@ -41,7 +41,7 @@ fuzz_target!(|bytes: &[u8]| match bytes {
     [0, bytes @ ..] => record(bytes),
     [number, rest @ ..] => {
         if let Ok(rest) = std::str::from_utf8(rest) {
-            document(if *number == 255 { u32::MAX } else { (*number).into() }, rest);
+            topology(if *number == 255 { u32::MAX } else { (*number).into() }, rest);
         }
     }
     [] => {}

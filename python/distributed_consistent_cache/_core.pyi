@@ -840,16 +840,20 @@ class Cache(Generic[_Value]):
         `put_many`, and those before it are removed.
         """
     @overload
-    def clear(self, timestamp: None = None) -> None:
-        """Forgets everything that was written until now, at once, however much
-        it is. From then on the cache is as if it were new: a `put` counts,
-        whatever its timestamp. Only one by the clock that was decided
-        before (`now`) is late, and loses.
+    def clear(self, timestamp: None = None) -> int | None:
+        """Removes everything at once, however large the cache is. Afterwards a
+        `put` succeeds whatever its timestamp, unless it took the cache's
+        clock (`now`) before the clear.
 
-        With a timestamp it removes every key that is not newer, one by one,
-        and remembers it, as `remove` does. Then it returns how many values
-        were removed; what ends it early (Ctrl-C, close, too few owners)
-        says so, as in `put_many`.
+        Returns the number of values removed, or None on servers. The number
+        comes from per-partition counts. It is exact while the replicas
+        agree, too low when full nodes have evicted different keys, and too
+        high when a node has missed a remove.
+
+        With a timestamp, it removes each key that is not newer and leaves a
+        tombstone, as `remove` does. It then returns the exact number, on
+        servers too. An error that stops it early (Ctrl-C, close, too few
+        replicas) says how far it got, as in `put_many`.
 
         Raises as `remove` does.
         """

@@ -337,9 +337,6 @@ class AsyncCache(Generic[_Value]):
 
     async def clear(self, timestamp: _Int | None = None) -> int | None:
         """See `Cache.clear`."""
-        if timestamp is None:
-            await _in_thread(self.cache.clear)
-            return None
         return await _in_thread(self.cache.clear, timestamp)
 
     async def count(self) -> int:

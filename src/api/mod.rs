@@ -17,8 +17,6 @@ use serde::de::DeserializeOwned;
 
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
-#[cfg(feature = "fleet")]
-use crate::fleet::servers::{Options, Servers};
 use crate::model::config::Config;
 use crate::model::error::Error;
 use crate::model::hybrid_clock;
@@ -30,6 +28,10 @@ use crate::model::shown::Quoted;
 use crate::model::value::Value;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
+#[cfg(feature = "fleet")]
+use crate::remote::connect::Options;
+#[cfg(feature = "fleet")]
+use crate::remote::engine::Servers;
 use crate::snapshot::verify;
 use crate::store::Store;
 use crate::system::workers;

@@ -9,7 +9,7 @@ use crate::model::version::{Kind, Timestamp, Version};
 
 /// What must hold for a write beside being newer. The owner that decides looks, and writes, in one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Only {
+pub enum Condition {
     /// Nothing more.
     #[default]
     Always,
@@ -25,7 +25,11 @@ pub enum Only {
     IfNothingSinceAgain(Timestamp),
 }
 
-impl Only {
+// The released name.
+#[doc(hidden)]
+pub use Condition as Only;
+
+impl Condition {
     /// Whether the key must be in some way.
     #[inline]
     pub const fn is_condition(self) -> bool {
@@ -82,7 +86,7 @@ pub struct Write<'a> {
     /// The value of a put, `None` for a remove.
     pub value: Option<Value<'a>>,
     /// On which condition.
-    pub only: Only,
+    pub only: Condition,
     /// The user gave no timestamp: it is this process's clock's. A server refuses one that is far ahead of its own.
     pub by_clock: bool,
 }
@@ -91,7 +95,7 @@ impl<'a> Write<'a> {
     /// A write of a version that is decided.
     #[inline(always)]
     pub const fn new(key: Key<'a>, version: Version, value: Option<Value<'a>>) -> Self {
-        Self { key, version, value, only: Only::Always, by_clock: false }
+        Self { key, version, value, only: Condition::Always, by_clock: false }
     }
 
     /// A put. Its digest is computed here, once for all owners.
@@ -115,7 +119,7 @@ impl<'a> Write<'a> {
 
     /// The same on this condition.
     #[must_use]
-    pub const fn only(self, only: Only) -> Self {
+    pub const fn only(self, only: Condition) -> Self {
         Self { only, ..self }
     }
 
@@ -141,11 +145,12 @@ mod tests {
     #[test]
     fn the_same_write_is_in_place_by_its_first_sending_or_by_somebody_else() {
         let at = |time| Timestamp::new(time).expect("small");
-        let (mine, seen) = (Version::put(at(8), 1), Only::IfNothingSince(at(7)));
+        let (mine, seen) = (Version::put(at(8), 1), Condition::IfNothingSince(at(7)));
         assert!(seen.holds(mine, Known::Live(Version::put(at(7), 5))));
         assert!(!seen.holds(mine, Known::Live(mine)) && seen.again().holds(mine, Known::Live(mine)));
         assert!(
-            !Only::IfAbsent.holds(mine, Known::Live(mine)) && Only::IfAbsent.again().holds(mine, Known::Live(mine))
+            !Condition::IfAbsent.holds(mine, Known::Live(mine))
+                && Condition::IfAbsent.again().holds(mine, Known::Live(mine))
         );
         assert!(!seen.again().holds(mine, Known::Live(Version::put(at(8), 2))));
     }

@@ -93,7 +93,7 @@ pub enum Here {
 
 /// When it was that servers began to be asked for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Begun {
+pub struct FillToken {
     emptied: u32,
     changed: u32,
 }
@@ -171,33 +171,36 @@ impl Near {
     }
 
     /// To be called before servers are asked for a key.
-    pub fn begin(&self, key: Key<'_>) -> Begun {
-        Begun { emptied: self.emptied.load(Ordering::SeqCst), changed: self.place(key.hash()).load(Ordering::SeqCst) }
+    pub fn begin(&self, key: Key<'_>) -> FillToken {
+        FillToken {
+            emptied: self.emptied.load(Ordering::SeqCst),
+            changed: self.place(key.hash()).load(Ordering::SeqCst),
+        }
     }
 
     /// Keeps the value that servers gave, unless the key was changed since they began to be asked.
-    pub fn keep(&self, begun: Begun, key: Key<'_>, version: Version, value: Value<'_>, now_ms: u64) {
+    pub fn insert(&self, token: FillToken, key: Key<'_>, version: Version, value: Value<'_>, now_ms: u64) {
         let mut version = version;
         if let Some(ttl) = self.settings.ttl {
             let own = Lifetime::new(now_ms, Some(ttl));
             let ends_later = !version.lifetime.expires() || version.lifetime.expires_at_ms() > own.expires_at_ms();
             version = if ends_later { version.with_expiry(own) } else { version };
         }
-        self.write(begun, Write::new(key, version, Some(value)), now_ms);
+        self.write(token, Write::new(key, version, Some(value)), now_ms);
     }
 
     /// Keeps that there is no value, and why.
-    pub fn keep_miss(&self, begun: Begun, key: Key<'_>, why: Miss, now_ms: u64) {
+    pub fn insert_miss(&self, token: FillToken, key: Key<'_>, why: Miss, now_ms: u64) {
         // What is known for a while cannot be said of a tombstone.
         if self.settings.ttl.is_none() {
-            self.write(begun, Write::new(key, nothing(why), None), now_ms);
+            self.write(token, Write::new(key, nothing(why), None), now_ms);
         }
     }
 
-    fn write(&self, begun: Begun, write: Write<'_>, now_ms: u64) {
+    fn write(&self, token: FillToken, write: Write<'_>, now_ms: u64) {
         let mut node = self.node.lock();
         // Under the lock: whoever changes it from now on finds it here.
-        if self.begin(write.key) != begun {
+        if self.begin(write.key) != token {
             return;
         }
         node.tell_time(now_ms);
@@ -206,7 +209,7 @@ impl Near {
     }
 
     /// A key was changed, or may have been.
-    pub fn forget(&self, key: Key<'_>) {
+    pub fn invalidate(&self, key: Key<'_>) {
         self.place(key.hash()).fetch_add(1, Ordering::SeqCst);
         let was_here = self.node.lock().let_go(key);
         if was_here {
@@ -215,7 +218,7 @@ impl Near {
     }
 
     /// Anything may have been changed.
-    pub fn forget_all(&self) {
+    pub fn invalidate_all(&self) {
         self.emptied.fetch_add(1, Ordering::SeqCst);
         let fresh = empty_node(self.settings.bytes);
         // Its memory is given back after the lock: it may be large.
@@ -236,13 +239,13 @@ impl Near {
             Some((_, heard_us)) => {
                 // What came before may have been changed without a word.
                 if is_news {
-                    self.forget_all();
+                    self.invalidate_all();
                 }
                 self.trusted_until_us.store(heard_us.saturating_add(staleness_us), Ordering::Release);
             }
             None if is_news || !self.is_trusted(now_us) => {
                 self.trusted_until_us.store(0, Ordering::Release);
-                self.forget_all();
+                self.invalidate_all();
                 self.trusted_until_us.store(now_us.saturating_add(staleness_us / 2), Ordering::Release);
             }
             None => {}

@@ -22,7 +22,7 @@ use serde::Serialize;
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
-use crate::store::{GoOn, Store};
+use crate::store::{ShouldContinue, Store};
 use crate::telemetry::stats::{Gauges, Statistics};
 use explained::Explanation;
 use recent::Recent;
@@ -49,7 +49,7 @@ pub trait Observe: Store {
     ///
     /// # Errors
     /// [`Error::Closed`].
-    fn gauges(&self, go_on: GoOn<'_>) -> Result<Option<Gauges>, Error>;
+    fn gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error>;
 
     /// The gauges as they were counted last.
     fn recent(&self) -> &Recent;
@@ -58,7 +58,7 @@ pub trait Observe: Store {
     ///
     /// # Errors
     /// [`Error::Closed`].
-    fn recent_gauges(&self, go_on: GoOn<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
+    fn recent_gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
         self.check_open()?;
         self.recent().or_count(|| self.gauges(go_on))
     }

@@ -6,13 +6,12 @@
 
 use pyo3::prelude::*;
 
-use super::convert;
+use super::bulk::stopped::saying;
 use super::engine::Engine;
 use super::errors::raise;
 use super::handle::Handle;
 use super::pickle::objects::LARGE_BYTES;
-use super::stopped::saying;
-use super::timestamps;
+use super::{convert, timestamps};
 use crate::embedded::cluster::{Cluster, Progress};
 use crate::embedded::runtime::Wait;
 use crate::embedded::runtime::embedded::Embedded;
@@ -23,7 +22,8 @@ use crate::model::lifetime::Lifetime;
 use crate::model::value::Value;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
-use crate::store::{Outcome, Store, TRIES_MAX};
+use crate::store::retry::Attempt;
+use crate::store::{Outcome, RejectReason, Store};
 use crate::values::tags;
 
 /// Who writes: the whole cache with this quorum, or one of its nodes.
@@ -44,28 +44,24 @@ pub(super) fn put(
     ttl: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<bool> {
     let key = convert::key(key)?;
-    let (by_clock, mut timestamp) = (timestamp.is_none(), cache.timestamp(timestamp)?);
+    let (by_clock, timestamp) = (timestamp.is_none(), cache.timestamp(timestamp)?);
     let ttl = convert::ttl(ttl)?;
     let encoded = cache.format.encode(value)?;
     let value = encoded.value()?;
     // It lives from when it is written, not from before it was encoded.
     let lifetime = cache.store().lifetime(ttl);
     let put = |timestamp| put_at(py, cache, by, (key, value), (timestamp, by_clock, lifetime));
-    if put(timestamp)? {
+    let outcome = put(timestamp)?;
+    if outcome.newest {
         return Ok(true);
     }
-    for _ in 0..TRIES_MAX {
-        let (again, told) = timestamps::refused(py, cache.store(), key, timestamp, by_clock);
-        if !again {
-            return told.map(|()| false);
-        }
-        told.map_err(|error| saying(py, error, "nothing was written"))?;
-        timestamp = cache.store().now();
-        if put(timestamp)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let warned = |warning: PyResult<()>, reason| match reason {
+        // The other warnings say by themselves that nothing changed.
+        RejectReason::ByClockAhead(_) => warning.map_err(|error| saying(py, error, "nothing was written")),
+        _ => warning,
+    };
+    let first = Attempt { timestamp, by_clock, outcome };
+    timestamps::retry_put((py, cache.store()), key, first, warned, put).map(|outcome| outcome.newest)
 }
 
 /// Encodes a value and writes it with these tags: their names, and the timestamps of their entries.
@@ -88,7 +84,7 @@ pub(super) fn put_tagged(
     py.detach(put).map(|outcome| outcome.newest).map_err(raise)
 }
 
-/// Packs a value and writes it; whether it is the newest.
+/// Compresses, signs and writes a value.
 #[inline]
 fn put_at(
     py: Python<'_>,
@@ -96,7 +92,7 @@ fn put_at(
     by: By,
     (key, value): (Key<'_>, Value<'_>),
     (timestamp, by_clock, lifetime): (Timestamp, bool, Lifetime),
-) -> PyResult<bool> {
+) -> PyResult<Outcome> {
     let Handle { engine, codec, .. } = cache;
     if value.bytes().len() >= LARGE_BYTES || codec.packs_long(value) {
         let put = || {
@@ -106,14 +102,14 @@ fn put_at(
                 Engine::Servers(servers) => servers.write(packed.write(), by.quorum),
             }
         };
-        return py.detach(put).map(|outcome| outcome.newest).map_err(raise);
+        return py.detach(put).map_err(raise);
     }
     let put = Write::put_expiring(key, timestamp, value, lifetime).by_clock(by_clock);
     if codec.passes_through(&put) {
-        return write(py, engine, by, put).map(|outcome| outcome.newest);
+        return write(py, engine, by, put);
     }
     let packed = codec.pack(put).map_err(raise)?;
-    write(py, engine, by, packed.write()).map(|outcome| outcome.newest)
+    write(py, engine, by, packed.write())
 }
 
 pub(super) fn remove(
@@ -134,7 +130,7 @@ pub(super) fn remove(
         write(py, cache.engine, by, Write::remove(key, stamp))?
     };
     if !outcome.newest {
-        timestamps::refused(py, cache.store(), key, stamp, timestamp.is_none()).1?;
+        timestamps::explain_rejection(py, cache.store(), key, stamp, timestamp.is_none()).1?;
     }
     Ok(outcome.newest && outcome.was_live)
 }

@@ -4,21 +4,26 @@
 //! Writes that only follow what their caller has seen: compare-and-swap, by timestamps. The owner that decides looks and writes in
 //! one step.
 
+use std::future::ready;
+
 use pyo3::prelude::*;
 
 use super::errors::raise;
 use super::handle::Handle;
 use super::{convert, timestamps};
 use crate::model::config::Quorum;
+use crate::model::error::Error;
 use crate::model::hybrid_clock::is_of_clock;
 use crate::model::version::Timestamp;
-use crate::model::write::{Only, Write};
-use crate::store::{Refused, Store, TRIES_MAX};
+use crate::model::write::{Condition, Write};
+use crate::store::Store;
+use crate::store::retry::{Attempt, retry_after_skew};
+use crate::system::block_on::block_on;
 
 /// The timestamp of a put on this condition: the clock's, or the next of the user's own versions. Both are above what was seen.
 /// Before it: whether it is the clock's.
-pub(super) fn of_put(store: &dyn Store, only: Only) -> (bool, Timestamp) {
-    let Only::IfNothingSince(seen) = only else { return (true, store.now()) };
+pub(super) fn of_put(store: &dyn Store, only: Condition) -> (bool, Timestamp) {
+    let Condition::IfNothingSince(seen) = only else { return (true, store.now()) };
     let next = Timestamp::new(seen.get() + 1).unwrap_or(Timestamp::MAX);
     let now = is_of_clock(seen).then(|| store.now()).filter(|&now| now >= next);
     (now.is_some(), now.unwrap_or(next))
@@ -42,27 +47,19 @@ pub(super) fn compare_and_put(
     let (key, only, ttl) = (convert::key(key)?, convert::expected(expected)?, convert::ttl(ttl)?);
     let encoded = cache.format.encode(value)?;
     let (value, store) = (encoded.value()?, cache.store());
-    let put = || {
-        for _ in 0..=TRIES_MAX {
-            let (by_clock, timestamp) = of_put(store, only);
-            let put = Write::put_expiring(key, timestamp, value, store.lifetime(ttl)).only(only);
-            let outcome = store.write(cache.codec.pack(put.by_clock(by_clock))?.write(), quorum)?;
-            if outcome.newest || outcome.was_live {
-                return Ok((outcome.newest, None));
-            }
-            match store.why_refused(key, timestamp, true) {
-                // A remove by a clock that is ahead is no value: the put is made again after it.
-                Refused::ByClockAhead(_) => {}
-                refused => return Ok((false, by_clock.then_some((timestamp, refused)))),
-            }
-        }
-        Ok((false, None))
+    let write = || {
+        let (by_clock, timestamp) = of_put(store, only);
+        let put = Write::put_expiring(key, timestamp, value, store.lifetime(ttl)).only(only);
+        let outcome = store.write(cache.codec.pack(put.by_clock(by_clock))?.write(), quorum)?;
+        Ok::<_, Error>(Attempt { timestamp, by_clock, outcome })
     };
-    let (is_written, why_not) = py.detach(put).map_err(raise)?;
-    if let Some((tried, refused)) = why_not {
-        timestamps::tell(py, store, key, tried, true, refused)?;
+    let why = |tried: Attempt| ready(Ok(store.why_refused(key, tried.timestamp, true)));
+    let put = || block_on(retry_after_skew(write()?, only, why, || ready(write())));
+    let (tried, reason) = py.detach(put).map_err(raise)?;
+    if let Some(reason) = reason.filter(|_| tried.by_clock) {
+        timestamps::tell(py, store, key, tried.timestamp, true, reason)?;
     }
-    Ok(is_written)
+    Ok(tried.outcome.newest)
 }
 
 /// Removes a key, if it is as it was seen.
@@ -75,7 +72,8 @@ pub(super) fn compare_and_remove(
 ) -> PyResult<bool> {
     let (key, only) = (convert::key(key)?, convert::expected(expected)?);
     let remove = || {
-        let seen = if let Only::IfNothingSince(seen) = only { Some(seen) } else { cache.store().newest_timestamp(key) };
+        let seen =
+            if let Condition::IfNothingSince(seen) = only { Some(seen) } else { cache.store().newest_timestamp(key) };
         let (by_clock, timestamp) = of_remove(cache.store(), seen);
         cache.store().write(Write::remove(key, timestamp).only(only).by_clock(by_clock), quorum)
     };

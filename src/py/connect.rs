@@ -17,15 +17,16 @@ use super::convert::{self, Given};
 use super::engine::Engine;
 use super::errors::{not_on_windows, raise};
 use super::handle::Cache;
-use super::interrupts::interruptible;
 use super::pickle::format::Format;
+use super::runtime::interrupts::interruptible;
+use super::runtime::unwinding::Run;
 use super::timestamps;
-use super::unwinding::Run;
-use crate::fleet::over_wire::endpoint;
-use crate::fleet::servers::{Options, Servers};
 use crate::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
 use crate::model::lifetime::Ttl;
 use crate::near;
+use crate::remote::connect::Options;
+use crate::remote::engine::Servers;
+use crate::remote::transport::endpoint;
 use crate::values::ValueCodec;
 
 /// A server uses one or two MiB when it is empty, and each process that is connected some more.
@@ -54,7 +55,7 @@ pub(super) struct Arguments<'a, 'py> {
     pub(super) unsigned: Option<&'a Bound<'py, PyAny>>,
     pub(super) clock: Option<&'a Bound<'py, PyAny>>,
     /// See [`Options`].
-    pub(super) only_looks: bool,
+    pub(super) read_only: bool,
 }
 
 pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<'_, '_>) -> PyResult<Cache> {
@@ -155,7 +156,7 @@ fn check_safe(
 fn options_of(servers: usize, given: Arguments<'_, '_>) -> PyResult<Options> {
     let clock = timestamps::given_clock(given.clock)?;
     let near = near_of(&given)?;
-    let mut options = Options { only_looks: given.only_looks, clock, near, ..Options::default() };
+    let mut options = Options { only_looks: given.read_only, clock, near, ..Options::default() };
     if let Some(replicas) = given.replicas {
         let most = servers.min(100) as u64;
         let count = convert::whole("replicas", replicas, 1..=most, &format!("from 1 to {most}"))?;

@@ -13,7 +13,7 @@ use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyIterator, PyList, PyString,
 
 use super::errors::{made, raise};
 use super::given::{shown, type_name};
-use super::unwinding::Run;
+use super::runtime::unwinding::Run;
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::config::{Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, parse_bytes};
@@ -21,7 +21,7 @@ use crate::model::error::Error;
 use crate::model::key::{KEY_BYTES_MAX, Key};
 use crate::model::lifetime::{Ttl, check_ttl};
 use crate::model::version::Timestamp;
-use crate::model::write::Only;
+use crate::model::write::Condition;
 
 /// A key: a `str` that UTF-8 can encode, at most 64 KiB of it.
 #[inline]
@@ -61,11 +61,11 @@ pub(super) fn timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
 }
 
 /// What was seen of a key: the timestamp that `get` returned, -1 for a miss.
-pub(super) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Only> {
+pub(super) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
     let Some(number) = index(given)? else { return Err(wrong_type("expected", "int", given)) };
     match number.extract::<i64>() {
-        Ok(-1) => Ok(Only::IfAbsent),
-        Ok(seen @ 0..) => Ok(Only::IfNothingSince(Timestamp::new(seen.unsigned_abs()).unwrap_or_default())),
+        Ok(-1) => Ok(Condition::IfAbsent),
+        Ok(seen @ 0..) => Ok(Condition::IfNothingSince(Timestamp::new(seen.unsigned_abs()).unwrap_or_default())),
         _ => Err(out_of_range("expected", given, "a timestamp from 0 to 2**63-1, or -1 for no value")),
     }
 }

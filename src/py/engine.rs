@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
-use crate::fleet::servers::Servers;
 use crate::observe::Observe;
+use crate::remote::engine::Servers;
 use crate::store::Store;
 use crate::telemetry::counters::Counters;
 

@@ -25,7 +25,7 @@ use pyo3::types::{PyDict, PyTuple, PyType};
 use std::path::Path;
 
 use super::given::text_of;
-use super::unwinding::Run;
+use super::runtime::unwinding::Run;
 use crate::model::error::{Error, IS_REPLACED};
 use crate::model::shown::{Shown, ShownWhole};
 

@@ -18,7 +18,7 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::engine::Engine;
 use super::errors::made;
-use super::unwinding::Run;
+use super::runtime::unwinding::Run;
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::ids::NodeId;

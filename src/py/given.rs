@@ -9,7 +9,7 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, PyTuple, PyType};
 
-use super::unwinding::Run;
+use super::runtime::unwinding::Run;
 use crate::model::shown::Shown;
 
 /// An int of more bits is not written out: that takes time with the square of its length, and Python refuses it.

@@ -11,18 +11,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
+use super::convert;
 use super::engine::Engine;
 use super::errors::{forked, not_for_nodes, not_for_servers, raise};
-use super::pickle::decode::{Taken, Unpacker, hit};
+use super::pickle::decode::{FetchedValue, Unpacker, hit};
 use super::pickle::format::Format;
-use super::process::{self, Living};
-use super::{convert, interpreter};
+use super::runtime::interpreter;
+use super::runtime::process::{self, Background};
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
-use crate::fleet::servers::Servers;
 use crate::model::config::Quorum;
 use crate::model::key::Key;
 use crate::model::version::Timestamp;
+use crate::remote::engine::Servers;
 use crate::store::Store;
 use crate::values::ValueCodec;
 
@@ -107,7 +108,7 @@ pub(super) struct Cache {
     pub(super) miss: Py<PyTuple>,
     /// The process that it was used in last.
     pub(super) generation: AtomicU32,
-    pub(super) living: Option<Arc<Living>>,
+    pub(super) background: Option<Arc<Background>>,
 }
 
 /// A cache for one call: open in this process, and all that the call needs of it.
@@ -142,9 +143,9 @@ impl Cache {
     /// One of this engine. What goes on in its background begins.
     pub(super) fn of(py: Python<'_>, engine: Engine, format: Format, codec: Arc<ValueCodec>) -> PyResult<Self> {
         let miss = miss(py, py.None().bind(py))?.unbind();
-        let living = Some(Living::new(engine.clone(), Arc::clone(&codec)));
+        let background = Some(Background::new(engine.clone(), Arc::clone(&codec)));
         let generation = AtomicU32::new(process::generation());
-        Ok(Self { engine: Some(engine), format, codec, miss, generation, living })
+        Ok(Self { engine: Some(engine), format, codec, miss, generation, background })
     }
 
     /// The engine. The first time after a fork, what goes on in its background begins anew.
@@ -158,9 +159,9 @@ impl Cache {
 
     #[cold]
     fn engine_after_fork(&self) -> PyResult<&Engine> {
-        let begins = |living: &Arc<Living>| Python::attach(|py| living.begin_anew(py));
+        let begins = |background: &Arc<Background>| Python::attach(|py| background.begin_anew(py));
         match &self.engine {
-            Some(engine) if self.living.as_ref().is_some_and(begins) => {
+            Some(engine) if self.background.as_ref().is_some_and(begins) => {
                 self.generation.store(process::generation(), Ordering::Relaxed);
                 Ok(engine)
             }
@@ -195,9 +196,9 @@ impl Cache {
     }
 
     /// What lives on beside this object.
-    pub(super) fn living(&self) -> PyResult<&Arc<Living>> {
+    pub(super) fn background(&self) -> PyResult<&Arc<Background>> {
         self.engine()?;
-        self.living.as_ref().ok_or_else(forked)
+        self.background.as_ref().ok_or_else(forked)
     }
 
     /// What `get` returns, once it is known what there is: a value that was taken, or a miss.
@@ -207,7 +208,7 @@ impl Cache {
         py: Python<'py>,
         store: &dyn Store,
         key: Key<'_>,
-        (found, taken): (Option<Timestamp>, Taken),
+        (found, taken): (Option<Timestamp>, FetchedValue),
         default: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         let is_current =
@@ -223,7 +224,7 @@ impl Cache {
         py: Python<'py>,
         store: &dyn Store,
         key: Key<'_>,
-        (found, taken): (Option<Timestamp>, Taken),
+        (found, taken): (Option<Timestamp>, FetchedValue),
         default: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         match found {
@@ -246,21 +247,21 @@ impl Cache {
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        let (Some(engine), Some(living)) = (self.engine.take(), self.living.take()) else { return };
-        if living.is_lost() {
+        let (Some(engine), Some(background)) = (self.engine.take(), self.background.take()) else { return };
+        if background.is_lost() {
             // What other threads of another process had in their hands cannot be taken apart here.
-            std::mem::forget((engine, living));
+            std::mem::forget((engine, background));
             return;
         }
         // Callbacks are Python objects, to be dropped with the GIL; the threads in the background are waited for without. When
         // the interpreter ends they are not: another that waits for it for ever may have what they wait for.
-        living.listeners.clear();
+        background.listeners.clear();
         let end = || {
             match &engine {
                 Engine::Nodes(cluster) if interpreter::is_ending() => cluster.close_soon(),
                 engine => engine.store().close(),
             }
-            drop((engine, living));
+            drop((engine, background));
         };
         Python::attach(|py| py.detach(end));
     }

@@ -6,20 +6,19 @@
 
 use std::collections::VecDeque;
 
-use crate::system::lock::Mutex;
-use pyo3::prelude::*;
-use pyo3::types::PyString;
-use pyo3::{PyTraverseError, PyVisit};
-
+use super::bulk::stopped::{CLEAR, Call};
 use super::errors::raise;
 use super::handle::Cache;
-use super::interrupts::{heard, interruptible};
-use super::stopped::{CLEAR, Call};
+use super::runtime::interrupts::{heard, interruptible};
 use super::timestamps;
 use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::version::Timestamp;
 use crate::store::{Cleared, Keys, Store};
+use crate::system::lock::Mutex;
+use pyo3::prelude::*;
+use pyo3::types::PyString;
+use pyo3::{PyTraverseError, PyVisit};
 
 /// After so many keys whoever waits for the GIL has a turn: a part of a millisecond.
 const KEYS_A_TURN: u32 = 2048;
@@ -36,7 +35,7 @@ pub(super) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
     let (cleared, raised) = heard(py, |go_on| store.clear_older(timestamp, go_on));
     let Cleared { removed, error, of_other_unit, .. } = cleared;
     let told = || match &of_other_unit {
-        Some(key) => timestamps::refused(py, store, Key::new(key).map_err(raise)?, timestamp, false).1,
+        Some(key) => timestamps::explain_rejection(py, store, Key::new(key).map_err(raise)?, timestamp, false).1,
         None => Ok(()),
     };
     let Some(error) = raised.or_else(|| error.map(raise)).or_else(|| told().err()) else { return Ok(removed) };

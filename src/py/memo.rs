@@ -12,7 +12,7 @@ use pyo3::{PyTraverseError, PyVisit, intern};
 
 use super::errors::is_cache_error;
 use super::handle::Cache;
-use super::unwinding::Run;
+use super::runtime::unwinding::Run;
 use crate::model::key::Key;
 
 /// What a memoized function is made of: it finds results that are at hand.

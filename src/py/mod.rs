@@ -7,10 +7,8 @@
 //! call and hands the turn to whoever computes. It lets go when a node is busy, and for what takes long: large values,
 //! bulk calls, sync, changes of the membership, close. No Python code runs while a node is held.
 
-mod answer;
-mod awaited;
-mod awaited_many;
-mod batches;
+mod asyncio;
+mod bulk;
 mod cache;
 mod calls;
 mod compared;
@@ -19,26 +17,18 @@ mod convert;
 mod engine;
 mod errors;
 mod events;
-mod get_many;
 mod given;
 mod handle;
-mod interpreter;
-mod interrupts;
 mod keys;
-mod logging;
 mod memo;
 mod monitor;
 mod node;
 mod pickle;
-mod process;
-mod put_many;
-mod remove_many;
+mod runtime;
 mod servers;
 mod simulation;
 mod snapshot;
-mod stopped;
 mod timestamps;
-mod unwinding;
 mod views;
 
 use pyo3::prelude::*;
@@ -53,12 +43,12 @@ use pyo3::types::PyMapping;
 #[pymodule(gil_used = true)]
 fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     // Before anything that is kept is made.
-    process::claim(module.py())?;
+    runtime::process::claim(module.py())?;
     crate::system::shortage::prepare();
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     errors::add_to(module)?;
-    module.add_class::<answer::Answer>()?;
-    module.add_class::<awaited::OfLoop>()?;
+    module.add_class::<asyncio::answer::Answer>()?;
+    module.add_class::<asyncio::awaited::OfLoop>()?;
     module.add_class::<handle::Cache>()?;
     module.add_class::<keys::KeyIterator>()?;
     module.add_class::<memo::Memo>()?;
@@ -102,8 +92,8 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
     // Looked up at its first use it might not be found: when the interpreter ends nothing can be imported.
     PyMapping::type_object(module.py());
-    process::watch(module.py())?;
-    logging::start(module.py());
+    runtime::process::watch(module.py())?;
+    runtime::logging::start(module.py());
     Ok(())
 }
 

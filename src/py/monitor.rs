@@ -14,8 +14,8 @@ use pyo3::types::{PyRange, PyRangeMethods, PyString};
 
 use super::convert;
 use super::errors::{closed, raise};
-use super::interrupts::interruptible;
-use super::process;
+use super::runtime::interrupts::interruptible;
+use super::runtime::process;
 use crate::model::shown::Quoted;
 use crate::monitor::{Values, metrics, serve};
 use crate::observe::Observe;

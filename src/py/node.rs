@@ -8,7 +8,7 @@ use super::calls::{By, put, remove};
 use super::convert;
 use super::errors::raise;
 use super::handle::{Cache, miss};
-use super::pickle::decode::{Taken, hit};
+use super::pickle::decode::{FetchedValue, hit};
 use crate::model::ids::NodeId;
 
 /// One node of a cache, to talk to as if connected to it: what it answers
@@ -63,9 +63,9 @@ impl NodeHandle {
     ) -> PyResult<Bound<'py, PyTuple>> {
         let cache = self.cache.get();
         let (cluster, key) = (cache.cluster()?, convert::key(key)?);
-        let mut taken = Taken::Nothing;
+        let mut taken = FetchedValue::Nothing;
         let found = py
-            .detach(|| cluster.read_at(self.id, key, &mut |read, lent| taken = Taken::keep(read, lent)))
+            .detach(|| cluster.read_at(self.id, key, &mut |read, lent| taken = FetchedValue::keep(read, lent)))
             .map_err(raise)?;
         match found {
             Some(timestamp) => hit(py, cache.format.decode(py, cache.handle()?.unpacker(), taken, key)?, timestamp),

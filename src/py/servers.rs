@@ -10,12 +10,12 @@ use super::connect::{Arguments, connect};
 use super::convert::{self, Given};
 use super::errors::raise;
 use super::handle::Cache;
-use super::interrupts::watched;
-use super::unwinding::Run;
+use super::runtime::interrupts::watched;
+use super::runtime::unwinding::Run;
 use super::views::reports::SyncReport;
-use crate::fleet::check::Copies;
-use crate::fleet::servers::Servers;
-use crate::store::{GoOn, Store};
+use crate::remote::client::check::Copies;
+use crate::remote::engine::Servers;
+use crate::store::{ShouldContinue, Store};
 
 /// A cache on servers for whoever only looks: where there is none it begins
 /// none, and it repairs nothing in the background.
@@ -44,7 +44,7 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         signing_key: Given(None),
         unsigned: None,
         clock: None,
-        only_looks: true,
+        read_only: true,
     };
     connect(py, urls, arguments)
 }
@@ -54,7 +54,7 @@ fn with_progress<T: Send>(
     py: Python<'_>,
     cache: &Bound<'_, Cache>,
     progress: Option<&Bound<'_, PyAny>>,
-    run: impl FnOnce(&Servers, GoOn<'_>) -> T + Send,
+    run: impl FnOnce(&Servers, ShouldContinue<'_>) -> T + Send,
 ) -> PyResult<T> {
     let servers = cache.get().on_servers()?;
     if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
@@ -65,7 +65,7 @@ fn with_progress<T: Send>(
         Some(progress) if done > told => progress.bind(py).run((done - std::mem::replace(&mut told, done),)).map(drop),
         _ => Ok(()),
     };
-    let share = || (servers.fleet().share_compared() * 100.0) as u32;
+    let share = || (servers.progress() * 100.0) as u32;
     // Until it begins, the share is that of one before.
     let mut has_begun = false;
     let watch = |py: Python<'_>| {

@@ -9,12 +9,11 @@ use pyo3::exceptions::PyOSError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyType};
 
-use super::convert;
+use super::bulk::stopped::saying;
 use super::engine::Engine;
 use super::errors::{is_cache_error, raise};
-use super::stopped::saying;
-use super::timestamps;
-use super::unwinding::Run;
+use super::runtime::unwinding::Run;
+use super::{convert, timestamps};
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::snapshot::restore::{Restoring, Target};

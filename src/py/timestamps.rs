@@ -5,6 +5,7 @@
 //! see. All of it is off the hot path: only a refused write is looked at.
 
 use std::ffi::CString;
+use std::future::ready;
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -16,8 +17,11 @@ use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
 use crate::model::shown::Quoted;
 use crate::model::version::{Kind, Timestamp};
+use crate::model::write::Condition;
 use crate::snapshot::restore::Ahead;
-use crate::store::{Refused, Store};
+use crate::store::retry::{Attempt, retry_after_skew};
+use crate::store::{Outcome, RejectReason, Store};
+use crate::system::block_on::block_on;
 
 /// A clock that ahead is told of.
 const AHEAD_MIN: Duration = Duration::from_secs(60);
@@ -94,18 +98,41 @@ pub(super) fn given_clock(clock: Option<&Bound<'_, PyAny>>) -> PyResult<Option<h
     }
 }
 
-/// A write was refused: whether it is to be made again with the clock's next timestamp, and what is worth a word, which is
-/// told once: an error if warnings are errors.
+/// Finds out why a write was rejected, and warns if the reason is likely a mistake. The result is an error if warnings are
+/// errors.
 #[cold]
-pub(super) fn refused(
+pub(super) fn explain_rejection(
     py: Python<'_>,
     store: &dyn Store,
     key: Key<'_>,
     tried: Timestamp,
     by_clock: bool,
-) -> (bool, PyResult<()>) {
-    let refused = py.detach(|| store.why_refused(key, tried, by_clock));
-    (by_clock && matches!(refused, Refused::ByClockAhead(_)), tell(py, store, key, tried, by_clock, refused))
+) -> (RejectReason, PyResult<()>) {
+    let reason = py.detach(|| store.why_refused(key, tried, by_clock));
+    (reason, tell(py, store, key, tried, by_clock, reason))
+}
+
+/// Repeats an unconditional put that was rejected, if it lost only to clock skew: see [`retry_after_skew`].
+///
+/// `write_at` writes with a new timestamp. `warned` gets the result of each warning with its reason, and can stop the retries
+/// with an error.
+#[cold]
+pub(super) fn retry_put<E>(
+    (py, store): (Python<'_>, &dyn Store),
+    key: Key<'_>,
+    first: Attempt,
+    mut warned: impl FnMut(PyResult<()>, RejectReason) -> Result<(), E>,
+    mut write_at: impl FnMut(Timestamp) -> Result<Outcome, E>,
+) -> Result<Outcome, E> {
+    let why = |tried: Attempt| {
+        let (reason, warning) = explain_rejection(py, store, key, tried.timestamp, tried.by_clock);
+        ready(warned(warning, reason).map(|()| reason))
+    };
+    let again = || {
+        let timestamp = store.now();
+        ready(write_at(timestamp).map(|outcome| Attempt { timestamp, by_clock: true, outcome }))
+    };
+    block_on(retry_after_skew(first, Condition::Always, why, again)).map(|(last, _)| last.outcome)
 }
 
 /// Tells why a write was refused, if it is worth a word and was not told: an error if warnings are errors.
@@ -116,30 +143,30 @@ pub(super) fn tell(
     key: Key<'_>,
     tried: Timestamp,
     by_clock: bool,
-    refused: Refused,
+    refused: RejectReason,
 ) -> PyResult<()> {
     let name = String::from_utf8_lossy(key.bytes());
     let name = Quoted(&name);
     let what = match refused {
-        Refused::ByClockAhead(by) if by_clock && by > AHEAD_MIN => format!(
+        RejectReason::ByClockAhead(by) if by_clock && by > AHEAD_MIN => format!(
             "the entry of {name} has a timestamp {} ahead of this machine's clock; writes without a timestamp go on from it",
             told(by)
         ),
-        Refused::Older | Refused::ByClockAhead(_) => return Ok(()),
-        Refused::ByOtherUnit(known) => format!(
+        RejectReason::Older | RejectReason::ByClockAhead(_) => return Ok(()),
+        RejectReason::ByOtherUnit(known) => format!(
             "the write of {name} with the clock's timestamp {tried} (microseconds since 1970) was refused: {} has {}, of \
              another unit; it changed nothing. Give every write of a key a timestamp, or none",
             what_is_there(known.kind()),
             known.timestamp
         ),
-        Refused::ByClock(known) => format!(
+        RejectReason::ByClock(known) => format!(
             "the write of {name} with timestamp {tried} was refused: {} has the clock's timestamp {} (microseconds since \
              1970); it changed nothing. Give every write of a key a timestamp, or none; cache.now() is the clock's, and a \
              time to live is ttl=",
             what_is_there(known.kind()),
             known.timestamp
         ),
-        Refused::ByLater(known, by) => format!(
+        RejectReason::ByLater(known, by) => format!(
             "the write of {name} with the clock's timestamp {tried} (microseconds since 1970) was refused: {} has {}, {} ahead \
              of the clock here; it changed nothing. Set the clock that is wrong, or give every write of a key a timestamp",
             what_is_there(known.kind()),
@@ -180,5 +207,5 @@ fn told(by: Duration) -> String {
 fn warn(py: Python<'_>, what: &str) -> PyResult<()> {
     // What is shown has no zero bytes: they are escaped.
     let what = CString::new(what).unwrap_or_default();
-    super::unwinding::warn(timestamp_warning(py)?, &what)
+    super::runtime::unwinding::warn(timestamp_warning(py)?, &what)
 }

@@ -6,6 +6,7 @@
 //! ```
 //! What the operating system gives, as a cache needs it.
 
+pub mod block_on;
 pub mod fork;
 pub mod heap;
 pub mod lock;
@@ -13,4 +14,5 @@ pub mod mapped;
 pub mod shared;
 pub mod shortage;
 pub mod signals;
+pub mod warn_once;
 pub mod workers;

@@ -14,13 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
+use super::connection_error::ConnectionError;
 use super::opening::Opened;
 use super::pending::{Each, Pending, waker_of_thread};
 use super::reading::{Own, Reading};
-use super::settings::{Facts, OnPush, STEP_BYTES};
+use super::settings::{OnPush, STEP_BYTES, ServerInfo};
 use super::socket::in_time;
 use super::stream::Stream;
-use super::unreached::Unreached;
 use crate::resp::Commands;
 use crate::system::lock::{Condvar, Mutex};
 
@@ -39,7 +39,7 @@ const QUIET: Duration = Duration::from_millis(10);
 /// One connection.
 pub(super) struct Connection {
     stream: Stream,
-    facts: Arc<Facts>,
+    facts: Arc<ServerInfo>,
     on_push: Option<OnPush>,
     traffic: Mutex<Traffic>,
     may_write: Condvar,
@@ -67,7 +67,7 @@ struct Traffic {
     /// So many were given to the socket, and so many before the last writing began.
     given: u64,
     given_before: u64,
-    ended: Option<Unreached>,
+    ended: Option<ConnectionError>,
 }
 
 impl Connection {
@@ -92,12 +92,12 @@ impl Connection {
     }
 
     /// What the server said of itself.
-    pub(super) const fn facts(&self) -> &Arc<Facts> {
+    pub(super) const fn facts(&self) -> &Arc<ServerInfo> {
         &self.facts
     }
 
     /// Why it ended, if it did.
-    pub(super) fn ended(&self) -> Option<Unreached> {
+    pub(super) fn ended(&self) -> Option<ConnectionError> {
         self.traffic.lock().ended.clone()
     }
 
@@ -118,13 +118,13 @@ impl Connection {
         let nobody = Arc::new(Pending::new(0, 0));
         let mut own = Own { message: &nobody, lent: 0, each: &mut |_, _| {} };
         let read = self.fill(reading, now).and_then(|_| self.hand_out(reading, &mut own));
-        if let Err(why @ Unreached::Lost(_)) = read {
+        if let Err(why @ ConnectionError::Lost(_)) = read {
             self.end(why);
         }
     }
 
     /// Waits until then for what the server says unasked, unless somebody reads who would hear it.
-    pub(super) fn listen(&self, until: Instant) -> Result<(), Unreached> {
+    pub(super) fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
         let Some(reading) = self.traffic.lock().reading.take() else { return Ok(()) };
         let mut turn = Turn { connection: self, reading: Some(reading) };
         let Some(reading) = &mut turn.reading else { return Ok(()) };
@@ -132,10 +132,11 @@ impl Connection {
         let mut own = Own { message: &nobody, lent: 0, each: &mut |_, _| {} };
         loop {
             // A server that others write to may never be quiet.
-            let go_on = self.hand_out(reading, &mut own).and_then(|_| in_time(until).map_err(|_| Unreached::Timeout));
+            let go_on =
+                self.hand_out(reading, &mut own).and_then(|_| in_time(until).map_err(|_| ConnectionError::Timeout));
             match go_on.and_then(|()| self.fill(reading, until)) {
                 Ok(_) => {}
-                Err(Unreached::Timeout) => return Ok(()),
+                Err(ConnectionError::Timeout) => return Ok(()),
                 Err(why) => {
                     self.end(why.clone());
                     return Err(why);
@@ -148,7 +149,7 @@ impl Connection {
     ///
     /// # Errors
     /// When nothing of them left, so that they can be sent over another connection.
-    pub(super) fn send(&self, commands: &Commands, deadline: Instant) -> Result<Arc<Pending>, Unreached> {
+    pub(super) fn send(&self, commands: &Commands, deadline: Instant) -> Result<Arc<Pending>, ConnectionError> {
         let bytes = commands.bytes();
         let mut traffic = self.traffic.lock();
         while traffic.is_writing && traffic.ended.is_none() {
@@ -158,7 +159,7 @@ impl Connection {
             }
             let left = self.left_until(deadline);
             if left.is_zero() {
-                return Err(Unreached::Down("others were still sending".into()));
+                return Err(ConnectionError::Down("others were still sending".into()));
             }
             traffic.want_to_write += 1;
             self.may_write.wait_for(&mut traffic, left);
@@ -172,7 +173,7 @@ impl Connection {
         traffic.begin_writing();
         drop(traffic);
         if !self.write(bytes, deadline) {
-            return Err(self.ended().unwrap_or(Unreached::Timeout).before_sending());
+            return Err(self.ended().unwrap_or(ConnectionError::Timeout).before_sending());
         }
         self.write_for_others(deadline);
         Ok(pending)
@@ -192,7 +193,7 @@ impl Connection {
                 let mut traffic = self.traffic.lock();
                 traffic.given = traffic.given_before;
             }
-            self.end(Unreached::of(&cut.error));
+            self.end(ConnectionError::of(&cut.error));
             return has_left;
         }
         if is_long {
@@ -259,7 +260,7 @@ impl Connection {
         sent: Instant,
         mut deadline: Instant,
         each: Each<'_>,
-    ) -> Result<(), Unreached> {
+    ) -> Result<(), ConnectionError> {
         let mut was_late = false;
         loop {
             let mut traffic = self.traffic.lock();
@@ -285,8 +286,8 @@ impl Connection {
             drop(traffic);
             let left = self.left_until(deadline);
             if left.is_zero() {
-                self.end(Unreached::Timeout);
-                return Err(Unreached::Timeout);
+                self.end(ConnectionError::Timeout);
+                return Err(ConnectionError::Timeout);
             }
             let slept = Instant::now();
             std::thread::park_timeout(left);
@@ -309,14 +310,14 @@ impl Connection {
         sent: Instant,
         mut deadline: Instant,
         each: Each<'_>,
-    ) -> Result<(), Unreached> {
+    ) -> Result<(), ConnectionError> {
         let mut turn = Turn { connection: self, reading: Some(reading) };
         let Some(reading) = &mut turn.reading else { return Ok(()) };
         // Whoever read before may have come to some of them.
         let lent = message.lend(each);
         let mut own = Own { message, lent, each };
         let (patience, mut arrived) = (deadline.saturating_duration_since(sent), 0);
-        let mut read = || -> Result<(), Unreached> {
+        let mut read = || -> Result<(), ConnectionError> {
             loop {
                 self.hand_out(reading, &mut own)?;
                 if own.lent == message.replies {
@@ -333,21 +334,21 @@ impl Connection {
         match why {
             // What is wrong came after all that was asked for here.
             _ if own.lent == message.replies => Ok(()),
-            Unreached::Timeout => Err(why),
+            ConnectionError::Timeout => Err(why),
             why => Err(self.ended().unwrap_or(why).after_sending()),
         }
     }
 
-    fn hand_out(&self, reading: &mut Reading, own: &mut Own<'_>) -> Result<usize, Unreached> {
+    fn hand_out(&self, reading: &mut Reading, own: &mut Own<'_>) -> Result<usize, ConnectionError> {
         reading.hand_out(own, self.on_push.as_ref(), || std::mem::take(&mut self.traffic.lock().sent))
     }
 
     /// Waits for more to arrive; how much it is.
-    fn fill(&self, reading: &mut Reading, deadline: Instant) -> Result<usize, Unreached> {
+    fn fill(&self, reading: &mut Reading, deadline: Instant) -> Result<usize, ConnectionError> {
         match reading.inbox.fill(&self.stream, deadline) {
-            Ok(0) => Err(Unreached::Lost("the server closed it".into())),
+            Ok(0) => Err(ConnectionError::Lost("the server closed it".into())),
             Ok(bytes) => Ok(bytes),
-            Err(error) => Err(Unreached::of(&error)),
+            Err(error) => Err(ConnectionError::of(&error)),
         }
     }
 
@@ -361,7 +362,7 @@ impl Connection {
     }
 
     /// Ends the connection for everybody, with the first reason that there is.
-    pub(super) fn end(&self, why: Unreached) {
+    pub(super) fn end(&self, why: ConnectionError) {
         let mut traffic = self.traffic.lock();
         traffic.ended.get_or_insert(why);
         let waiting = traffic.close();

@@ -23,12 +23,12 @@ use mio::{Events, Poll, Token, Waker};
 #[cfg(unix)]
 use mio::{Interest, unix::SourceFd};
 
+use super::connection_error::ConnectionError;
 use super::loop_connection::LoopConnection;
 use super::pending::{Each, Pending};
 use super::server::Server;
-use super::settings::Facts;
+use super::settings::ServerInfo;
 use super::socket::Socket;
-use super::unreached::Unreached;
 use crate::resp::Commands;
 use crate::system::fork::generation;
 use crate::system::lock::Mutex;
@@ -84,7 +84,7 @@ impl SentByLoop {
     ///
     /// # Errors
     /// When they will not come.
-    pub async fn arrive(&self) -> Result<Arc<Facts>, Unreached> {
+    pub async fn arrive(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
         std::future::poll_fn(|task| self.connection.poll(&self.message, task.waker())).await?;
         Ok(self.connection.facts())
     }
@@ -145,7 +145,12 @@ impl EventLoop {
     ///
     /// # Errors
     /// When there is no way to it: nothing was sent.
-    pub fn send(&self, server: &Arc<Server>, commands: &Commands, patience: Duration) -> Result<SentByLoop, Unreached> {
+    pub fn send(
+        &self,
+        server: &Arc<Server>,
+        commands: &Commands,
+        patience: Duration,
+    ) -> Result<SentByLoop, ConnectionError> {
         let known = self.own.connections.lock().values().find_map(|known| {
             let is_it = Arc::ptr_eq(known.connection.server(), server) && !known.connection.has_ended();
             is_it.then(|| Arc::clone(&known.connection))
@@ -156,7 +161,7 @@ impl EventLoop {
     }
 
     /// Begins a connection. Until it is there, what is sent waits.
-    fn open(&self, server: &Arc<Server>, patience: Duration) -> Result<Arc<LoopConnection>, Unreached> {
+    fn open(&self, server: &Arc<Server>, patience: Duration) -> Result<Arc<LoopConnection>, ConnectionError> {
         let connection = Arc::new(LoopConnection::new(Arc::clone(server), patience));
         let (opening, opened) = (Arc::clone(&connection), Arc::clone(&self.own.opened));
         let open = move || {
@@ -164,7 +169,7 @@ impl EventLoop {
             // If this fails, the loop finds it with its next turn.
             let _ = opened.wake();
         };
-        begin("cache-connect", open).map_err(|error| Unreached::Down(error.to_string().into()))?;
+        begin("cache-connect", open).map_err(|error| ConnectionError::Down(error.to_string().into()))?;
         let token = Token(self.own.last.fetch_add(1, Ordering::Relaxed) + 1);
         let connected = Connected { connection: Arc::clone(&connection), is_watched: false };
         self.own.connections.lock().insert(token, connected);
@@ -237,7 +242,7 @@ impl Own {
             match self.watch(&stream.socket, token) {
                 // Over TLS something may have arrived with the last words of the handshake.
                 Ok(()) => connection.read(now),
-                Err(error) => connection.end(Unreached::Down(error.to_string().into())),
+                Err(error) => connection.end(ConnectionError::Down(error.to_string().into())),
             }
         }
     }
@@ -278,7 +283,7 @@ impl Drop for EventLoop {
     fn drop(&mut self) {
         if self.is_here() {
             let all = std::mem::take(&mut *self.own.connections.lock());
-            all.values().for_each(|one| one.connection.end(Unreached::Lost("its event loop has ended".into())));
+            all.values().for_each(|one| one.connection.end(ConnectionError::Lost("its event loop has ended".into())));
         } else {
             // Another thread of the parent may have been in the middle of changing it.
             std::mem::forget(Arc::clone(&self.own));

@@ -8,12 +8,12 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::connection_error::ConnectionError;
 use super::endpoint::Login;
 use super::inbox::Inbox;
-use super::refusal::{Refusal, RefusalKind, Trouble};
-use super::settings::{Facts, Settings};
+use super::server_error::{ServerError, ServerErrorKind, Trouble};
+use super::settings::{ServerInfo, Settings};
 use super::stream::Stream;
-use super::unreached::Unreached;
 use crate::resp::{Commands, Reply};
 
 /// The oldest that will do: they have all that scripts of ours use.
@@ -35,10 +35,10 @@ pub(super) fn greet(
     login: Option<&Login>,
     settings: &Settings,
     deadline: Instant,
-) -> Result<Facts, Unreached> {
+) -> Result<ServerInfo, ConnectionError> {
     let commands = greeting(login, settings);
-    stream.write(commands.bytes(), deadline).map_err(|cut| Unreached::of(&cut.error).before_sending())?;
-    let mut facts = Facts::default();
+    stream.write(commands.bytes(), deadline).map_err(|cut| ConnectionError::of(&cut.error).before_sending())?;
+    let mut facts = ServerInfo::default();
     for number in 0..commands.len() {
         let reply = next(stream, inbox, login, deadline)?;
         let understood = match number {
@@ -71,8 +71,8 @@ fn greeting(login: Option<&Login>, settings: &Settings) -> Commands {
     commands
 }
 
-fn refused(refusal: Refusal) -> Unreached {
-    Unreached::Refused(Arc::new(refusal))
+fn refused(refusal: ServerError) -> ConnectionError {
+    ConnectionError::Refused(Arc::new(refusal))
 }
 
 /// Waits for the next reply. What comes first may be something else than a server of ours.
@@ -81,8 +81,8 @@ fn next<'a>(
     inbox: &'a mut Inbox,
     login: Option<&Login>,
     deadline: Instant,
-) -> Result<Reply<'a>, Unreached> {
-    let foreign = |said: String| refused(Refusal::found(RefusalKind::Foreign, said));
+) -> Result<Reply<'a>, ConnectionError> {
+    let foreign = |said: String| refused(ServerError::found(ServerErrorKind::Foreign, said));
     let place = loop {
         match inbox.next() {
             Ok(Some(place)) => break place,
@@ -92,25 +92,27 @@ fn next<'a>(
             }
         }
         match inbox.fill(stream, deadline) {
-            Ok(0) => return Err(Unreached::Down(HUNG_UP.into())),
+            Ok(0) => return Err(ConnectionError::Down(HUNG_UP.into())),
             Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::TimedOut => return Err(Unreached::Down(SILENT.into())),
-            Err(error) if error.kind() == ErrorKind::ConnectionReset => return Err(Unreached::Down(HUNG_UP.into())),
+            Err(error) if error.kind() == ErrorKind::TimedOut => return Err(ConnectionError::Down(SILENT.into())),
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => {
+                return Err(ConnectionError::Down(HUNG_UP.into()));
+            }
             // Over TLS, it says only now that it wants a certificate.
             Err(error) if error.kind() == ErrorKind::InvalidData => {
-                return Err(refused(Refusal::found(RefusalKind::Certificate, error.to_string())));
+                return Err(refused(ServerError::found(ServerErrorKind::Certificate, error.to_string())));
             }
-            Err(error) => return Err(Unreached::of(&error).before_sending()),
+            Err(error) => return Err(ConnectionError::of(&error).before_sending()),
         }
     };
     Ok(Reply::of(inbox.bytes(place)))
 }
 
-fn hello(reply: Reply<'_>, facts: &mut Facts) -> Result<(), Refusal> {
+fn hello(reply: Reply<'_>, facts: &mut ServerInfo) -> Result<(), ServerError> {
     let about = match reply {
         Reply::Map(about) => about,
-        Reply::Error(error) => return Err(Refusal::of(error)),
-        _ => return Err(Refusal::found(RefusalKind::Foreign, "it does not say who it is")),
+        Reply::Error(error) => return Err(ServerError::of(error)),
+        _ => return Err(ServerError::found(ServerErrorKind::Foreign, "it does not say who it is")),
     };
     let (mut mode, mut role) = (String::new(), String::new());
     for (key, value) in about.pairs() {
@@ -124,18 +126,18 @@ fn hello(reply: Reply<'_>, facts: &mut Facts) -> Result<(), Refusal> {
             _ => {}
         }
     }
-    let refused = |kind| Err(Refusal::found(kind, format!("{} {}, {mode}, {role}", facts.software, facts.version)));
+    let refused = |kind| Err(ServerError::found(kind, format!("{} {}, {mode}, {role}", facts.software, facts.version)));
     match (mode.as_str(), role.as_str()) {
-        ("cluster", _) => refused(RefusalKind::Cluster),
-        ("sentinel", _) => refused(RefusalKind::Sentinel),
-        (_, "replica" | "slave") => refused(RefusalKind::Replica),
-        _ if is_too_old(facts) => refused(RefusalKind::TooOld),
+        ("cluster", _) => refused(ServerErrorKind::Cluster),
+        ("sentinel", _) => refused(ServerErrorKind::Sentinel),
+        (_, "replica" | "slave") => refused(ServerErrorKind::Replica),
+        _ if is_too_old(facts) => refused(ServerErrorKind::TooOld),
         _ => Ok(()),
     }
 }
 
 /// One that we do not know by name is taken at its word.
-fn is_too_old(facts: &Facts) -> bool {
+fn is_too_old(facts: &ServerInfo) -> bool {
     let mut numbers = facts.version.split('.').map(|number| number.parse().unwrap_or(0));
     let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     OLDEST.iter().any(|(software, oldest)| *software == facts.software && version < *oldest)
@@ -146,19 +148,19 @@ fn run_id(info: &[u8]) -> Option<String> {
     info.lines().find_map(|line| line.strip_prefix("run_id:")).map(str::to_owned)
 }
 
-fn script(reply: Reply<'_>) -> Result<String, Refusal> {
+fn script(reply: Reply<'_>) -> Result<String, ServerError> {
     match reply {
-        Reply::Error(error) => Err(Refusal::of(error)),
+        Reply::Error(error) => Err(ServerError::of(error)),
         name => Ok(String::from_utf8_lossy(name.bytes().unwrap_or_default()).into_owned()),
     }
 }
 
 /// Whether it can be used now. That writes are refused, or this very command, is for whoever writes to find.
-fn pong(reply: Reply<'_>) -> Result<(), Refusal> {
+fn pong(reply: Reply<'_>) -> Result<(), ServerError> {
     match reply {
-        Reply::Error(error) => {
-            Some(Refusal::of(error)).filter(|refusal| refusal.kind.trouble() == Trouble::Passing).map_or(Ok(()), Err)
-        }
+        Reply::Error(error) => Some(ServerError::of(error))
+            .filter(|refusal| refusal.kind.trouble() == Trouble::Passing)
+            .map_or(Ok(()), Err),
         _ => Ok(()),
     }
 }
@@ -174,7 +176,7 @@ fn shown(said: &[u8], login: Option<&Login>) -> String {
 }
 
 /// Some servers repeat what they were given.
-fn without_password(mut refusal: Refusal, login: Option<&Login>) -> Refusal {
+fn without_password(mut refusal: ServerError, login: Option<&Login>) -> ServerError {
     if let Some(login) = login.filter(|login| !login.password.is_empty()) {
         refusal.said = refusal.said.replace(&login.password, "***");
     }

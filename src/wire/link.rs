@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::connection::Connection;
+use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
 use super::opening::open;
 use super::probe::Probe;
-use super::refusal::{Refusal, Trouble};
-use super::settings::{Facts, Settings};
-use super::unreached::Unreached;
+use super::server_error::{ServerError, Trouble};
+use super::settings::{ServerInfo, Settings};
 use crate::system::lock::{Condvar, Mutex};
 
 /// The longest pause between two knocks, at a server that may be back by itself.
@@ -40,7 +40,7 @@ pub(super) struct Link {
 
 struct State {
     phase: Phase,
-    facts: Option<Arc<Facts>>,
+    facts: Option<Arc<ServerInfo>>,
     connections: u64,
 }
 
@@ -51,15 +51,15 @@ enum Phase {
     Live(Arc<Connection>),
     Down {
         since: Instant,
-        why: Unreached,
+        why: ConnectionError,
         _probe: Probe,
     },
 }
 
 /// What is known of it.
 pub(super) struct Known {
-    pub(super) down: Option<(Instant, Unreached)>,
-    pub(super) facts: Option<Arc<Facts>>,
+    pub(super) down: Option<(Instant, ConnectionError)>,
+    pub(super) facts: Option<Arc<ServerInfo>>,
     pub(super) connections: u64,
 }
 
@@ -70,7 +70,7 @@ impl Link {
     }
 
     /// The connection, which is made if there is none.
-    pub(super) fn connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>, Unreached> {
+    pub(super) fn connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>, ConnectionError> {
         let mut state = self.state.lock();
         loop {
             match &state.phase {
@@ -80,7 +80,7 @@ impl Link {
                 Phase::Connecting => {
                     let left = deadline.saturating_duration_since(Instant::now());
                     if left.is_zero() {
-                        return Err(Unreached::Down("another call still connects to it".into()));
+                        return Err(ConnectionError::Down("another call still connects to it".into()));
                     }
                     self.changed.wait_for(&mut state, left);
                 }
@@ -92,14 +92,17 @@ impl Link {
         self.settle(opened)
     }
 
-    fn open(&self, deadline: Instant) -> Result<Arc<Connection>, Unreached> {
+    fn open(&self, deadline: Instant) -> Result<Arc<Connection>, ConnectionError> {
         let About { endpoint, settings } = &*self.about;
         let opened = open(endpoint, settings, deadline.min(Instant::now() + settings.connect_timeout))?;
         Ok(Arc::new(Connection::new(opened, settings.on_push.clone())))
     }
 
     /// What became of connecting.
-    fn settle(self: &Arc<Self>, opened: Result<Arc<Connection>, Unreached>) -> Result<Arc<Connection>, Unreached> {
+    fn settle(
+        self: &Arc<Self>,
+        opened: Result<Arc<Connection>, ConnectionError>,
+    ) -> Result<Arc<Connection>, ConnectionError> {
         match &opened {
             Ok(connection) => self.live(connection),
             Err(why) => {
@@ -123,12 +126,12 @@ impl Link {
         self.changed.notify_all();
     }
 
-    pub(super) fn refuse(self: &Arc<Self>, refusal: Arc<Refusal>) {
+    pub(super) fn refuse(self: &Arc<Self>, refusal: Arc<ServerError>) {
         let live = match &self.state.lock().phase {
             Phase::Live(connection) => Arc::clone(connection),
             _ => return,
         };
-        live.end(Unreached::Refused(refusal));
+        live.end(ConnectionError::Refused(refusal));
         self.notice(&live);
     }
 
@@ -141,7 +144,7 @@ impl Link {
         }
         state.phase = match &why {
             // It may be there again.
-            Unreached::Lost(_) => Phase::Idle,
+            ConnectionError::Lost(_) => Phase::Idle,
             // The next call would have to wait as long as this one.
             why => self.down(why, true),
         };
@@ -150,7 +153,7 @@ impl Link {
     }
 
     /// Never with a lock: whoever is told may be waiting for it.
-    fn tell(&self, why: &Unreached) {
+    fn tell(&self, why: &ConnectionError) {
         if !self.about.settings.is_quiet {
             log::warn!("{}: {}", self.about.endpoint, why.event());
         }
@@ -158,17 +161,17 @@ impl Link {
 
     /// Has a thread knock until the server opens. It begins with the lock held, so that it cannot be done before it is known of.
     /// Without a thread the next call has to knock.
-    fn down(self: &Arc<Self>, why: &Unreached, at_once: bool) -> Phase {
+    fn down(self: &Arc<Self>, why: &ConnectionError, at_once: bool) -> Phase {
         let link = Arc::downgrade(self);
-        let knock = move || link.upgrade().and_then(|link| link.knock());
-        match Probe::start(at_once, knock) {
+        let probe = move || link.upgrade().and_then(|link| link.probe());
+        match Probe::start(at_once, probe) {
             Ok(probe) => Phase::Down { since: Instant::now(), why: why.clone(), _probe: probe },
             Err(_) => Phase::Idle,
         }
     }
 
     /// Tries to connect; how long to wait for the next time, if there is to be one.
-    fn knock(&self) -> Option<Duration> {
+    fn probe(&self) -> Option<Duration> {
         let now = match self.open(Instant::now() + self.about.settings.connect_timeout) {
             Ok(connection) => {
                 self.live(&connection);
@@ -179,7 +182,8 @@ impl Link {
             }
             Err(now) => now,
         };
-        let needs_somebody = matches!(&now, Unreached::Refused(refusal) if refusal.kind.trouble() != Trouble::Passing);
+        let needs_somebody =
+            matches!(&now, ConnectionError::Refused(refusal) if refusal.kind.trouble() != Trouble::Passing);
         let before = match &mut self.state.lock().phase {
             Phase::Down { why, .. } => Some(std::mem::replace(why, now.clone())),
             _ => None,

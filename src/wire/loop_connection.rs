@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use super::connection_error::ConnectionError;
 use super::opening::{Opened, open};
 use super::pending::Pending;
 use super::reading::{Own, Reading};
 use super::server::Server;
-use super::settings::{Facts, STEP_BYTES};
+use super::settings::{STEP_BYTES, ServerInfo};
 use super::stream::Stream;
-use super::unreached::Unreached;
 use crate::resp::Commands;
 use crate::system::lock::Mutex;
 
@@ -33,7 +33,7 @@ pub(super) struct LoopConnection {
 
 struct State {
     /// Nothing until it is open.
-    open: Option<(Arc<Stream>, Arc<Facts>)>,
+    open: Option<(Arc<Stream>, Arc<ServerInfo>)>,
     /// Whoever reads has it.
     reading: Option<Reading>,
     /// What was sent since whoever reads looked last.
@@ -46,7 +46,7 @@ struct State {
     given: u64,
     /// Since when the server has neither answered nor taken much, while it owes an answer.
     quiet_since: Option<Instant>,
-    ended: Option<Unreached>,
+    ended: Option<ConnectionError>,
 }
 
 /// What the socket was given, as far as it takes it.
@@ -85,7 +85,7 @@ impl LoopConnection {
         let about = self.server.about();
         let deadline = Instant::now() + self.patience.min(about.settings.connect_timeout);
         let opened = open(&about.endpoint, &about.settings, deadline).and_then(|opened| {
-            opened.stream.socket.begin_not_to_wait().map_err(|error| Unreached::of(&error))?;
+            opened.stream.socket.begin_not_to_wait().map_err(|error| ConnectionError::of(&error))?;
             Ok(opened)
         });
         match opened {
@@ -105,7 +105,7 @@ impl LoopConnection {
 
     /// What the server said of itself. If the connection that all threads share was made to the same run of the server, it is
     /// what it said there: whatever is known of it by that one, is true of this one.
-    pub(super) fn facts(&self) -> Arc<Facts> {
+    pub(super) fn facts(&self) -> Arc<ServerInfo> {
         let own = self.state.lock().open.as_ref().map(|(_, facts)| Arc::clone(facts)).unwrap_or_default();
         self.server.facts().filter(|shared| shared.run_id == own.run_id).unwrap_or(own)
     }
@@ -118,7 +118,7 @@ impl LoopConnection {
     ///
     /// # Errors
     /// When the connection has ended: nothing of them was sent.
-    pub(super) fn send(&self, commands: &Commands) -> Result<Arc<Pending>, Unreached> {
+    pub(super) fn send(&self, commands: &Commands) -> Result<Arc<Pending>, ConnectionError> {
         let mut state = self.state.lock();
         if let Some(why) = &state.ended {
             return Err(why.before_sending());
@@ -133,7 +133,7 @@ impl LoopConnection {
     }
 
     /// Whether all replies to a message are there. If not, the task is woken when they are, or will not come.
-    pub(super) fn poll(&self, message: &Pending, waker: &Waker) -> Poll<Result<(), Unreached>> {
+    pub(super) fn poll(&self, message: &Pending, waker: &Waker) -> Poll<Result<(), ConnectionError>> {
         let state = self.state.lock();
         match &state.ended {
             _ if message.is_whole() => Poll::Ready(Ok(())),
@@ -190,10 +190,10 @@ impl LoopConnection {
             let on_push = self.server.about().settings.on_push.as_ref();
             replies += reading.hand_out(&mut own, on_push, || std::mem::take(&mut self.state.lock().sent))?;
             match reading.inbox.fill(&stream, now) {
-                Ok(0) => return Err(Unreached::Lost("the server closed it".into())),
+                Ok(0) => return Err(ConnectionError::Lost("the server closed it".into())),
                 Ok(bytes) => arrived += bytes,
                 Err(error) if error.kind() == ErrorKind::TimedOut => return Ok(()),
-                Err(error) => return Err(Unreached::of(&error)),
+                Err(error) => return Err(ConnectionError::of(&error)),
             }
         };
         let read = read();
@@ -216,12 +216,12 @@ impl LoopConnection {
         if now < until {
             return Some(until);
         }
-        self.end(Unreached::Timeout);
+        self.end(ConnectionError::Timeout);
         None
     }
 
     /// Ends it for all, with the first reason that there is.
-    pub(super) fn end(&self, why: Unreached) {
+    pub(super) fn end(&self, why: ConnectionError) {
         let mut state = self.state.lock();
         state.ended.get_or_insert(why);
         state.quiet_since = None;
@@ -240,9 +240,9 @@ impl LoopConnection {
 
 impl Leaving {
     /// Gives the socket more, first what it has not taken yet.
-    fn go_on(&mut self, stream: &Stream, outbox: Vec<u8>, now: Instant) -> Result<(), Unreached> {
+    fn go_on(&mut self, stream: &Stream, outbox: Vec<u8>, now: Instant) -> Result<(), ConnectionError> {
         if self.bytes.is_empty() {
-            self.bytes = stream.seal(outbox).map_err(|error| Unreached::of(&error))?;
+            self.bytes = stream.seal(outbox).map_err(|error| ConnectionError::of(&error))?;
         }
         match stream.socket.write(&self.bytes[self.taken..], now) {
             Ok(()) => *self = Self::default(),
@@ -250,7 +250,7 @@ impl Leaving {
                 self.taken += cut.written;
                 self.is_blocked = true;
             }
-            Err(cut) => return Err(Unreached::of(&cut.error)),
+            Err(cut) => return Err(ConnectionError::of(&cut.error)),
         }
         Ok(())
     }

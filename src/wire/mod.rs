@@ -18,6 +18,7 @@
 //! megabytes. No cluster mode, no Sentinel, no other database than 0.
 
 mod connection;
+mod connection_error;
 mod endpoint;
 mod event_loop;
 mod handshake;
@@ -29,17 +30,20 @@ mod opening;
 mod pending;
 mod probe;
 mod reading;
-mod refusal;
 mod server;
+mod server_error;
 mod settings;
 mod socket;
 mod stream;
 mod tls;
-mod unreached;
 
+pub use connection_error::ConnectionError;
 pub use endpoint::{Endpoint, WrongUrl};
 pub use event_loop::{EventLoop, SentByLoop};
-pub use refusal::{Refusal, RefusalKind, Trouble};
 pub use server::{Sent, Server};
-pub use settings::{Facts, Health, OnPush, STEP_BYTES, Settings};
-pub use unreached::Unreached;
+pub use server_error::{ServerError, ServerErrorKind, Trouble};
+pub use settings::{Health, OnPush, STEP_BYTES, ServerInfo, Settings};
+
+// Released names.
+#[doc(hidden)]
+pub use {ConnectionError as Unreached, ServerError as Refusal, ServerErrorKind as RefusalKind, ServerInfo as Facts};

@@ -4,35 +4,36 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::connection_error::ConnectionError;
 use super::endpoint::{Endpoint, Place};
 use super::handshake::greet;
 use super::inbox::Inbox;
-use super::refusal::{Refusal, RefusalKind};
-use super::settings::{Facts, Settings};
+use super::server_error::{ServerError, ServerErrorKind};
+use super::settings::{ServerInfo, Settings};
 use super::socket::Socket;
 use super::stream::Stream;
 use super::tls::{Session, configure};
-use super::unreached::Unreached;
 
 /// What a connection begins with.
 pub(super) struct Opened {
     pub(super) stream: Stream,
     pub(super) inbox: Inbox,
-    pub(super) facts: Facts,
+    pub(super) facts: ServerInfo,
 }
 
-pub(super) fn open(endpoint: &Endpoint, settings: &Settings, deadline: Instant) -> Result<Opened, Unreached> {
-    let refused = |refusal| Unreached::Refused(Arc::new(refusal));
+pub(super) fn open(endpoint: &Endpoint, settings: &Settings, deadline: Instant) -> Result<Opened, ConnectionError> {
+    let refused = |refusal| ConnectionError::Refused(Arc::new(refusal));
     // The files are read each time: certificates are renewed while processes live on.
     let tls = endpoint.tls.as_ref().map(configure).transpose().map_err(refused)?;
-    let socket = Socket::open(&endpoint.place, deadline).map_err(|error| Unreached::Down(no_way(&error).into()))?;
+    let socket =
+        Socket::open(&endpoint.place, deadline).map_err(|error| ConnectionError::Down(no_way(&error).into()))?;
     let session = match (tls, &endpoint.place) {
         (Some(config), Place::Tcp { host, .. }) => {
             Some(Session::open(config, host, &socket, deadline).map_err(|error| match error.kind() {
                 ErrorKind::TimedOut => {
-                    Unreached::Down("it says nothing over TLS: it hangs, or does not speak it".into())
+                    ConnectionError::Down("it says nothing over TLS: it hangs, or does not speak it".into())
                 }
-                _ => refused(Refusal::found(RefusalKind::Certificate, error.to_string())),
+                _ => refused(ServerError::found(ServerErrorKind::Certificate, error.to_string())),
             })?)
         }
         _ => None,

@@ -26,14 +26,14 @@ impl Probe {
     /// opened to.
     pub(super) fn start(
         at_once: bool,
-        mut knock: impl FnMut() -> Option<Duration> + Send + 'static,
+        mut probe: impl FnMut() -> Option<Duration> + Send + 'static,
     ) -> io::Result<Self> {
         let (end, ended) = channel::<()>();
         let run = move || {
             let mut pause = if at_once { Duration::ZERO } else { jittered(PAUSE_MIN) };
             let mut next = PAUSE_MIN;
             while matches!(ended.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
-                let Some(pause_max) = knock() else { return };
+                let Some(pause_max) = probe() else { return };
                 pause = jittered(next.min(pause_max));
                 next = (next * 2).min(pause_max);
             }

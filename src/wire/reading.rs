@@ -7,10 +7,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::connection_error::ConnectionError;
 use super::inbox::Inbox;
 use super::pending::{Each, Pending};
 use super::settings::OnPush;
-use super::unreached::Unreached;
 use crate::resp::Reply;
 
 /// What has arrived, and who is to have it.
@@ -45,9 +45,9 @@ impl Reading {
         own: &mut Own<'_>,
         on_push: Option<&OnPush>,
         sent_since: impl Fn() -> VecDeque<Arc<Pending>>,
-    ) -> Result<usize, Unreached> {
+    ) -> Result<usize, ConnectionError> {
         let mut replies = 0;
-        while let Some(reply) = self.inbox.next().map_err(|why| Unreached::Lost(why.to_string().into()))? {
+        while let Some(reply) = self.inbox.next().map_err(|why| ConnectionError::Lost(why.to_string().into()))? {
             let bytes = self.inbox.bytes(reply);
             // Only a push begins so.
             if bytes.starts_with(b">") {
@@ -60,7 +60,7 @@ impl Reading {
                 self.sent = sent_since();
             }
             let Some(message) = self.sent.front() else {
-                return Err(Unreached::Lost("it answered what nobody had asked".into()));
+                return Err(ConnectionError::Lost("it answered what nobody had asked".into()));
             };
             let index = self.had;
             let is_last = index + 1 == message.replies;

@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 
 use super::connection::Connection;
+use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
 use super::inherited;
 use super::link::{About, Known, Link};
 use super::pending::{Each, Pending};
-use super::refusal::{Refusal, RefusalKind};
-use super::settings::{Facts, Health, Settings};
-use super::unreached::Unreached;
+use super::server_error::{ServerError, ServerErrorKind};
+use super::settings::{Health, ServerInfo, Settings};
 use crate::resp::Commands;
 use crate::system::fork::generation;
 
@@ -55,7 +55,7 @@ struct Here {
     generation: u32,
     link: Arc<Link>,
     round_trip_ns: AtomicU64,
-    refused: ArcSwapOption<(Instant, Arc<Refusal>)>,
+    refused: ArcSwapOption<(Instant, Arc<ServerError>)>,
 }
 
 /// Commands that were sent. If their replies are not received, they are read and thrown away.
@@ -69,7 +69,7 @@ pub struct Sent {
 
 impl Sent {
     /// What the server had said of itself on this connection: an answer comes from that life of it.
-    pub fn facts(&self) -> &Arc<Facts> {
+    pub fn facts(&self) -> &Arc<ServerInfo> {
         self.connection.facts()
     }
 }
@@ -98,15 +98,15 @@ impl Server {
     ///
     /// # Errors
     /// When it cannot be reached or is of no use, or could not be a moment ago.
-    pub fn connect(&self, deadline: Instant) -> Result<Arc<Facts>, Unreached> {
+    pub fn connect(&self, deadline: Instant) -> Result<Arc<ServerInfo>, ConnectionError> {
         self.here().link.connection(deadline).map(|connection| Arc::clone(connection.facts()))
     }
 
     /// Sends commands and waits for nothing but room for them, and for a connection if there is none.
     ///
     /// # Errors
-    /// [`Unreached::Down`] and [`Unreached::Refused`]: nothing of them was sent.
-    pub fn send(&self, commands: &Commands, deadline: Instant) -> Result<Sent, Unreached> {
+    /// [`ConnectionError::Down`] and [`ConnectionError::Refused`]: nothing of them was sent.
+    pub fn send(&self, commands: &Commands, deadline: Instant) -> Result<Sent, ConnectionError> {
         let here = self.here();
         let at = Instant::now();
         let mut is_second = false;
@@ -132,9 +132,9 @@ impl Server {
     ///
     /// # Errors
     /// When not all came by then. `each` may have been lent some. The connection has ended, for other threads as well.
-    pub fn receive(&self, sent: Sent, deadline: Instant, each: Each<'_>) -> Result<(), Unreached> {
+    pub fn receive(&self, sent: Sent, deadline: Instant, each: Each<'_>) -> Result<(), ConnectionError> {
         if sent.generation != generation() {
-            return Err(Unreached::Lost("the process was forked before the answer came".into()));
+            return Err(ConnectionError::Lost("the process was forked before the answer came".into()));
         }
         let received = sent.connection.receive(&sent.message, sent.at, deadline, each);
         if received.is_err() {
@@ -150,7 +150,7 @@ impl Server {
     ///
     /// # Errors
     /// When the connection has ended.
-    pub fn listen(&self, until: Instant) -> Result<(), Unreached> {
+    pub fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
         let here = self.here();
         let connection = here.link.connection(until)?;
         let heard = connection.listen(until);
@@ -162,15 +162,17 @@ impl Server {
 
     /// Takes notice of what it refuses. One that became a replica, lost its primary or went into a cluster is down: calls are
     /// told that at once, until a new connection finds it of use again.
-    pub fn refuse(&self, refusal: Arc<Refusal>) {
+    pub fn refuse(&self, refusal: Arc<ServerError>) {
         match refusal.kind {
-            RefusalKind::Replica | RefusalKind::MasterDown | RefusalKind::Cluster => self.here().link.refuse(refusal),
+            ServerErrorKind::Replica | ServerErrorKind::MasterDown | ServerErrorKind::Cluster => {
+                self.here().link.refuse(refusal)
+            }
             _ => self.here().refused.store(Some(Arc::new((Instant::now(), refusal)))),
         }
     }
 
     /// What it said of itself last; nothing if it was never reached. Waits for nothing.
-    pub fn facts(&self) -> Option<Arc<Facts>> {
+    pub fn facts(&self) -> Option<Arc<ServerInfo>> {
         self.here().link.known().facts
     }
 

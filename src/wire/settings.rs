@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::refusal::Refusal;
-use super::unreached::Unreached;
+use super::connection_error::ConnectionError;
+use super::server_error::ServerError;
 use crate::resp::{List, REPLY_BYTES_MAX};
 
 /// Of a long message, or a long answer, each so many bytes that went or came give the call its time anew: what is large may take
@@ -55,7 +55,7 @@ impl fmt::Debug for Settings {
 
 /// What a server says of itself when one connects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct ServerInfo {
     /// `valkey` or `redis`.
     pub software: String,
     /// Such as `9.1.2`.
@@ -72,11 +72,11 @@ pub struct Facts {
 #[derive(Clone, Debug)]
 pub struct Health {
     /// Since when it is down, and why.
-    pub down: Option<(Instant, Unreached)>,
+    pub down: Option<(Instant, ConnectionError)>,
     /// What it refused in the last minute, though it is there.
-    pub refused: Option<Arc<Refusal>>,
+    pub refused: Option<Arc<ServerError>>,
     /// What it said of itself last; nothing if it was never reached.
-    pub facts: Option<Arc<Facts>>,
+    pub facts: Option<Arc<ServerInfo>>,
     /// How long an answer took, measured now and then.
     pub round_trip: Option<Duration>,
     /// How many connections there were.

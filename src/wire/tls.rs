@@ -19,7 +19,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 use super::endpoint::TlsFiles;
-use super::refusal::{Refusal, RefusalKind};
+use super::server_error::{ServerError, ServerErrorKind};
 use super::socket::{Cut, Socket};
 use crate::system::lock::Mutex;
 
@@ -29,14 +29,14 @@ const RECORD_BYTES: usize = 18 * 1024;
 /// What is made into records at once, while whoever reads has to wait for the session.
 const WRITE_BYTES: usize = 64 * 1024;
 
-fn untrusted(why: impl std::fmt::Display) -> Refusal {
-    Refusal::found(RefusalKind::Certificate, why.to_string())
+fn untrusted(why: impl std::fmt::Display) -> ServerError {
+    ServerError::found(ServerErrorKind::Certificate, why.to_string())
 }
 
 /// How servers are trusted and how we show who we are: made once for all connections to a server, because it reads files.
-pub(super) fn configure(files: &TlsFiles) -> Result<Arc<ClientConfig>, Refusal> {
+pub(super) fn configure(files: &TlsFiles) -> Result<Arc<ClientConfig>, ServerError> {
     let unread = |path: &Path, why: rustls::pki_types::pem::Error| untrusted(format!("{}: {why}", path.display()));
-    let certificates = |path: &Path| -> Result<Vec<CertificateDer<'static>>, Refusal> {
+    let certificates = |path: &Path| -> Result<Vec<CertificateDer<'static>>, ServerError> {
         let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let all = read.map_err(|why| unread(path, why))?;
         if all.is_empty() { Err(untrusted(format!("{}: it has no certificate", path.display()))) } else { Ok(all) }

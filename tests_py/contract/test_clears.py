@@ -21,7 +21,7 @@ LATE_FILLS = int(os.environ.get("LATE_FILLS", "100"))
 def test_after_a_clear_a_cache_is_as_if_it_were_new(cache: Cache[Any]) -> None:
     cache.put_many((f"key {number}", number, 10 + number) for number in range(500))
     cache.remove("key 7", 10**6)
-    assert cache.clear() is None
+    assert cache.clear() == (None if cache.stats().fleet is not None else 499)
     assert (len(cache), list(cache), cache.get("key 3"), "key 3" in cache) == (0, [], (None, -1), False)
     # Nothing is remembered of what was there.
     assert cache.put("key 3", "first", 1) is True

@@ -11,7 +11,7 @@ use crate::embedded::runtime::Runtime;
 use crate::model::error::Error;
 use crate::model::write::Write;
 use crate::ring::partition_count;
-use crate::store::GoOn;
+use crate::store::ShouldContinue;
 use crate::telemetry::miss_ratio::Use;
 
 /// The sizes that are looked at, in parts of the present one.
@@ -59,7 +59,7 @@ impl<R: Runtime> Cluster<R> {
     ///
     /// # Errors
     /// [`Error::Closed`].
-    pub fn advise_while(&self, go_on: GoOn<'_>) -> Result<Option<Advice>, Error> {
+    pub fn advise_while(&self, go_on: ShouldContinue<'_>) -> Result<Option<Advice>, Error> {
         let Some(gauges) = self.gauges_while(go_on)? else { return Ok(None) };
         let report = self.statistics();
         let (done, holds) = (report.total, report.holds);

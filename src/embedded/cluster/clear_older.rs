@@ -15,8 +15,8 @@ use crate::model::key::Key;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
 use crate::store::Cleared;
-use crate::store::Refused;
-use crate::store::{GoOn, Keys};
+use crate::store::RejectReason;
+use crate::store::{Keys, ShouldContinue};
 use crate::system::shortage;
 use crate::system::workers;
 
@@ -27,7 +27,7 @@ const REMOVES_AT_A_TIME: usize = 256;
 
 impl<R: Runtime> Cluster<R> {
     /// Removes every key whose timestamp is not newer than this one, and remembers it, as a remove of each would.
-    pub fn clear_older(&self, timestamp: Timestamp, go_on: GoOn<'_>) -> Cleared {
+    pub fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared {
         let mut cleared = Cleared { error: self.check_open().err(), ..Cleared::NOTHING };
         let mut from = 0;
         while let Some((keys, next)) = self.some(from, |id| self.kept_keys(id)).filter(|_| cleared.error.is_none()) {
@@ -69,6 +69,6 @@ impl<R: Runtime> Cluster<R> {
     fn is_of_other_unit(&self, key: &[u8], timestamp: Timestamp) -> bool {
         let Ok(key) = Key::new(key) else { return false };
         let refused = self.why_refused(key, timestamp, false);
-        matches!(refused, Refused::ByClock(_) | Refused::ByOtherUnit(_)) && !self.told().was(refused)
+        matches!(refused, RejectReason::ByClock(_) | RejectReason::ByOtherUnit(_)) && !self.told().was(refused)
     }
 }

@@ -17,7 +17,7 @@ use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::model::lifetime::{Lifetime, Ttl};
 use crate::model::version::Version;
-use crate::model::write::{Only, Write};
+use crate::model::write::{Condition, Write};
 use crate::values::lent::BorrowedValue;
 
 /// How often a touch that meets newer and newer writes reads again before it gives up.
@@ -104,7 +104,7 @@ impl<R: Runtime> Cluster<R> {
             let (Some(version), Some(kept)) = (self.newest(key, keep)?, kept) else { return Ok(false) };
             let Some(lifetime) = self.lifetime(ttl).after(version.lifetime) else { return Ok(false) };
             let version = version.with_expiry(lifetime);
-            if self.write(Write::new(key, version, Some(kept.value())).only(Only::Copy), None, None)?.newest {
+            if self.write(Write::new(key, version, Some(kept.value())).only(Condition::Copy), None, None)?.newest {
                 if self.last_clear() == cleared {
                     return Ok(true);
                 }

@@ -17,7 +17,7 @@ use crate::model::hash::KeyPrint;
 use crate::model::ids::PartitionId;
 use crate::model::known::Known;
 use crate::model::version::{Timestamp, Version};
-use crate::store::GoOn;
+use crate::store::ShouldContinue;
 use crate::telemetry::stats::Gauges;
 
 /// What a node that was asked holds of a partition, and its vector.
@@ -43,7 +43,7 @@ impl<R: Runtime> Cluster<R> {
     ///
     /// # Errors
     /// [`Error::Closed`].
-    pub fn gauges_while(&self, go_on: GoOn<'_>) -> Result<Option<Gauges>, Error> {
+    pub fn gauges_while(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
         self.check_open()?;
         let now_ms = self.runtime.now_ms();
         let mut gauges = Gauges::default();

@@ -23,7 +23,7 @@ use crate::model::config::check_node_bytes;
 use crate::model::error::{Error, Need};
 use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
 use crate::model::node_set::NodeSet;
-use crate::store::GoOn;
+use crate::store::ShouldContinue;
 use crate::system::shortage;
 use crate::telemetry::events::What;
 use crate::telemetry::stats::SyncReport;
@@ -74,7 +74,7 @@ impl<R: Runtime> Cluster<R> {
     ///
     /// # Errors
     /// Those of [`Cluster::recover_node`].
-    pub fn recover_node_while(&self, node: usize, go_on: GoOn<'_>) -> Result<SyncReport, Error> {
+    pub fn recover_node_while(&self, node: usize, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error> {
         let _pulling = Pulling::begin(&self.pulling);
         let mut moved = SyncReport::default();
         if self.readmit_node(node)? {
@@ -119,7 +119,7 @@ impl<R: Runtime> Cluster<R> {
     ///
     /// # Errors
     /// Those of [`Cluster::add_node`].
-    pub fn add_node_while(&self, bytes_max: Option<u64>, go_on: GoOn<'_>) -> Result<NodeId, Error> {
+    pub fn add_node_while(&self, bytes_max: Option<u64>, go_on: ShouldContinue<'_>) -> Result<NodeId, Error> {
         let _pulling = Pulling::begin(&self.pulling);
         let id = self.admit_node(bytes_max)?;
         let moved = self.pull_missing(&mut paced(go_on));
@@ -163,7 +163,7 @@ impl<R: Runtime> Cluster<R> {
     ///
     /// # Errors
     /// Those of [`Cluster::remove_node`].
-    pub fn remove_node_while(&self, node: usize, go_on: GoOn<'_>) -> Result<bool, Error> {
+    pub fn remove_node_while(&self, node: usize, go_on: ShouldContinue<'_>) -> Result<bool, Error> {
         let _pulling = Pulling::begin(&self.pulling);
         self.retire_node(node)?;
         let mut go_on = paced(go_on);
@@ -377,7 +377,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// Every node that owns what it has not pulled yet, or shares it with a node that leaves, runs anti-entropy with
     /// all its partners. A change of one node can give partitions to others, too.
-    fn pull_missing(&self, go_on: GoOn<'_>) -> SyncReport {
+    fn pull_missing(&self, go_on: ShouldContinue<'_>) -> SyncReport {
         self.mind_outgrown();
         let view = self.view();
         let mut moved = SyncReport::default();
@@ -414,7 +414,7 @@ impl<R: Runtime> Cluster<R> {
 }
 
 /// Asks only now and then: the one who is asked may need the GIL to answer.
-fn paced<'a>(go_on: GoOn<'a>) -> impl FnMut() -> bool + Send + 'a {
+fn paced<'a>(go_on: ShouldContinue<'a>) -> impl FnMut() -> bool + Send + 'a {
     let (mut asked, mut goes_on) = (Instant::now(), true);
     move || {
         if goes_on && asked.elapsed() >= STEP {

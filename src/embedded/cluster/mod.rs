@@ -125,7 +125,7 @@ pub struct Cluster<R: Runtime> {
     /// What was asked for, of some keys.
     sample: Sample,
     events: Arc<Events>,
-    told: crate::store::Told,
+    told: crate::store::WarnOnce,
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -165,7 +165,7 @@ impl<R: Runtime> Cluster<R> {
             services: Services::default(),
             sample: Sample::default(),
             events: Arc::default(),
-            told: crate::store::Told::default(),
+            told: crate::store::WarnOnce::default(),
         };
         cluster.introduce(None, &cluster.view());
         cluster

@@ -9,7 +9,7 @@ use crate::observe::explained::Explanation;
 use crate::observe::recent::Recent;
 use crate::observe::services::Services;
 use crate::observe::{Observe, OnRing, RingReport};
-use crate::store::GoOn;
+use crate::store::ShouldContinue;
 use crate::telemetry::stats::{Gauges, Statistics};
 
 impl<R: Runtime> Observe for Cluster<R> {
@@ -42,7 +42,7 @@ impl<R: Runtime> Observe for Cluster<R> {
         self.explain(key)
     }
 
-    fn gauges(&self, go_on: GoOn<'_>) -> Result<Option<Gauges>, Error> {
+    fn gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
         self.gauges_while(go_on)
     }
 

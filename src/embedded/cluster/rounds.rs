@@ -19,7 +19,7 @@ use crate::embedded::gossip::{self, Need};
 use crate::embedded::protocol::{Peer, Reply, Request};
 use crate::embedded::runtime::{Runtime, Unreached, Wait};
 use crate::model::ids::{NodeId, PartitionId};
-use crate::store::GoOn;
+use crate::store::ShouldContinue;
 use crate::system::workers;
 use crate::telemetry::events::What;
 use crate::telemetry::stats::SyncReport;
@@ -100,7 +100,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// The same, as long as it is to go on. When it ended early, what was pulled until then is there, and the next round goes
     /// on from there.
-    pub fn sync_while(&self, go_on: GoOn<'_>) -> SyncReport {
+    pub fn sync_while(&self, go_on: ShouldContinue<'_>) -> SyncReport {
         self.train_if_due();
         let started = Instant::now();
         let (mut report, mut idle_rounds) = (SyncReport::default(), 0);
@@ -130,7 +130,7 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    fn sync_round(&self, go_on: GoOn<'_>) -> SyncReport {
+    fn sync_round(&self, go_on: ShouldContinue<'_>) -> SyncReport {
         self.mind_outgrown();
         let view = self.view();
         let live: Vec<NodeId> = view.live().iter().collect();
@@ -149,7 +149,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// A node runs anti-entropy with everyone it shares a partition with, as long as it is to go on.
-    pub(super) fn pull_all(&self, view: &View, node: NodeId, audits: bool, go_on: GoOn<'_>) -> SyncReport {
+    pub(super) fn pull_all(&self, view: &View, node: NodeId, audits: bool, go_on: ShouldContinue<'_>) -> SyncReport {
         let mut moved = SyncReport::default();
         for (partner, shared) in view.partners(node) {
             if !go_on() {
@@ -168,7 +168,7 @@ impl<R: Runtime> Cluster<R> {
         partner: NodeId,
         shared: &[PartitionId],
         audits: bool,
-        go_on: GoOn<'_>,
+        go_on: ShouldContinue<'_>,
     ) -> SyncReport {
         if view.is_cut(node, partner) {
             return SyncReport::default();

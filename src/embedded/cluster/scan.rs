@@ -26,7 +26,7 @@ use crate::model::hash::KeyHash;
 use crate::model::ids::PartitionId;
 use crate::model::known::Known;
 use crate::model::node_set::NodeSet;
-use crate::store::{GoOn, Keys};
+use crate::store::{Keys, ShouldContinue};
 use crate::system::workers;
 
 /// What takes long is done in steps of about so long: Ctrl-C is heard in between.
@@ -154,7 +154,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// How many live keys there are; `None` when it was told not to go on, or the cache is closed.
-    pub fn len_while(&self, go_on: GoOn<'_>) -> Option<usize> {
+    pub fn len_while(&self, go_on: ShouldContinue<'_>) -> Option<usize> {
         let (mut len, now_ms) = (0, self.runtime.now_ms());
         self.in_steps(go_on, |id| self.live_len(id, now_ms), |of_partition| len += of_partition).then_some(len)
     }
@@ -169,7 +169,7 @@ impl<R: Runtime> Cluster<R> {
     /// the cache is closed. It is asked as it begins and about every [`STEP`]: to ask may take a turn of others.
     pub(super) fn in_steps<T: Send>(
         &self,
-        go_on: GoOn<'_>,
+        go_on: ShouldContinue<'_>,
         of_partition: impl Fn(PartitionId) -> T + Sync + Send,
         mut take: impl FnMut(T),
     ) -> bool {

@@ -23,30 +23,34 @@ use crate::model::known::Known;
 use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
 use crate::store::Outcome;
-use crate::store::{Refused, TRIES_MAX, Told};
+use crate::store::{RejectReason, TRIES_MAX, WarnOnce};
 
 impl<R: Runtime> Cluster<R> {
     /// Why a write with this timestamp, which the clock gave or the user did, was refused.
     #[cold]
-    pub fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> Refused {
+    pub fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason {
         if by_clock && self.last_clear() >= Some(tried) {
             // It was made while everything was cleared.
-            return Refused::ByClockAhead(Duration::ZERO);
+            return RejectReason::ByClockAhead(Duration::ZERO);
         }
-        let Some(known) = self.newest_known(key) else { return Refused::Older };
+        let Some(known) = self.newest_known(key) else { return RejectReason::Older };
         let [is_tried, is_known] = [tried, known.timestamp].map(hybrid_clock::is_of_clock);
         match [is_tried || by_clock, is_known] {
             [true, true] if known.timestamp >= tried => {
-                hybrid_clock::observe(known.timestamp).map_or(Refused::Older, Refused::ByClockAhead)
+                hybrid_clock::observe(known.timestamp).map_or(RejectReason::Older, RejectReason::ByClockAhead)
             }
             [true, false] if !is_tried => {
                 // What was written since by this clock is not ahead of it: nothing is wrong.
                 let by_us = known.timestamp.get().saturating_sub(hybrid_clock::reading_us());
-                if by_us == 0 { Refused::Older } else { Refused::ByLater(known, Duration::from_micros(by_us)) }
+                if by_us == 0 {
+                    RejectReason::Older
+                } else {
+                    RejectReason::ByLater(known, Duration::from_micros(by_us))
+                }
             }
-            [true, false] if known.timestamp > tried => Refused::ByOtherUnit(known),
-            [false, true] if known.timestamp > tried => Refused::ByClock(known),
-            _ => Refused::Older,
+            [true, false] if known.timestamp > tried => RejectReason::ByOtherUnit(known),
+            [false, true] if known.timestamp > tried => RejectReason::ByClock(known),
+            _ => RejectReason::Older,
         }
     }
 
@@ -117,7 +121,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// What was told of refused writes.
-    pub const fn told(&self) -> &Told {
+    pub const fn told(&self) -> &WarnOnce {
         &self.told
     }
 }

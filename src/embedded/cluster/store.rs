@@ -13,8 +13,8 @@ use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
 use crate::model::lifetime::{Lifetime, Ttl};
 use crate::model::version::Timestamp;
-use crate::model::write::{Only, Write};
-use crate::store::{Cleared, Found, GoOn, Keys, Outcome, Refused, Store, Told, Visit, VisitMany};
+use crate::model::write::{Condition, Write};
+use crate::store::{Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce};
 use crate::telemetry::counters::Counters;
 use crate::telemetry::events::Events;
 use crate::telemetry::stats::SyncReport;
@@ -32,7 +32,7 @@ impl<R: Runtime> Store for Cluster<R> {
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         // The owner that decides may have evicted what others still have.
         let has_value = |key| Store::read(self, key, false, Some(Quorum::One), &mut |_, _| {});
-        if write.only == Only::IfAbsent && has_value(write.key)?.is_some() {
+        if write.only == Condition::IfAbsent && has_value(write.key)?.is_some() {
             return Ok(Outcome { newest: false, was_live: true, reached: 0 });
         }
         if write.only.may_be_cleared(self.last_clear()) && has_value(write.key)? != write.only.seen() {
@@ -49,11 +49,11 @@ impl<R: Runtime> Store for Cluster<R> {
         self.newest_known(key).map(|known| known.timestamp)
     }
 
-    fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> Refused {
+    fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason {
         self.why_refused(key, tried, by_clock)
     }
 
-    fn told(&self) -> &Told {
+    fn told(&self) -> &WarnOnce {
         self.told()
     }
 
@@ -73,7 +73,7 @@ impl<R: Runtime> Store for Cluster<R> {
         Ok(some.map(|(keys, next)| (keys, next.into())))
     }
 
-    fn count_keys(&self, go_on: GoOn<'_>) -> Result<Option<usize>, Error> {
+    fn count_keys(&self, go_on: ShouldContinue<'_>) -> Result<Option<usize>, Error> {
         self.check_open()?;
         Ok(self.len_while(go_on))
     }
@@ -82,11 +82,11 @@ impl<R: Runtime> Store for Cluster<R> {
         self.clear()
     }
 
-    fn clear_older(&self, timestamp: Timestamp, go_on: GoOn<'_>) -> Cleared {
+    fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared {
         self.clear_older(timestamp, go_on)
     }
 
-    fn sync(&self, go_on: GoOn<'_>) -> Result<SyncReport, Error> {
+    fn sync(&self, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error> {
         self.check_open()?;
         Ok(self.sync_while(go_on))
     }

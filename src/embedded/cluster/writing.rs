@@ -19,7 +19,7 @@ use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::value::{Form, Value};
 use crate::model::version::{Kind, Version};
-use crate::model::write::{Only, Write};
+use crate::model::write::{Condition, Write};
 use crate::store::{Outcome, Store};
 use crate::system::shortage;
 use crate::values::layout;
@@ -234,7 +234,7 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of [`Cluster::write`].
     pub fn write_copy(&self, write: Write<'_>, quorum: Quorum) -> Result<Outcome, Error> {
-        let Writing { put, pending, restarts } = self.begin(write.only(Only::Copy), Some(quorum), None)?;
+        let Writing { put, pending, restarts } = self.begin(write.only(Condition::Copy), Some(quorum), None)?;
         self.finish(Writing { put: put.as_copy(), pending, restarts })
     }
 

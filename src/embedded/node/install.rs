@@ -21,7 +21,7 @@ use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::model::lifetime::LIFETIME_BYTES;
 use crate::model::version::Version;
-use crate::model::write::{Only, Write};
+use crate::model::write::{Condition, Write};
 
 impl Node {
     /// Accepts a write under a new dot, unless something as new is known.
@@ -35,7 +35,7 @@ impl Node {
             return Ok(Written::Unsynced);
         }
         let timestamp = write.version.timestamp;
-        if timestamp <= self.cleared && was_of_clock(timestamp) && write.only != Only::Copy {
+        if timestamp <= self.cleared && was_of_clock(timestamp) && write.only != Condition::Copy {
             return Ok(Written::Superseded);
         }
         let at = self.memory.find(&partition.table, write.key);

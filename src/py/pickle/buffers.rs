@@ -20,7 +20,7 @@ use pyo3::types::{PyBytes, PyDict, PyList, PyMemoryView};
 use super::objects::LARGE_BYTES;
 use crate::model::error::Need;
 use crate::py::errors::raise;
-use crate::py::unwinding::{Run, call};
+use crate::py::runtime::unwinding::{Run, call};
 use crate::system::shortage;
 
 /// The first byte of a pickle with buffers beside it: no pickle begins with it.

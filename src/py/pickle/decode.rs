@@ -26,7 +26,7 @@ use crate::model::known::Read;
 use crate::model::value::{Form, Value};
 use crate::model::version::{Timestamp, Version};
 use crate::py::errors::raise;
-use crate::py::unwinding::call;
+use crate::py::runtime::unwinding::call;
 use crate::system::shortage;
 use crate::system::workers;
 use crate::values::layout::{Parts, tags_of};
@@ -34,7 +34,7 @@ use crate::values::lent::{BorrowedValue, OwnedValue};
 use crate::values::{Opened, ValueCodec};
 
 /// A value that was lent by a node. Small, because it is moved in the middle of every read.
-pub(crate) enum Taken {
+pub(crate) enum FetchedValue {
     Nothing,
     /// It was plain, and is a Python object already.
     Object(Py<PyAny>),
@@ -54,7 +54,7 @@ pub(crate) struct Unpacker<'a> {
     pub(crate) library: &'a dyn Library,
 }
 
-impl Taken {
+impl FetchedValue {
     /// Takes what a node lends, while it lends it, with the GIL: makes only objects that the garbage collector does not
     /// track, so that no Python code can run meanwhile. What is packed or signed is only copied.
     #[inline]
@@ -108,7 +108,7 @@ impl Taken {
     /// Unpacks many, by all cores and without the GIL.
     pub(crate) fn unpack_all(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], all: &mut [Self]) {
         let Unpacker { codec, library } = unpacker;
-        let closed = |(at, taken): (usize, _)| Taken::closed(taken, codec).map(|found| (at, found));
+        let closed = |(at, taken): (usize, _)| FetchedValue::closed(taken, codec).map(|found| (at, found));
         let closed: Vec<_> = all.iter().enumerate().filter_map(closed).collect();
         // Signatures take time; to look for a length takes none.
         let open = |&(at, (value, version)): &(usize, _)| (at, codec.open(keys[at], version, value, library));
@@ -247,17 +247,23 @@ impl<'a> Room<'a> {
         self.filled = codec.unpack_into(&self.opened, body);
     }
 
-    fn full(self) -> Taken {
+    fn full(self) -> FetchedValue {
         match self.filled {
-            Ok(()) => Taken::Bytes(self.bytes),
-            Err(error) => Taken::Broken(Box::new(error)),
+            Ok(()) => FetchedValue::Bytes(self.bytes),
+            Err(error) => FetchedValue::Broken(Box::new(error)),
         }
     }
 }
 
 /// A value that is packed or signed, unpacked: a pickle without its frame, or what else was stored. Without the GIL when it
 /// takes long.
-fn unpack(py: Python<'_>, unpacker: Unpacker<'_>, key: Key<'_>, version: Version, value: Value<'_>) -> PyResult<Taken> {
+fn unpack(
+    py: Python<'_>,
+    unpacker: Unpacker<'_>,
+    key: Key<'_>,
+    version: Version,
+    value: Value<'_>,
+) -> PyResult<FetchedValue> {
     let Unpacker { codec, library } = unpacker;
     let is_long = codec.unpacks_long(value);
     let open = || codec.open(key, version, value, library);
@@ -269,7 +275,7 @@ fn unpack(py: Python<'_>, unpacker: Unpacker<'_>, key: Key<'_>, version: Version
             codec.unpack_into(&opened, &mut bytes)
         })
         .map_err(raise)?;
-        return Ok(Taken::Owned(Box::new((OwnedValue::Copy(bytes, opened.form()), version))));
+        return Ok(FetchedValue::Owned(Box::new((OwnedValue::Copy(bytes, opened.form()), version))));
     }
     let start = if opened.form() == Form::Unframed { PROTO_5.len() } else { 0 };
     let bytes = PyBytes::new_with(py, start + opened.bytes(), |bytes| {
@@ -278,7 +284,7 @@ fn unpack(py: Python<'_>, unpacker: Unpacker<'_>, key: Key<'_>, version: Version
         let mut unpack = || codec.unpack_into(&opened, body);
         if is_long { py.detach(unpack) } else { unpack() }.map_err(raise)
     })?;
-    Ok(Taken::Bytes(bytes.unbind()))
+    Ok(FetchedValue::Bytes(bytes.unbind()))
 }
 
 /// Whether the unpickler reads a value's bytes where they are: a copy that is Python's would stay with the C library.

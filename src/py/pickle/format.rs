@@ -13,7 +13,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::buffers;
-use super::decode::{Taken, Unpacker};
+use super::decode::{FetchedValue, Unpacker};
 use super::encode::{Encoded, encode};
 use super::objects::{TAG_MAX, byte_array, bytes_object};
 use crate::model::key::Key;
@@ -23,7 +23,7 @@ use crate::model::value::Form;
 use crate::py::convert;
 use crate::py::errors::{raise, serialization};
 use crate::py::given::type_name;
-use crate::py::unwinding::call;
+use crate::py::runtime::unwinding::call;
 use crate::values::ValueCodec;
 use crate::values::lent::BorrowedValue;
 
@@ -121,10 +121,10 @@ impl Format {
 
     /// Takes what a node lends, while it lends it, with the GIL: see `Taken::take`.
     #[inline]
-    pub(crate) fn take(&self, py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> Taken {
+    pub(crate) fn take(&self, py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> FetchedValue {
         match self {
             Self::Own(_) => take_written(py, codec, read, lent),
-            Self::Pickle | Self::Plain => Taken::take(py, codec, read, lent),
+            Self::Pickle | Self::Plain => FetchedValue::take(py, codec, read, lent),
         }
     }
 
@@ -137,11 +137,11 @@ impl Format {
         &self,
         py: Python<'py>,
         unpacker: Unpacker<'_>,
-        taken: Taken,
+        taken: FetchedValue,
         key: Key<'_>,
     ) -> PyResult<Bound<'py, PyAny>> {
         match taken {
-            Taken::Object(object) if !self.is_own() => Ok(object.into_bound(py)),
+            FetchedValue::Object(object) if !self.is_own() => Ok(object.into_bound(py)),
             taken => self.decode_bytes(py, unpacker, taken, key),
         }
     }
@@ -152,7 +152,7 @@ impl Format {
         &self,
         py: Python<'py>,
         unpacker: Unpacker<'_>,
-        taken: Taken,
+        taken: FetchedValue,
         key: Key<'_>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let taken = taken.unpacked(py, unpacker, key)?;
@@ -194,13 +194,13 @@ impl Own {
         Err(failed(PyTypeError::new_err(message)))
     }
 
-    fn decode<'py>(&self, py: Python<'py>, taken: Taken) -> PyResult<Bound<'py, PyAny>> {
+    fn decode<'py>(&self, py: Python<'py>, taken: FetchedValue) -> PyResult<Bound<'py, PyAny>> {
         let written = match &taken {
-            Taken::Object(written) => written.bind(py).clone(),
-            Taken::Bytes(bytes) => written(py, bytes.bind(py).as_bytes())?,
-            Taken::Owned(kept) => written(py, kept.0.value().bytes())?,
+            FetchedValue::Object(written) => written.bind(py).clone(),
+            FetchedValue::Bytes(bytes) => written(py, bytes.bind(py).as_bytes())?,
+            FetchedValue::Owned(kept) => written(py, kept.0.value().bytes())?,
             // What is broken was told before.
-            Taken::Nothing | Taken::Broken(_) => written(py, &[])?,
+            FetchedValue::Nothing | FetchedValue::Broken(_) => written(py, &[])?,
         };
         call(self.loads.bind(py), &[written.as_ptr()])
     }
@@ -208,15 +208,15 @@ impl Own {
 
 /// What `loads` is to be given: none of it is tracked by the garbage collector, so that no Python code can run.
 #[inline(never)]
-fn take_written(py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> Taken {
+fn take_written(py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> FetchedValue {
     match lent {
         BorrowedValue::Now(value) if value.form() == Form::Raw && codec.is_raw(Form::Raw) => {
             match written(py, value.bytes()) {
-                Ok(written) => Taken::Object(written.unbind()),
-                Err(_) => Taken::keep(read, BorrowedValue::Now(value)),
+                Ok(written) => FetchedValue::Object(written.unbind()),
+                Err(_) => FetchedValue::keep(read, BorrowedValue::Now(value)),
             }
         }
-        lent => Taken::keep(read, lent),
+        lent => FetchedValue::keep(read, lent),
     }
 }
 

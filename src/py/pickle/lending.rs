@@ -6,7 +6,7 @@
 use super::buffers::{Kind, READ_ONLY, TAG};
 use super::objects::{Copying, byte_array, bytes_object, bytes_of};
 use super::plain;
-use crate::py::unwinding::Run;
+use crate::py::runtime::unwinding::Run;
 use crate::values::lent::OwnedValue;
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;

@@ -6,7 +6,7 @@
 use super::objects::bytes_object;
 use crate::model::error::Need;
 use crate::py::errors::raise;
-use crate::py::unwinding::Run;
+use crate::py::runtime::unwinding::Run;
 use crate::system::shortage;
 use pyo3::exceptions::PyMemoryError;
 use pyo3::ffi;

@@ -8,7 +8,7 @@
 //! nothing but what pickle writes for it, of the same types and in the same ranges, so that no call takes longer than
 //! its arguments, and none makes an object that the class itself would not.
 
-use crate::py::unwinding::Run;
+use crate::py::runtime::unwinding::Run;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyFloat, PyInt, PyString, PyTuple, PyType};

@@ -17,7 +17,7 @@ use crate::model::value::Value;
 use crate::py::convert;
 use crate::py::errors::raise;
 use crate::py::given::shown;
-use crate::py::unwinding::Run;
+use crate::py::runtime::unwinding::Run;
 use crate::simulation;
 use crate::simulation::fleet::happening::{Comeback, Fault, Happening, Operation};
 use crate::simulation::fleet::world::World;

@@ -22,7 +22,7 @@ use crate::model::value::Value;
 use crate::py::convert;
 use crate::py::errors::raise;
 use crate::py::given::shown;
-use crate::py::unwinding::Run;
+use crate::py::runtime::unwinding::Run;
 use crate::simulation::{Fault, Operation, World};
 use crate::values::lent::BorrowedValue;
 

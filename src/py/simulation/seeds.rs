@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicBool;
 use pyo3::prelude::*;
 
 use crate::py::convert;
-use crate::py::unwinding::Run;
+use crate::py::runtime::unwinding::Run;
 use crate::simulation::{self, Counts, Options};
 use crate::system::workers;
 

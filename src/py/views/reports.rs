@@ -5,8 +5,8 @@ use pyo3::types::PyDict;
 
 use super::as_dict::to_dict;
 use crate::embedded::cluster::view::Member;
-use crate::fleet::servers;
 use crate::model::shown::Shown;
+use crate::remote::engine;
 use crate::telemetry::stats::{self, NodeStats};
 
 /// One node as it is now. A node that is down counts nothing.
@@ -101,10 +101,10 @@ pub(crate) struct ServerStatus {
     advice: Vec<String>,
 }
 
-impl From<servers::ServerStatus> for ServerStatus {
-    fn from(status: servers::ServerStatus) -> Self {
+impl From<engine::ServerStatus> for ServerStatus {
+    fn from(status: engine::ServerStatus) -> Self {
         let (trouble, advice) = (status.trouble(), status.advice());
-        let servers::ServerStatus { id, address, state, health, memory, missed, .. } = status;
+        let engine::ServerStatus { id, address, state, health, memory, missed, .. } = status;
         let (round_trip, facts) = health.map_or((None, None), |health| (health.round_trip, health.facts));
         Self {
             id,

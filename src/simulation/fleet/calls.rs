@@ -4,15 +4,12 @@
 //! ```
 //! What the clients' calls come to.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::network::{Client, Network, members};
 use super::oracle::Oracle;
-use crate::fleet::read::Found;
-use crate::fleet::record::{Header, Record};
-use crate::fleet::write::{How, Outcome};
 use crate::model::error::Error;
 use crate::model::hash::KeyHash;
 use crate::model::ids::NodeId;
@@ -21,21 +18,23 @@ use crate::model::known::Read;
 use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
 use crate::near::Here;
+use crate::remote::backend::{Lookup, WriteOptions, WriteOutcome};
+use crate::remote::protocol::record::{Header, Record};
 use crate::simulation::world::Counts;
-use crate::store::{Refused, TRIES_MAX};
+use crate::store::retry::Attempt;
 use crate::values::lent::BorrowedValue;
 
 /// What the near cache of a client answers.
-fn read_near(fleet: &Client, key: Key<'_>) -> Option<Found> {
-    let (near, mut found) = (fleet.near()?, None);
+fn read_near(fleet: &Client, key: Key<'_>) -> Option<Lookup> {
+    let mut found = None;
     let take = &mut |read: Read, lent: BorrowedValue<'_>| {
         let (value, version) = (lent.keep(), read.known.version().unwrap_or(Version::remove(Timestamp::default())));
         let header = Header::new(version, 0, value.value().form());
         found = Some(Record { header, value: value.value().bytes().to_vec().into() });
     };
-    match near.read(key, (true, true), fleet.now_us(), || fleet.now_ms(), take) {
-        Here::Value(_) => found.map(Found::Value),
-        Here::Nothing(why) => Some(Found::Nothing(why)),
+    match fleet.read_near(key, true, true, take) {
+        Here::Value(_) => found.map(Lookup::Hit),
+        Here::Nothing(why) => Some(Lookup::Miss(why)),
         Here::Unknown | Here::Busy => None,
     }
 }
@@ -52,13 +51,13 @@ pub(super) async fn run_read(
     let keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
     counts.borrow_mut().reads += keys.len() as u64;
     let (near, far): (Vec<_>, Vec<_>) = keys.iter().partition(|key| read_near(fleet, **key).is_some());
-    let Ok(found) = fleet.read_many(&far).await else { return };
+    let Ok(found) = fleet.read_many(&far, None).await else { return };
     let near = near.into_iter().filter_map(|key| Some((key, read_near(fleet, key)?)));
     let found = far.into_iter().zip(found).filter_map(|(key, found)| Some((key, found.ok()?)));
     for (name, found) in near.chain(found).map(|(key, found)| (key.bytes(), found)) {
-        if let Found::Value(record) = found {
+        if let Lookup::Hit(record) = found {
             counts.borrow_mut().hits += 1;
-            let (view, now_us) = (fleet.view(), network.borrow().events.now_us());
+            let (view, now_us) = (fleet.backend.view(), network.borrow().events.now_us());
             let owners: Vec<_> = view.owners(KeyHash::of(name)).collect();
             oracle.borrow_mut().tell(now_us, || {
                 let owners: Vec<_> = owners.iter().map(|&id| (id, view.state(id))).collect();
@@ -68,7 +67,7 @@ pub(super) async fn run_read(
                     record.header.version
                 )
             });
-            let places: BTreeMap<NodeId, usize> = members(&view.document).into_iter().collect();
+            let places: BTreeMap<NodeId, usize> = members(&view.topology).into_iter().collect();
             let owners: Vec<usize> = owners.iter().filter_map(|id| places.get(id).copied()).collect();
             oracle.borrow_mut().read(&network.borrow(), client, name, &owners, began_us, &record);
         }
@@ -90,22 +89,20 @@ pub(super) async fn run_clear(
     }
 }
 
-/// The steps of a `Cache`: a remove by the clock looks first, and a put by it is made again above a clock that is ahead.
-async fn write_as_users_do(fleet: &Client, mut write: Write<'_>) -> Result<Outcome, Error> {
+/// Writes as a `Cache` does, and returns the last try.
+async fn write_as_users_do(fleet: &Client, write: Write<'_>) -> Result<WriteOutcome, Error> {
     if write.by_clock && write.value.is_none() {
         return fleet.remove_by_clock(write.key, None).await;
     }
-    for _ in 0..TRIES_MAX {
-        let outcome = fleet.write(write, &How::default()).await?;
-        let is_over = outcome.newest || !write.by_clock || write.only.is_condition() && outcome.was_live;
-        if is_over
-            || !matches!(fleet.why_refused(write.key, write.version.timestamp, true).await, Refused::ByClockAhead(_))
-        {
-            return Ok(outcome);
-        }
-        write.version.timestamp = fleet.stamp();
-    }
-    fleet.write(write, &How::default()).await
+    let last = &Cell::new(fleet.write(write, &WriteOptions::default()).await?);
+    let write_at = |timestamp| async move {
+        let again = Write { version: Version { timestamp, ..write.version }, ..write };
+        last.set(fleet.write(again, &WriteOptions::default()).await?);
+        Ok(last.get().into())
+    };
+    let first = Attempt { timestamp: write.version.timestamp, by_clock: write.by_clock, outcome: last.get().into() };
+    fleet.retry_put((write.key, write.only), first, write_at).await?;
+    Ok(last.get())
 }
 
 pub(super) async fn run_write(
@@ -120,7 +117,8 @@ pub(super) async fn run_write(
     let ended = write_as_users_do(fleet, write).await;
     let now_us = network.borrow().events.now_us();
     oracle.borrow_mut().tell(now_us, || {
-        let owners: Vec<_> = fleet.view().owners(key.hash()).map(|id| (id, fleet.view().state(id))).collect();
+        let owners: Vec<_> =
+            fleet.backend.view().owners(key.hash()).map(|id| (id, fleet.backend.view().state(id))).collect();
         format!("client {client} wrote {}: {:?} of {owners:?}: {ended:?}", String::from_utf8_lossy(name), write.version)
     });
     counts.borrow_mut().writes += 1;

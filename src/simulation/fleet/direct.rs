@@ -10,9 +10,9 @@ use std::rc::Rc;
 
 use super::network::EPOCH_US;
 use super::server::Server;
-use crate::fleet::ask::{Ask, Carrier, Exchange, Heard, Unanswered};
-use crate::fleet::document::Member;
 use crate::model::ids::NodeId;
+use crate::remote::protocol::member::Member;
+use crate::remote::protocol::request::{BatchReply, Request, ServerBatch, Transport, TransportError};
 
 /// Servers that answer at once, at the addresses `sim:0`, `sim:1` and so on.
 #[derive(Clone, Default)]
@@ -65,39 +65,40 @@ impl Direct {
         self.leaving.set(Some((server, messages)));
     }
 
-    fn answer(&self, exchange: &Exchange<'_>) -> Result<Heard, Unanswered> {
-        let place = self.members.borrow().get(&exchange.server).copied().ok_or(Unanswered::Down)?;
+    fn answer(&self, batch: &ServerBatch<'_>) -> Result<BatchReply, TransportError> {
+        let place = self.members.borrow().get(&batch.server).copied().ok_or(TransportError::Down)?;
         let mut servers = self.servers.borrow_mut();
         if let Some((leaving, messages)) = self.leaving.get().filter(|(leaving, _)| *leaving == place) {
             self.leaving.set(messages.checked_sub(1).map(|left| (leaving, left)));
             servers[place].is_up = messages > 0;
         }
-        let server = servers.get_mut(place).filter(|server| server.is_up).ok_or(Unanswered::Down)?;
+        let server = servers.get_mut(place).filter(|server| server.is_up).ok_or(TransportError::Down)?;
         let now_us = EPOCH_US + self.now_us.get();
-        let answers = exchange.asks.iter().cloned().map(|ask| server.answer(Ask::into_owned(ask), now_us)).collect();
-        Ok(Heard { link: server.run, took_us: 0, answers })
+        let responses =
+            batch.requests.iter().cloned().map(|ask| server.answer(Request::into_owned(ask), now_us)).collect();
+        Ok(BatchReply { link: server.run, took_us: 0, responses })
     }
 }
 
-impl Carrier for Direct {
-    fn exchange<'a>(&'a self, mut exchanges: Vec<Exchange<'a>>) -> impl Future<Output = Vec<Exchange<'a>>> {
-        for exchange in &mut exchanges {
-            exchange.heard = self.answer(exchange);
+impl Transport for Direct {
+    fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
+        for batch in &mut batches {
+            batch.heard = self.answer(batch);
         }
-        ready(exchanges)
+        ready(batches)
     }
 
-    fn tell(&self, exchanges: Vec<Exchange<'_>>) {
+    fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
         // Nobody wants to know what comes of it.
-        exchanges.iter().for_each(|exchange| drop(self.answer(exchange)));
+        batches.iter().for_each(|batch| drop(self.answer(batch)));
     }
 
-    fn meet(&self, members: &[Member]) {
-        let place = |member: &Member| Some((member.seat.id, member.address.strip_prefix("sim:")?.parse().ok()?));
+    fn set_members(&self, members: &[Member]) {
+        let place = |member: &Member| Some((member.member_id.id, member.address.strip_prefix("sim:")?.parse().ok()?));
         *self.members.borrow_mut() = members.iter().filter_map(place).collect();
     }
 
-    fn rest(&self, ms: u64) -> impl Future<Output = ()> {
+    fn sleep(&self, ms: u64) -> impl Future<Output = ()> {
         self.now_us.set(self.now_us.get() + ms * 1000);
         ready(())
     }

@@ -10,10 +10,9 @@ use std::rc::Rc;
 use super::network::{Client, members};
 use super::oracle::Oracle;
 use super::world::World;
-use crate::fleet::document::Part;
-use crate::fleet::view::State;
 use crate::model::hash::KeyHash;
 use crate::model::ids::NodeId;
+use crate::remote::protocol::member::{Part, State};
 use crate::simulation::oracle::Violation;
 use crate::simulation::world::Counts;
 
@@ -36,7 +35,7 @@ impl World {
         if now_us.is_multiple_of(2) {
             self.wait_for_repair(&fleet, now_us);
         }
-        let before: Vec<usize> = members(&fleet.view().document).into_iter().map(|(_, place)| place).collect();
+        let before: Vec<usize> = members(&fleet.backend.view().topology).into_iter().map(|(_, place)| place).collect();
         let newest = Oracle::newest(&self.network.borrow(), &before);
         let repaired = Rc::new(RefCell::new(None));
         let (fleet_, repaired_) = (Rc::clone(&fleet), Rc::clone(&repaired));
@@ -52,24 +51,24 @@ impl World {
 
         // Another client may have been in the middle of a repair, and then has the last word.
         self.run_until(until_us + 3_000_000);
-        let (view, mut network) = (fleet.view(), self.network.borrow_mut());
+        let (view, mut network) = (fleet.backend.view(), self.network.borrow_mut());
         let now_us = network.now_us();
         network.servers.iter_mut().for_each(|server| server.expire(now_us));
         let mut oracle = self.oracle.borrow_mut();
         if !matches!(*repaired.borrow(), Some(Ok(repaired)) if repaired.complete) {
             oracle.fail("F6", network.events.now_us(), format!("a repair ended as {:?}", repaired.borrow()));
         }
-        for standing in view.standings().iter().filter(|standing| standing.state != State::Live) {
+        for member in view.members().iter().filter(|member| member.state != State::Live) {
             oracle.fail(
                 "F6",
                 network.events.now_us(),
-                format!("server {} is {:?} in the end", standing.seat, standing.state),
+                format!("server {} is {:?} in the end", member.member_id, member.state),
             );
         }
-        if view.document.members.iter().any(|member| member.part != Part::Stays) {
+        if view.topology.members.iter().any(|member| member.part != Part::Stays) {
             oracle.fail("F6", network.events.now_us(), "keys are still to be handed over".to_owned());
         }
-        let places: BTreeMap<NodeId, usize> = members(&view.document).into_iter().collect();
+        let places: BTreeMap<NodeId, usize> = members(&view.topology).into_iter().collect();
         for key in oracle.keys() {
             let owners: Vec<usize> = view.owners(KeyHash::of(&key)).map(|id| places[&id]).collect();
             oracle.end(&network, &key, &owners, newest.get(&key).copied());
@@ -97,9 +96,9 @@ impl World {
 
     fn wait_for_repair(&mut self, fleet: &Client, now_us: u64) {
         self.run_until(now_us + MENDED_US);
-        let view = fleet.view();
-        for of in view.standings().iter().filter(|of| of.state != State::Live) {
-            let what = format!("server {} is {:?} still, and nobody repairs it", of.seat, of.state);
+        let view = fleet.backend.view();
+        for of in view.members().iter().filter(|of| of.state != State::Live) {
+            let what = format!("server {} is {:?} still, and nobody repairs it", of.member_id, of.state);
             self.oracle.borrow_mut().fail("F6", now_us, what);
         }
     }

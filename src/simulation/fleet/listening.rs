@@ -14,6 +14,7 @@ use super::network::{Client, Event, Network, members};
 use super::world::World;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
+use crate::remote::backend::Backend;
 
 impl Network {
     /// Says something to a client, if it still hears this server.
@@ -82,8 +83,8 @@ impl World {
         self.network.borrow_mut().events.after(PAUSE_US, Event::Happen(Happening::Listen(client)));
         let fleet = self.clients.borrow().get(&client).filter(|fleet| fleet.near().is_some()).cloned();
         let Some(fleet) = fleet else { return };
-        for (_, place) in members(&fleet.view().document) {
-            let client_us = fleet.now_us();
+        for (_, place) in members(&fleet.backend.view().topology) {
+            let client_us = fleet.backend.now_us();
             self.network.borrow_mut().ask_for_changes((client, place), client_us);
         }
         self.trust(client, &fleet);
@@ -105,20 +106,20 @@ impl World {
             }
         }
         match said {
-            Said::Tracked | Said::Changed(None) => near.forget_all(),
+            Said::Tracked | Said::Changed(None) => near.invalidate_all(),
             Said::Changed(Some(keys)) => {
-                keys.iter().filter_map(|key| Key::new(key).ok()).for_each(|key| near.forget(key));
+                keys.iter().filter_map(|key| Key::new(key).ok()).for_each(|key| near.invalidate(key));
             }
             Said::Pong(_) => self.trust(pair.0, &fleet),
         }
     }
 
     fn trust(&self, client: usize, fleet: &Client) {
-        let places: BTreeMap<NodeId, usize> = members(&fleet.view().document).into_iter().collect();
+        let places: BTreeMap<NodeId, usize> = members(&fleet.backend.view().topology).into_iter().collect();
         let heard = |place: usize| {
             let heard_us = self.network.borrow().hearings.of.get(&(client, place))?.heard_us;
             Some(heard_us).filter(|&heard_us| heard_us > 0)
         };
-        fleet.trust_near(|seat| heard(*places.get(&seat.id)?));
+        fleet.backend.trust_near(|member_id| heard(*places.get(&member_id.id)?));
     }
 }

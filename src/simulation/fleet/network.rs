@@ -16,10 +16,12 @@ use super::happening::Happening;
 use super::hearing::{Hearings, Pair};
 use super::server::Server;
 use crate::embedded::runtime::simulated::{Simulated, Weather};
-use crate::fleet::Fleet;
-use crate::fleet::ask::{Answer, Ask, Carrier, Exchange, Heard, Unanswered};
-use crate::fleet::document::{Document, Member};
 use crate::model::ids::NodeId;
+use crate::remote::client;
+use crate::remote::fleet::Fleet;
+use crate::remote::fleet::topology::Topology;
+use crate::remote::protocol::member::Member;
+use crate::remote::protocol::request::{BatchReply, Request, Response, ServerBatch, Transport, TransportError};
 
 /// A client gives up on a message after so long.
 pub const TIMEOUT_US: u64 = 250_000;
@@ -32,7 +34,7 @@ pub enum Event {
     /// A message comes to a server.
     Arrive(Message),
     /// Its answers come back, to a place of a call.
-    Answer(u64, usize, Heard),
+    Response(u64, usize, BatchReply),
     /// Nobody waits any more for what is missing in this call.
     Timeout(u64),
     /// Anything else.
@@ -48,14 +50,14 @@ pub struct Message {
     sent_us: u64,
     /// Who waits for the answers, if anybody does.
     call: Option<(u64, usize)>,
-    asks: Vec<Ask<'static>>,
+    requests: Vec<Request<'static>>,
 }
 
 /// Somebody waits for answers.
 struct Call {
     task: usize,
     pairs: Vec<Pair>,
-    answers: Vec<Option<Result<Heard, Unanswered>>>,
+    responses: Vec<Option<Result<BatchReply, TransportError>>>,
 }
 
 /// Servers and what is between them and the clients.
@@ -113,11 +115,16 @@ impl Network {
     }
 
     /// Sends a message, if it can be sent. Else why there will be no answer, at once.
-    fn send(&mut self, pair: Pair, call: Option<(u64, usize)>, asks: Vec<Ask<'static>>) -> Option<Unanswered> {
-        let Some(server) = self.servers.get(pair.1) else { return Some(Unanswered::Down) };
+    fn send(
+        &mut self,
+        pair: Pair,
+        call: Option<(u64, usize)>,
+        requests: Vec<Request<'static>>,
+    ) -> Option<TransportError> {
+        let Some(server) = self.servers.get(pair.1) else { return Some(TransportError::Down) };
         let (run, is_cut) = (server.run, self.cut.contains(&pair));
         if !server.is_up && !is_cut {
-            return Some(Unanswered::Down);
+            return Some(TransportError::Down);
         }
         let last = self.last + 1;
         let (link, to) = self.links.entry(pair).or_insert((last, run));
@@ -135,19 +142,21 @@ impl Network {
             delay += self.events.chance.below(8 * TIMEOUT_US);
         }
         let sent_us = self.now_us();
-        self.events.after(delay, Event::Arrive(Message { pair, run, link, sent_us, call, asks }));
+        self.events.after(delay, Event::Arrive(Message { pair, run, link, sent_us, call, requests }));
         None
     }
 
     /// Sends all these, each to its server, and remembers who waits for them.
-    fn call(&mut self, client: usize, messages: Vec<(usize, Vec<Ask<'static>>)>, waits: bool) -> u64 {
+    fn call(&mut self, client: usize, messages: Vec<(usize, Vec<Request<'static>>)>, waits: bool) -> u64 {
         let call = self.last + 1;
         self.last = call;
         let pairs = messages.iter().map(|(server, _)| (client, *server)).collect();
-        let send = |(place, (server, asks))| self.send((client, server), waits.then_some((call, place)), asks).map(Err);
-        let answers = messages.into_iter().enumerate().map(send).collect();
+        let send = |(place, (server, requests))| {
+            self.send((client, server), waits.then_some((call, place)), requests).map(Err)
+        };
+        let responses = messages.into_iter().enumerate().map(send).collect();
         if waits {
-            self.calls.insert(call, Call { task: self.running, pairs, answers });
+            self.calls.insert(call, Call { task: self.running, pairs, responses });
             self.events.after(TIMEOUT_US, Event::Timeout(call));
         }
         call
@@ -156,31 +165,31 @@ impl Network {
     /// Something arrives.
     pub fn arrive(&mut self, event: Event) {
         match event {
-            Event::Arrive(Message { pair, run, link, sent_us, call, asks }) => {
+            Event::Arrive(Message { pair, run, link, sent_us, call, requests }) => {
                 let now_us = self.now_us();
                 let server = &mut self.servers[pair.1];
                 if server.run != run || !server.is_up {
                     return;
                 }
-                let answers: Vec<Answer> = asks.into_iter().map(|ask| server.answer(ask, now_us)).collect();
+                let responses: Vec<Response> = requests.into_iter().map(|ask| server.answer(ask, now_us)).collect();
                 let delay = self.delay_us(pair.1);
                 let is_lost = self.cut.contains(&pair) || self.events.chance.permille(self.lost_permille);
                 if let Some((call, place)) = call.filter(|_| !is_lost) {
                     let took_us = now_us + delay - sent_us;
-                    self.events.after(delay, Event::Answer(call, place, Heard { link, took_us, answers }));
+                    self.events.after(delay, Event::Response(call, place, BatchReply { link, took_us, responses }));
                 }
             }
-            Event::Answer(call, place, heard) => {
+            Event::Response(call, place, heard) => {
                 if let Some(call) = self.calls.get_mut(&call) {
-                    call.answers[place] = Some(Ok(heard));
+                    call.responses[place] = Some(Ok(heard));
                     self.woken.push(call.task);
                 }
             }
             Event::Timeout(call) => {
                 let Some(call) = self.calls.get_mut(&call) else { return };
-                for (answer, pair) in call.answers.iter_mut().zip(&call.pairs) {
+                for (answer, pair) in call.responses.iter_mut().zip(&call.pairs) {
                     if answer.is_none() {
-                        *answer = Some(Err(Unanswered::Silent));
+                        *answer = Some(Err(TransportError::Silent));
                         // The connection is closed: what still comes by it is for nobody.
                         self.links.remove(pair);
                     }
@@ -191,11 +200,11 @@ impl Network {
         }
     }
 
-    fn take(&mut self, call: u64) -> Option<Vec<Result<Heard, Unanswered>>> {
-        if self.calls.get(&call)?.answers.iter().any(Option::is_none) {
+    fn take(&mut self, call: u64) -> Option<Vec<Result<BatchReply, TransportError>>> {
+        if self.calls.get(&call)?.responses.iter().any(Option::is_none) {
             return None;
         }
-        Some(self.calls.remove(&call)?.answers.into_iter().flatten().collect())
+        Some(self.calls.remove(&call)?.responses.into_iter().flatten().collect())
     }
 }
 
@@ -220,38 +229,38 @@ impl Line {
 
 impl Line {
     /// What is sent, and to which of all servers that there ever were.
-    fn messages(&self, exchanges: &[Exchange<'_>]) -> Vec<(usize, Vec<Ask<'static>>)> {
+    fn messages(&self, batches: &[ServerBatch<'_>]) -> Vec<(usize, Vec<Request<'static>>)> {
         let members = self.members.borrow();
-        let to = |exchange: &Exchange<'_>| members.get(&exchange.server).copied().unwrap_or(usize::MAX);
-        let asks = |exchange: &Exchange<'_>| exchange.asks.iter().cloned().map(Ask::into_owned).collect();
-        exchanges.iter().map(|exchange| (to(exchange), asks(exchange))).collect()
+        let to = |batch: &ServerBatch<'_>| members.get(&batch.server).copied().unwrap_or(usize::MAX);
+        let requests = |batch: &ServerBatch<'_>| batch.requests.iter().cloned().map(Request::into_owned).collect();
+        batches.iter().map(|batch| (to(batch), requests(batch))).collect()
     }
 }
 
-impl Carrier for Line {
-    fn exchange<'a>(&'a self, mut exchanges: Vec<Exchange<'a>>) -> impl Future<Output = Vec<Exchange<'a>>> {
+impl Transport for Line {
+    fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
         let mut call = None;
         poll_fn(move |_| {
             let mut network = self.network.borrow_mut();
-            let call = *call.get_or_insert_with(|| network.call(self.client, self.messages(&exchanges), true));
-            let Some(answers) = network.take(call) else { return Poll::Pending };
-            for (exchange, heard) in exchanges.iter_mut().zip(answers) {
-                exchange.heard = heard;
+            let call = *call.get_or_insert_with(|| network.call(self.client, self.messages(&batches), true));
+            let Some(responses) = network.take(call) else { return Poll::Pending };
+            for (batch, heard) in batches.iter_mut().zip(responses) {
+                batch.heard = heard;
             }
-            Poll::Ready(mem::take(&mut exchanges))
+            Poll::Ready(mem::take(&mut batches))
         })
     }
 
-    fn tell(&self, exchanges: Vec<Exchange<'_>>) {
-        self.network.borrow_mut().call(self.client, self.messages(&exchanges), false);
+    fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
+        self.network.borrow_mut().call(self.client, self.messages(&batches), false);
     }
 
-    fn meet(&self, members: &[Member]) {
-        let place = |member: &Member| Some((member.seat.id, member.address.strip_prefix("sim:")?.parse().ok()?));
+    fn set_members(&self, members: &[Member]) {
+        let place = |member: &Member| Some((member.member_id.id, member.address.strip_prefix("sim:")?.parse().ok()?));
         *self.members.borrow_mut() = members.iter().filter_map(place).collect();
     }
 
-    fn rest(&self, ms: u64) -> impl Future<Output = ()> {
+    fn sleep(&self, ms: u64) -> impl Future<Output = ()> {
         let mut until_us = None;
         poll_fn(move |_| {
             let mut network = self.network.borrow_mut();
@@ -275,10 +284,10 @@ impl Carrier for Line {
 }
 
 /// One client.
-pub(super) type Client = Rc<Fleet<Line>>;
+pub(super) type Client = Rc<client::Client<Fleet<Line>>>;
 
 /// The servers of a document, and which of all that there ever were they are.
-pub(super) fn members(document: &Document) -> Vec<(NodeId, usize)> {
+pub(super) fn members(topology: &Topology) -> Vec<(NodeId, usize)> {
     let place = |address: &str| address.strip_prefix("sim:").and_then(|place| place.parse().ok()).unwrap_or(0);
-    document.members.iter().map(|member| (member.seat.id, place(&member.address))).collect()
+    topology.members.iter().map(|member| (member.member_id.id, place(&member.address))).collect()
 }

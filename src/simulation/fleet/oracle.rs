@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::hearing::Pair;
 use super::network::Network;
-use crate::fleet::record::{Header, Record};
 use crate::model::version::Version;
+use crate::remote::protocol::record::{Header, Record};
 use crate::simulation::oracle::Violation;
 
 /// No answer is staler than this, in microseconds.

@@ -8,14 +8,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::embedded::runtime::simulated::Chance;
-use crate::fleet::ask::{AHEAD_MAX_MS, Answer, Ask, Beat, Errand, Hint, Kept, Missed, Put, Subject};
-use crate::fleet::document::{Document, Rank, Seat};
-use crate::fleet::record::{Header, Record};
 use crate::model::hash::KeyHash;
 use crate::model::hybrid_clock;
 use crate::model::known::Known;
 use crate::model::version::Version;
-use crate::model::write::Only;
+use crate::model::write::Condition;
+use crate::remote::fleet::topology::Topology;
+use crate::remote::protocol::member::{MemberId, Rank};
+use crate::remote::protocol::record::{Header, Record};
+use crate::remote::protocol::request::{
+    AHEAD_MAX_MS, Heartbeat, Hint, LeaseKind, Missed, PutRequest, PutResult, Request, Response, Subject,
+};
 
 /// Keys in one answer to a walk, and hints in one answer: few, so that much happens between two of them.
 const KEYS_MAX: usize = 4;
@@ -27,11 +30,11 @@ const LOST: u64 = 0;
 #[derive(Clone, Debug, Default)]
 struct Ledger {
     life: Option<u64>,
-    filled: Option<(u64, Seat)>,
+    filled: Option<(u64, MemberId)>,
     whole_since_s: u64,
     cleared: Option<Header>,
     /// How many hints there should be, and who mends everything, if everything was missed.
-    missed: BTreeMap<Seat, (u64, Option<u64>)>,
+    missed: BTreeMap<MemberId, (u64, Option<u64>)>,
 }
 
 /// A record, and when the server forgets it.
@@ -41,10 +44,10 @@ type Entry = (Record<'static>, Option<u64>);
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     records: BTreeMap<Vec<u8>, Entry>,
-    ledger: Option<Ledger>,
-    hints: BTreeMap<Seat, BTreeMap<Vec<u8>, Header>>,
-    document: Option<(Rank, Arc<str>)>,
-    leases: BTreeMap<Errand, (u64, u64)>,
+    metadata: Option<Ledger>,
+    hints: BTreeMap<MemberId, BTreeMap<Vec<u8>, Header>>,
+    topology: Option<(Rank, Arc<str>)>,
+    leases: BTreeMap<LeaseKind, (u64, u64)>,
 }
 
 /// One server.
@@ -95,21 +98,21 @@ impl Server {
 
     /// Evicts what it knows of itself and of others, with all hints.
     pub fn forget_others(&mut self) {
-        (self.memory.ledger, self.memory.hints) = (None, BTreeMap::new());
+        (self.memory.metadata, self.memory.hints) = (None, BTreeMap::new());
     }
 
     /// Evicts the same, but for the hints themselves.
     pub fn lose_count(&mut self) {
-        self.memory.ledger = None;
+        self.memory.metadata = None;
     }
 
     /// Forgets something, whatever it is.
     pub fn evict(&mut self, chance: &mut Chance) {
         let memory = &mut self.memory;
         match chance.below(12) {
-            0 => memory.ledger = None,
+            0 => memory.metadata = None,
             1 => drop(memory.hints.pop_first()),
-            2 => memory.document = None,
+            2 => memory.topology = None,
             3 => memory.leases = BTreeMap::new(),
             _ => {
                 let place = chance.below(memory.records.len() as u64) as usize;
@@ -128,31 +131,31 @@ impl Server {
     }
 
     /// Does what it is asked to. `now_us` is the time that every clock should show.
-    pub fn answer(&mut self, ask: Ask<'static>, now_us: u64) -> Answer {
+    pub fn answer(&mut self, ask: Request<'static>, now_us: u64) -> Response {
         self.expire(now_us);
         match ask {
-            Ask::Read(key) => Answer::Record(self.held(&key, now_us).cloned()),
-            Ask::Head(key) => Answer::Head(self.held(&key, now_us).map(|record| record.header)),
-            Ask::Put(put) => Answer::Put(self.put(put, now_us)),
-            Ask::Renew { key, held, header, keep_ms } => {
+            Request::Read(key) => Response::Record(self.held(&key, now_us).cloned()),
+            Request::Head(key) => Response::Head(self.held(&key, now_us).map(|record| record.header)),
+            Request::Put(put) => Response::Put(self.put(put, now_us)),
+            Request::Renew { key, held, header, keep_ms } => {
                 let has_it = self.held(&key, now_us).is_some_and(|record| record.header == held);
                 if let Some(entry) = self.memory.records.get_mut(&*key).filter(|_| has_it) {
                     self.changed.1.push(key.to_vec());
                     entry.0.header = header;
                     entry.1 = keep_ms.map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
                 }
-                Answer::Renewed(has_it)
+                Response::Renewed(has_it)
             }
-            Ask::Forget(key, upto) => {
+            Request::Forget(key, upto) => {
                 let is_old = self.cleared_here().is_some_and(|cleared| cleared.clears(&upto));
                 if !is_old && self.held(&key, now_us).is_none_or(|held| held.header.version <= upto.version) {
                     self.memory.records.remove(&*key);
                     self.changed.1.push(key.to_vec());
                 }
-                Answer::Done
+                Response::Done
             }
-            Ask::Clear(clear) => Answer::Cleared(self.clear(clear)),
-            Ask::Sweep(keys) => {
+            Request::Clear(clear) => Response::Cleared(self.clear(clear)),
+            Request::Sweep(keys) => {
                 let cleared = self.cleared_here();
                 for key in keys {
                     let is_cleared = |held: &Record<'_>| cleared.is_some_and(|cleared| cleared.clears(&held.header));
@@ -161,59 +164,59 @@ impl Server {
                         self.changed.1.push(key);
                     }
                 }
-                Answer::Done
+                Response::Done
             }
-            Ask::Beat(seats) => Answer::Beat(Box::new(self.beat(&seats, now_us))),
-            Ask::Walk(from) => self.walk(from),
-            Ask::Hints(seat) => {
-                let hints = self.memory.hints.get(&seat).into_iter().flatten();
-                Answer::Hints(hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header)).collect())
+            Request::Heartbeat(member_ids) => Response::Heartbeat(Box::new(self.heartbeat(&member_ids, now_us))),
+            Request::Scan(from) => self.scan(from),
+            Request::Hints(member_id) => {
+                let hints = self.memory.hints.get(&member_id).into_iter().flatten();
+                Response::Hints(hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header)).collect())
             }
-            Ask::Brought(seat, hints) => self.brought(seat, hints),
-            Ask::Begin(subject, ticket) => self.begin(subject, ticket),
-            Ask::End(subject, ticket) => self.end(subject, ticket, (now_us + self.ahead_us) / 1_000_000),
-            Ask::Document => self.document(),
-            Ask::KeepDocument(text) => {
-                let rank = Document::parse(&text).map(|document| document.rank());
+            Request::Brought(member_id, hints) => self.brought(member_id, hints),
+            Request::Begin(subject, ticket) => self.begin(subject, ticket),
+            Request::End(subject, ticket) => self.end(subject, ticket, (now_us + self.ahead_us) / 1_000_000),
+            Request::Topology => self.topology(),
+            Request::StoreTopology(text) => {
+                let rank = Topology::parse(&text).map(|topology| topology.rank());
                 if self.rank() < rank {
-                    self.memory.document = rank.zip(Some(text));
+                    self.memory.topology = rank.zip(Some(text));
                 }
-                self.document()
+                self.topology()
             }
-            Ask::Lease { errand, holder, ms } => {
-                let held = self.memory.leases.get(&errand);
+            Request::Lease { kind, holder, ms } => {
+                let held = self.memory.leases.get(&kind);
                 let is_free = held.is_none_or(|&(other, until_us)| other == holder || until_us <= now_us);
                 if is_free {
-                    self.memory.leases.insert(errand, (holder, now_us + ms * 1000));
+                    self.memory.leases.insert(kind, (holder, now_us + ms * 1000));
                 }
-                Answer::Lease(is_free)
+                Response::Lease(is_free)
             }
         }
     }
 
-    fn document(&self) -> Answer {
-        Answer::Document(self.memory.document.as_ref().map(|(_, text)| Arc::clone(text)))
+    fn topology(&self) -> Response {
+        Response::Topology(self.memory.topology.as_ref().map(|(_, text)| Arc::clone(text)))
     }
 
     fn rank(&self) -> Option<Rank> {
-        self.memory.document.as_ref().map(|(rank, _)| *rank)
+        self.memory.topology.as_ref().map(|(rank, _)| *rank)
     }
 
     /// The last clear that it knows now.
     fn cleared_here(&self) -> Option<Header> {
-        self.memory.ledger.as_ref().and_then(|ledger| ledger.cleared)
+        self.memory.metadata.as_ref().and_then(|metadata| metadata.cleared)
     }
 
     /// Remembers the later of this clear and the one that it knows.
     fn clear(&mut self, clear: Header) -> Header {
-        let known = &mut self.memory.ledger.get_or_insert_default().cleared;
+        let known = &mut self.memory.metadata.get_or_insert_default().cleared;
         let last = known.filter(|known| known.written_ms >= clear.written_ms).unwrap_or(clear);
         *known = Some(last);
         self.cleared = self.cleared.filter(|before| before.written_ms >= last.written_ms).or(Some(last));
         last
     }
 
-    fn put(&mut self, put: Put<'static>, now_us: u64) -> Kept {
+    fn put(&mut self, put: PutRequest<'static>, now_us: u64) -> PutResult {
         if let Some(cleared) = put.cleared {
             self.clear(cleared);
         }
@@ -221,14 +224,15 @@ impl Server {
         let version = put.record.header.version;
         let is_ahead = |of: Version| of.timestamp.get() > now_us + self.ahead_us + AHEAD_MAX_MS * 1000;
         if put.by_clock && is_ahead(version) {
-            return Kept::Ahead;
+            return PutResult::Ahead;
         }
         let (new, cleared) = (put.record.header, self.cleared_here());
         if let Some(cleared) = cleared {
-            let is_late =
-                put.only != Only::Copy && version <= cleared.version && hybrid_clock::was_of_clock(version.timestamp);
+            let is_late = put.only != Condition::Copy
+                && version <= cleared.version
+                && hybrid_clock::was_of_clock(version.timestamp);
             if is_late && !is_ahead(cleared.version) || cleared.clears(&new) {
-                return Kept::Cleared(cleared);
+                return PutResult::Cleared(cleared);
             }
         }
         let held = held.filter(|held| !cleared.is_some_and(|cleared| cleared.clears(held)));
@@ -238,7 +242,7 @@ impl Server {
             Some(held) => Known::Live(held.version),
         };
         if !put.only.holds(version, known.at((now_us + self.ahead_us) / 1000)) {
-            return Kept::Unmet(held);
+            return PutResult::Unmet(held);
         }
         let is_newer = held.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
         if is_newer && self.is_full {
@@ -246,23 +250,23 @@ impl Server {
                 self.forget(&put.key);
             }
             remember(&mut self.refused, &put.key, version);
-            return Kept::NoRoom;
+            return PutResult::NoRoom;
         }
         let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
-        put.missed.iter().for_each(|seat| self.note(*seat, &put.key, newest));
+        put.missed.iter().for_each(|member_id| self.note(*member_id, &put.key, newest));
         if is_newer {
             let until_us = put.keep_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
             self.changed.1.push(put.key.to_vec());
             self.memory.records.insert(put.key.into_owned(), (put.record, until_us));
         }
-        Kept::Before(held)
+        PutResult::Before(held)
     }
 
     /// Another server missed this write.
-    fn note(&mut self, seat: Seat, key: &[u8], header: Header) {
+    fn note(&mut self, member_id: MemberId, key: &[u8], header: Header) {
         let cleared = self.cleared_here();
-        let (count, all) = self.memory.ledger.get_or_insert_default().missed.entry(seat).or_default();
-        let hints = self.memory.hints.entry(seat).or_default();
+        let (count, all) = self.memory.metadata.get_or_insert_default().missed.entry(member_id).or_default();
+        let hints = self.memory.hints.entry(member_id).or_default();
         if *count != hints.len() as u64 {
             *all = Some(LOST);
         }
@@ -280,39 +284,40 @@ impl Server {
         *count = hints.len() as u64;
     }
 
-    fn beat(&self, seats: &[Seat], now_us: u64) -> Beat {
-        let ledger = self.memory.ledger.clone().unwrap_or_default();
-        let missed = |&seat: &Seat| {
-            let (count, all) = ledger.missed.get(&seat).copied().unwrap_or_default();
-            let hints = self.memory.hints.get(&seat).map_or(0, BTreeMap::len) as u64;
-            Missed { seat, keys: Some(count).filter(|_| all.is_none() && count == hints) }
+    fn heartbeat(&self, member_ids: &[MemberId], now_us: u64) -> Heartbeat {
+        let metadata = self.memory.metadata.clone().unwrap_or_default();
+        let missed = |&member_id: &MemberId| {
+            let (count, all) = metadata.missed.get(&member_id).copied().unwrap_or_default();
+            let hints = self.memory.hints.get(&member_id).map_or(0, BTreeMap::len) as u64;
+            Missed { member_id, keys: Some(count).filter(|_| all.is_none() && count == hints) }
         };
-        Beat {
+        Heartbeat {
             time_us: now_us + self.ahead_us,
             run: self.run,
-            filled: ledger.filled,
-            whole_since_s: ledger.whole_since_s,
-            cleared: ledger.cleared,
-            missed: seats.iter().map(missed).filter(|missed| missed.keys != Some(0)).collect(),
-            document: self.rank().unwrap_or_default(),
+            filled: metadata.filled,
+            whole_since_s: metadata.whole_since_s,
+            cleared: metadata.cleared,
+            missed: member_ids.iter().map(missed).filter(|missed| missed.keys != Some(0)).collect(),
+            topology: self.rank().unwrap_or_default(),
             has_room: !self.is_full,
             memory: None,
         }
     }
 
-    fn walk(&self, from: u64) -> Answer {
+    fn scan(&self, from: u64) -> Response {
         let hashed = self.memory.records.keys().map(|key| (KeyHash::of(key).0 | 1, key));
         let mut after: Vec<_> = hashed.filter(|(hash, _)| *hash > from).collect();
         after.sort_unstable();
         let next = after.get(KEYS_MAX - 1).map_or(0, |(hash, _)| *hash);
-        Answer::Keys(after.into_iter().take(KEYS_MAX).map(|(_, key)| key.clone()).collect(), next)
+        Response::Keys(after.into_iter().take(KEYS_MAX).map(|(_, key)| key.clone()).collect(), next)
     }
 
-    fn brought(&mut self, seat: Seat, brought: Vec<Hint>) -> Answer {
+    fn brought(&mut self, member_id: MemberId, brought: Vec<Hint>) -> Response {
         let last = self.cleared_here();
         let is_cleared = |header: &Header| last.is_some_and(|last| last.clears(header));
-        if let Some(hints) = self.memory.hints.get_mut(&seat)
-            && let Some((count, _)) = self.memory.ledger.as_mut().and_then(|ledger| ledger.missed.get_mut(&seat))
+        if let Some(hints) = self.memory.hints.get_mut(&member_id)
+            && let Some((count, _)) =
+                self.memory.metadata.as_mut().and_then(|metadata| metadata.missed.get_mut(&member_id))
             && *count == hints.len() as u64
         {
             for (key, header) in brought {
@@ -323,35 +328,35 @@ impl Server {
             }
             *count = hints.len() as u64;
         }
-        Answer::Done
+        Response::Done
     }
 
-    fn begin(&mut self, subject: Subject, ticket: u64) -> Answer {
-        let ledger = self.memory.ledger.get_or_insert_default();
+    fn begin(&mut self, subject: Subject, ticket: u64) -> Response {
+        let metadata = self.memory.metadata.get_or_insert_default();
         match subject {
-            Subject::Own(..) => ledger.life = Some(ticket),
-            Subject::Other(seat) => {
-                ledger.missed.insert(seat, (0, Some(ticket)));
-                self.memory.hints.remove(&seat);
+            Subject::Own(..) => metadata.life = Some(ticket),
+            Subject::Other(member_id) => {
+                metadata.missed.insert(member_id, (0, Some(ticket)));
+                self.memory.hints.remove(&member_id);
             }
         }
-        Answer::Done
+        Response::Done
     }
 
-    fn end(&mut self, subject: Subject, ticket: u64, now_s: u64) -> Answer {
-        let Some(ledger) = &mut self.memory.ledger else { return Answer::Done };
+    fn end(&mut self, subject: Subject, ticket: u64, now_s: u64) -> Response {
+        let Some(metadata) = &mut self.memory.metadata else { return Response::Done };
         match subject {
-            Subject::Own(run, seat) if ledger.life == Some(ticket) => {
-                (ledger.filled, ledger.whole_since_s) = (Some((run, seat)), now_s);
+            Subject::Own(run, member_id) if metadata.life == Some(ticket) => {
+                (metadata.filled, metadata.whole_since_s) = (Some((run, member_id)), now_s);
             }
-            Subject::Other(seat) => {
-                if let Some((_, all)) = ledger.missed.get_mut(&seat).filter(|(_, all)| *all == Some(ticket)) {
+            Subject::Other(member_id) => {
+                if let Some((_, all)) = metadata.missed.get_mut(&member_id).filter(|(_, all)| *all == Some(ticket)) {
                     *all = None;
                 }
             }
             Subject::Own(..) => {}
         }
-        Answer::Done
+        Response::Done
     }
 }
 

@@ -18,16 +18,16 @@ use super::hearing::PAUSE_US;
 use super::network::{Client, Event, Line, Network, members};
 use super::oracle::Oracle;
 use super::server::{Memory, Server};
-use crate::fleet::beat::BEAT_MS;
-use crate::fleet::document::Document;
-use crate::fleet::read::Found;
-use crate::fleet::{Fleet, Settings};
 use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
 use crate::model::value::Value;
 use crate::model::version::Timestamp;
-use crate::model::write::{Only, Write};
+use crate::model::write::{Condition, Write};
 use crate::near;
+use crate::remote::backend::{Backend, HEARTBEAT_MS, Lookup, Settings, Shared};
+use crate::remote::client;
+use crate::remote::fleet::Fleet;
+use crate::remote::fleet::topology::Topology;
 use crate::simulation::oracle::Violation;
 use crate::simulation::world::Counts;
 
@@ -43,7 +43,7 @@ pub struct World {
     counts: Rc<RefCell<Counts>>,
     pub(super) clients: Rc<RefCell<BTreeMap<usize, Client>>>,
     tasks: Vec<Option<Task>>,
-    list: Document,
+    list: Topology,
     values: u64,
     /// Until when clients do nothing. One that is stopped twice goes on when both are over, so that what comes to it keeps its
     /// order.
@@ -59,7 +59,7 @@ impl World {
     pub fn new(seed: u64, servers: usize, copies: u8, clients: &[i64], hints_max: u64) -> Result<Self, crate::Error> {
         let addresses: Vec<String> = (0..servers).map(address).collect();
         // Few partitions: rings are quickly made.
-        let list = Document { partitions: 8, ..Document::first(&addresses, copies, 3_600_000)? };
+        let list = Topology { partitions: 8, ..Topology::first(&addresses, copies, 3_600_000)? };
         let mut network = Network::new(seed);
         for _ in 0..servers {
             network.servers.push(server(&mut network.events.chance, hints_max));
@@ -165,7 +165,7 @@ impl World {
             let (Some(fleet), found) = (fleet.clone(), Rc::clone(&found)) else { continue };
             self.spawn(usize::MAX, async move {
                 let Ok(key) = Key::new(name.as_bytes()) else { return };
-                if let Ok(Found::Value(record)) = fleet.read(key).await {
+                if let Ok(Lookup::Hit(record)) = fleet.read(key).await {
                     let timestamp = record.header.version.timestamp.get();
                     let value = Value::stored(&record.value, record.header.form).whole().into_owned();
                     found.borrow_mut().insert(name.clone(), (value, timestamp));
@@ -211,21 +211,21 @@ impl World {
         let near = near::Settings { bytes: 64 << 10, ..near::Settings::default() };
         let settings = Settings { near: Some(near).filter(|_| client.is_multiple_of(2)), ..Settings::default() };
         self.spawn(client, async move {
-            let fleet = Rc::new(Fleet::connect(line, settings, list).await);
+            let fleet = Rc::new(client::Client { backend: Fleet::connect(line, Shared::new(settings), list).await });
             clients.borrow_mut().insert(client, Rc::clone(&fleet));
             loop {
-                crate::fleet::ask::Carrier::rest(fleet.carrier(), BEAT_MS).await;
-                fleet.beat().await;
+                crate::remote::protocol::request::Transport::sleep(fleet.backend.transport(), HEARTBEAT_MS).await;
+                fleet.backend.heartbeat().await;
             }
         });
         let clients = Rc::clone(&self.clients);
         let line = Line::new(client, &self.network, 0);
         self.spawn(client, async move {
             loop {
-                crate::fleet::ask::Carrier::rest(&line, BEAT_MS).await;
+                crate::remote::protocol::request::Transport::sleep(&line, HEARTBEAT_MS).await;
                 let fleet = clients.borrow().get(&client).cloned();
                 if let Some(fleet) = fleet {
-                    fleet.tend().await;
+                    fleet.backend.repair_tick().await;
                 }
             }
         });
@@ -250,11 +250,12 @@ impl World {
             network.servers.push(joining);
         }
         self.spawn(client, async move {
-            let stamp = |timestamp: Option<u64>| timestamp.and_then(Timestamp::new).unwrap_or_else(|| fleet.stamp());
+            let stamp =
+                |timestamp: Option<u64>| timestamp.and_then(Timestamp::new).unwrap_or_else(|| fleet.backend.stamp());
             let (name, write, only, by_clock) = match operation {
                 Operation::Get { keys } => return run_read(&fleet, client, &keys, &network, &oracle, &counts).await,
                 Operation::Touch { key, ttl_ms } => {
-                    let lifetime = Lifetime::new(fleet.now_ms(), ttl_ms.map(Duration::from_millis));
+                    let lifetime = Lifetime::new(fleet.backend.now_ms(), ttl_ms.map(Duration::from_millis));
                     if let Ok(key) = Key::new(&key) {
                         // What comes of it shows in what is read.
                         let _ = fleet.touch(key, lifetime).await;
@@ -263,30 +264,30 @@ impl World {
                 }
                 Operation::Clear => return run_clear(&fleet, client, &network, &oracle).await,
                 Operation::Add => {
-                    let _ = fleet.add_server(&address(joins), 1).await;
+                    let _ = fleet.backend.add_server(&address(joins), 1).await;
                     return oracle.borrow_mut().changed_us = network.borrow().events.now_us();
                 }
                 Operation::Leave { .. } | Operation::Dismiss(_) => {
-                    let members = members(&fleet.view().document);
+                    let members = members(&fleet.backend.view().topology);
                     let leaving = match operation {
                         Operation::Leave { place } => members.get(usize::from(place) % members.len()),
                         Operation::Dismiss(server) => members.iter().find(|(_, place)| *place == server),
                         _ => None,
                     };
                     if let Some(&(id, _)) = leaving {
-                        let _ = fleet.remove_server(id).await;
+                        let _ = fleet.backend.remove_server(id).await;
                     }
                     return oracle.borrow_mut().changed_us = network.borrow().events.now_us();
                 }
                 Operation::Remove { key, timestamp } => {
-                    (key, (stamp(timestamp), None, Lifetime::NONE), Only::Always, timestamp.is_none())
+                    (key, (stamp(timestamp), None, Lifetime::NONE), Condition::Always, timestamp.is_none())
                 }
                 Operation::Put { key, value: own, timestamp, ttl_ms, if_absent } => {
-                    let lifetime = Lifetime::new(fleet.now_ms(), ttl_ms.map(Duration::from_millis));
+                    let lifetime = Lifetime::new(fleet.backend.now_ms(), ttl_ms.map(Duration::from_millis));
                     (
                         key,
                         (stamp(timestamp), Some(own.unwrap_or(value)), lifetime),
-                        if if_absent { Only::IfAbsent } else { Only::Always },
+                        if if_absent { Condition::IfAbsent } else { Condition::Always },
                         timestamp.is_none(),
                     )
                 }

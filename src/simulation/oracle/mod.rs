@@ -108,7 +108,7 @@ pub enum Where {
     /// All of it.
     All,
     /// These partitions, which are all that can have changed; all of it when something fell out of the node or had ended.
-    Only(Vec<PartitionId>),
+    Condition(Vec<PartitionId>),
 }
 
 /// Clocks count milliseconds, and a lifetime is rounded up to one.

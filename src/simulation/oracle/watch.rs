@@ -58,7 +58,7 @@ impl Oracle {
             .for_each(|of_key| of_key.resize(self.keys.len(), None));
         life.lost_watermarks.resize(usize::from(node.partitions_in_all()), None);
         let ended = match place {
-            Where::Only(partitions) if !has_lost && partitions.iter().all(|&id| node.vector(id).is_some()) => {
+            Where::Condition(partitions) if !has_lost && partitions.iter().all(|&id| node.vector(id).is_some()) => {
                 partitions.iter().map(|&id| self.look_at(&mut life, node, id)).sum()
             }
             _ => self.look_at_all(&mut life, node),

@@ -161,7 +161,7 @@ impl<'w> World<'w> {
         if self.cluster.runtime().incarnation(node).is_some() && self.cluster.view().live().contains(node) {
             let exchanges = self.cluster.exchanges_of(node, round);
             // What had ended has given back its space.
-            self.observe(node, Cause::Repair, &Where::Only(Vec::new()));
+            self.observe(node, Cause::Repair, &Where::Condition(Vec::new()));
             for exchange in exchanges {
                 let exchange = match self.chunk_bytes {
                     Some(bytes) => exchange.in_chunks_of(bytes),

@@ -68,21 +68,23 @@ pub(super) enum Answered {
 pub(super) fn changed_by(request: &Request<'_>, cluster: &Cluster<Embedded>) -> Where {
     let of_key = |key: Key<'_>| key.hash().partition(cluster.view().partitions());
     match request {
-        Request::Write { write, .. } => Where::Only(vec![of_key(write.key)]),
-        Request::Update { item, .. } => Where::Only(vec![of_key(item.key)]),
-        Request::Apply { partition, .. } | Request::CommitNotice { partition, .. } => Where::Only(vec![*partition]),
+        Request::Write { write, .. } => Where::Condition(vec![of_key(write.key)]),
+        Request::Update { item, .. } => Where::Condition(vec![of_key(item.key)]),
+        Request::Apply { partition, .. } | Request::CommitNotice { partition, .. } => {
+            Where::Condition(vec![*partition])
+        }
         Request::Repair { items } => {
             let mut partitions: Vec<_> = items.iter().map(|item| of_key(item.key)).collect();
             partitions.sort_unstable();
             partitions.dedup();
-            Where::Only(partitions)
+            Where::Condition(partitions)
         }
-        Request::Mend { partition, .. } => Where::Only(vec![*partition]),
-        Request::Audit { listing } => Where::Only(vec![listing.partition]),
+        Request::Mend { partition, .. } => Where::Condition(vec![*partition]),
+        Request::Audit { listing } => Where::Condition(vec![listing.partition]),
         // Who owns what.
         Request::Meet { .. } | Request::Hold { .. } | Request::Release { .. } => Where::All,
         // Version vectors, and which entries were used.
-        _ => Where::Only(Vec::new()),
+        _ => Where::Condition(Vec::new()),
     }
 }
 

@@ -1,0 +1,22 @@
+//! The released paths of the items that a Rust program needs for a cache on servers. They are defined in `remote`.
+
+/// Connecting to Valkey or Redis servers.
+pub mod servers {
+    pub use crate::remote::connect::Options;
+    pub use crate::remote::engine::{ServerStatus, Servers};
+}
+
+/// The result of [`Servers::check`](servers::Servers::check).
+pub mod check {
+    pub use crate::remote::client::check::{Checked, Copies};
+}
+
+/// A server's memory, as in [`ServerStatus`](servers::ServerStatus).
+pub mod ask {
+    pub use crate::remote::protocol::request::Memory;
+}
+
+/// A server's state, as in [`ServerStatus`](servers::ServerStatus).
+pub mod view {
+    pub use crate::remote::protocol::member::State;
+}

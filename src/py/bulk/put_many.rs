@@ -1,0 +1,333 @@
+//! ```text
+//!   items  ->  a batch: pickled with the GIL  ->  packed and written by all cores without it  ->  the next batch
+//! ```
+//! `put_many`.
+
+use std::time::Instant;
+
+use pyo3::exceptions::PyTypeError;
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyIterator, PyList, PyMapping, PyString, PyTuple};
+
+use super::batches::{BATCH, Ended, Ending, PARALLEL_FROM, TURN, Tried, check_all, each};
+use super::stopped::{Call, PUT_MANY};
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::lifetime::{Lifetime, Ttl};
+use crate::model::value::Value;
+use crate::model::version::Timestamp;
+use crate::model::write::{Condition, Write};
+use crate::py::engine::Engine;
+use crate::py::errors::raise;
+use crate::py::handle::Handle;
+use crate::py::pickle::encode::{Encoded, Later};
+use crate::py::runtime::unwinding::Run;
+use crate::py::{convert, timestamps};
+use crate::remote::asynchronous;
+use crate::store::retry::Attempt;
+use crate::store::{Outcome, Store};
+use crate::values::ValueCodec;
+
+/// Writes of a batch. Waking the workers takes as long as tens of writes.
+const WRITES: usize = 2048;
+
+/// Rows of a mapping of no more keys are listed before the first is written, in a millisecond or two: whoever changes it
+/// meanwhile does no harm.
+const LISTED_MAX: usize = 20_000;
+
+/// A batch of large values ends earlier, after so many bytes: they are held twice until they are written.
+const BATCH_BYTES: u64 = 4 << 20;
+
+/// A `put_many` on its way.
+pub(in crate::py) struct Writes {
+    rows: Py<PyIterator>,
+    timestamp: Option<Timestamp>,
+    call: Call,
+    pub(in crate::py) refused: Py<PyList>,
+    written: usize,
+}
+
+impl Writes {
+    pub(in crate::py) fn begin(
+        cache: Handle<'_>,
+        items: &Bound<'_, PyAny>,
+        timestamp: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Self> {
+        cache.store().check_open().map_err(raise)?;
+        // A timestamp that is wrong is wrong before anything is written.
+        let timestamp = timestamp.map(convert::timestamp).transpose()?;
+        let call = Call::begin(&PUT_MANY);
+        let rows = rows_of(items)?;
+        let (rows, refused) = (rows.iterate()?.0.unbind(), PyList::empty(items.py()).unbind());
+        Ok(Self { rows, timestamp, call, refused, written: 0 })
+    }
+
+    /// The next items, encoded.
+    pub(in crate::py) fn batch<'py>(&self, py: Python<'py>, cache: Handle<'_>) -> (Vec<Item<'py>>, Ending) {
+        collect(py, cache, &mut self.rows.bind(py).clone(), self.timestamp)
+    }
+
+    /// What is wrong with a batch that was not written.
+    pub(in crate::py) fn not_written(&self, py: Python<'_>, error: PyErr) -> PyErr {
+        self.call.after(py, error, self.written)
+    }
+
+    /// Takes note of what became of a batch. A warning that is an error ends the call now that all of it is written.
+    pub(in crate::py) fn wrote<'py>(
+        &mut self,
+        py: Python<'py>,
+        keys: &[Bound<'py, PyString>],
+        outcomes: Vec<Tried>,
+        warned: PyResult<()>,
+        ending: Ending,
+    ) -> PyResult<Ended> {
+        let (call, refused) = (&self.call, self.refused.bind(py));
+        let done = |at: usize, outcome: Outcome| {
+            if outcome.newest {
+                return Ok(());
+            }
+            call.refused(refused.len() + 1);
+            refused.append(&keys[at])
+        };
+        check_all(py, call, outcomes, self.written, |at| keys[at].as_any(), done)?;
+        self.written += keys.len();
+        let ended = ending.go_on(py, call, self.written)?;
+        warned.map_err(|error| call.after(py, error, self.written))?;
+        Ok(ended)
+    }
+}
+
+/// The pairs of a mapping; anything else as it is.
+fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    if let Ok(dict) = items.cast_exact::<PyDict>()
+        && dict.len() <= LISTED_MAX
+    {
+        return Ok(dict.as_mapping().items()?.into_any());
+    }
+    let py = items.py();
+    if !py.get_type::<PyMapping>().run_method("__instancecheck__", (items,))?.is_truthy()? {
+        return Ok(items.clone());
+    }
+    let (len, rows) = (items.run_method("__len__", ())?.extract::<usize>()?, items.run_method("items", ())?);
+    if len <= LISTED_MAX { py.get_type::<PyList>().run((rows,)) } else { Ok(rows) }
+}
+
+pub(in crate::py) fn put_many<'py>(
+    py: Python<'py>,
+    cache: Handle<'_>,
+    items: &Bound<'py, PyAny>,
+    timestamp: Option<&Bound<'py, PyAny>>,
+    ttl: Ttl,
+    quorum: Option<Quorum>,
+) -> PyResult<Bound<'py, PyList>> {
+    let (Handle { engine, codec, .. }, store) = (cache, cache.store());
+    let mut writes = Writes::begin(cache, items, timestamp)?;
+    loop {
+        let (batch, ending) = writes.batch(py, cache);
+        let lifetime = store.lifetime(ttl);
+        let puts = batch.iter().map(Item::put).collect::<PyResult<Vec<_>>>();
+        let puts = puts.map_err(|error| writes.not_written(py, error))?;
+        let write = |put: &Put<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
+            let write = Write::put_expiring(put.key, timestamp, put.value(buffer)?, lifetime).by_clock(put.by_clock);
+            let store = engine.store();
+            if codec.passes_through(&write) {
+                return store.write(write, quorum);
+            }
+            store.write(codec.pack(write)?.write(), quorum)
+        };
+        let mut outcomes = py.detach(|| match engine {
+            Engine::Nodes(_) => each(&puts, |put| put.key.hash(), |put, buffer| write(put, put.timestamp, buffer)),
+            Engine::Servers(servers) => write_together(&**servers, codec, &puts, lifetime, quorum),
+        });
+        let mut warned = Ok(());
+        for (put, tried) in puts.iter().zip(&mut outcomes) {
+            let Some(Ok(outcome @ Outcome { newest: false, .. })) = *tried else { continue };
+            let first = Attempt { timestamp: put.timestamp, by_clock: put.by_clock, outcome };
+            // A warning that is an error ends the call only after the whole batch is written.
+            let keep_first = |warning, _| {
+                warned = std::mem::replace(&mut warned, Ok(())).and(warning);
+                Ok(())
+            };
+            let write_at = |timestamp| py.detach(|| write(put, timestamp, &mut Vec::new()));
+            *tried = Some(timestamps::retry_put((py, store), put.key, first, keep_first, write_at));
+        }
+        drop(puts);
+        let keys: Vec<_> = batch.into_iter().map(|item| item.key).collect();
+        if writes.wrote(py, &keys, outcomes, warned, ending)? == Ended::All {
+            return Ok(writes.refused.into_bound(py));
+        }
+    }
+}
+
+/// Packs all, and writes them with one message a server.
+fn write_together(
+    store: &dyn Store,
+    codec: &ValueCodec,
+    puts: &[Put<'_>],
+    lifetime: Lifetime,
+    quorum: Option<Quorum>,
+) -> Vec<Tried> {
+    let mut buffers: Vec<Vec<u8>> = puts.iter().map(|_| Vec::new()).collect();
+    let mut packed = Vec::with_capacity(puts.len());
+    let mut failed = None;
+    // What is put together in a buffer stays there until all are written.
+    for (put, buffer) in puts.iter().zip(&mut buffers) {
+        match put.write(buffer, lifetime).and_then(|write| codec.pack(write)) {
+            Ok(one) => packed.push(one),
+            Err(error) => {
+                failed = Some(error);
+                break;
+            }
+        }
+    }
+    let writes: Vec<_> = packed.iter().map(|packed| packed.write()).collect();
+    let mut outcomes: Vec<Tried> = store.write_many(&writes, quorum).into_iter().map(Some).collect();
+    outcomes.extend(failed.map(|error| Some(Err(error))));
+    outcomes.resize_with(puts.len(), || None);
+    outcomes
+}
+
+/// One item, encoded; a string is encoded by who writes it.
+pub(in crate::py) struct Item<'py> {
+    pub(in crate::py) key: Bound<'py, PyString>,
+    timestamp: Timestamp,
+    pub(in crate::py) by_clock: bool,
+    value: Bound<'py, PyAny>,
+    /// Boxed, because it has room for a short value and items are moved.
+    encoded: Option<Box<Encoded<'py>>>,
+}
+
+impl Item<'_> {
+    /// What of it outlives the call.
+    pub(in crate::py) fn own(&self, lifetime: Lifetime) -> PyResult<asynchronous::OwnedPut> {
+        let (put, mut buffer) = (self.put()?, Vec::new());
+        let value = put.value(&mut buffer).map_err(raise)?;
+        let (key, value) = (put.key.bytes().to_vec(), (value.bytes().to_vec(), value.form()));
+        Ok(asynchronous::OwnedPut {
+            key,
+            value,
+            timestamp: self.timestamp,
+            by_clock: self.by_clock,
+            lifetime,
+            only: Condition::Always,
+        })
+    }
+
+    fn put(&self) -> PyResult<Put<'_>> {
+        let value = match &self.encoded {
+            Some(encoded) => Ok(encoded.value()?),
+            None => Err(Later::of(&self.value).ok_or_else(|| PyTypeError::new_err("no string"))?),
+        };
+        Ok(Put { key: convert::key(self.key.as_any())?, timestamp: self.timestamp, by_clock: self.by_clock, value })
+    }
+}
+
+/// A pair or a triple, encoded.
+fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Timestamp>) -> PyResult<Item<'py>> {
+    let wrong = || PyTypeError::new_err("an item must be (key, value) or (key, value, timestamp)");
+    let row = row.cast::<PyTuple>().map_err(|_| wrong())?;
+    let (key, value, own) = match row.len() {
+        2 => (row.get_item(0)?, row.get_item(1)?, None),
+        3 => (row.get_item(0)?, row.get_item(1)?, Some(row.get_item(2)?).filter(|own| !own.is_none())),
+        _ => return Err(wrong()),
+    };
+    let key = convert::text_of_key(key)?;
+    let by_clock = own.is_none() && timestamp.is_none();
+    let timestamp = match own {
+        Some(own) => convert::timestamp(&own)?,
+        None => timestamp.unwrap_or_else(|| cache.store().now()),
+    };
+    let encoded = if cache.format.is_own() || Later::of(&value).is_none() {
+        Some(Box::new(cache.format.encode(&value)?))
+    } else {
+        None
+    };
+    Ok(Item { key, timestamp, by_clock, value, encoded })
+}
+
+/// What of it can be written without the GIL.
+struct Put<'a> {
+    key: Key<'a>,
+    timestamp: Timestamp,
+    by_clock: bool,
+    value: Result<Value<'a>, Later<'a>>,
+}
+
+impl<'a> Put<'a> {
+    /// The value as nodes take it, if need be put together in a buffer.
+    fn value<'b>(&self, buffer: &'b mut Vec<u8>) -> Result<Value<'b>, Error>
+    where
+        'a: 'b,
+    {
+        match &self.value {
+            Ok(value) => Ok(*value),
+            Err(later) => later.value(buffer),
+        }
+    }
+
+    /// The write of it.
+    fn write<'b>(&self, buffer: &'b mut Vec<u8>, lifetime: Lifetime) -> Result<Write<'b>, Error>
+    where
+        'a: 'b,
+    {
+        Ok(Write::put_expiring(self.key, self.timestamp, self.value(buffer)?, lifetime).by_clock(self.by_clock))
+    }
+
+    /// How long that will be, or a little more.
+    const fn value_bytes(&self) -> usize {
+        match &self.value {
+            Ok(value) => value.bytes().len(),
+            Err(later) => later.len(),
+        }
+    }
+}
+
+/// Encodes items until a batch is full.
+fn collect<'py>(
+    py: Python<'py>,
+    cache: Handle<'_>,
+    rows: &mut Bound<'py, PyIterator>,
+    timestamp: Option<Timestamp>,
+) -> (Vec<Item<'py>>, Ending) {
+    let (mut batch, mut bytes, turn) = (Vec::with_capacity(BATCH), 0, Instant::now());
+    while batch.len() < WRITES && bytes < BATCH_BYTES {
+        // A look at the clock takes as long as a part of an item.
+        if batch.len() % PARALLEL_FROM == PARALLEL_FROM - 1 && turn.elapsed() > TURN {
+            break;
+        }
+        let row = match crate::py::runtime::unwinding::next(rows) {
+            Some(Ok(row)) => row,
+            Some(Err(error)) => return (batch, Ending::Source(error)),
+            None => return (batch, Ending::Last),
+        };
+        let item = item(cache, &row, timestamp).and_then(|item| {
+            let fits = check_fits(py, cache, &item.put()?).map_err(raise);
+            fits.map(|taken| (item, taken))
+        });
+        match item {
+            Ok((item, taken)) => {
+                bytes += taken;
+                batch.push(item);
+            }
+            Err(error) => {
+                let key = row.cast::<PyTuple>().ok().and_then(|row| row.get_item(0).ok()).unwrap_or(row);
+                return (batch, Ending::Wrong(error, key.unbind()));
+            }
+        }
+    }
+    (batch, Ending::More)
+}
+
+/// Whether a put fits, if need be packed; bytes that it takes.
+fn check_fits(py: Python<'_>, cache: Handle<'_>, put: &Put<'_>) -> Result<u64, Error> {
+    let store = cache.store();
+    store.check_fits(put.key, put.value_bytes()).or_else(|_| {
+        let fits = py.detach(|| {
+            let mut buffer = Vec::new();
+            let packed = cache.codec.pack(Write::put(put.key, put.timestamp, put.value(&mut buffer)?))?;
+            store.check_fits(put.key, packed.write().value_bytes())
+        });
+        fits.inspect_err(|error| store.tell_refused(put.key, error))
+    })
+}

@@ -1,0 +1,111 @@
+//! ```text
+//!   keys  ->  a batch: removed by all cores without the GIL  ->  the next batch
+//! ```
+//! `remove_many`.
+
+use pyo3::prelude::*;
+use pyo3::types::{PyIterator, PyString};
+
+use super::batches::{Ended, Ending, Tried, check_all, each, hashed, take_keys};
+use super::stopped::{Call, REMOVE_MANY};
+use crate::model::config::Quorum;
+use crate::model::key::Key;
+use crate::model::version::Timestamp;
+use crate::model::write::Write;
+use crate::py::engine::Engine;
+use crate::py::errors::raise;
+use crate::py::{convert, timestamps};
+use crate::store::{Outcome, Store};
+
+/// A `remove_many` on its way.
+pub(in crate::py) struct Removes {
+    keys: Py<PyIterator>,
+    pub(in crate::py) timestamp: Option<Timestamp>,
+    call: Call,
+    pub(in crate::py) removed: usize,
+    done: usize,
+}
+
+impl Removes {
+    pub(in crate::py) fn begin(
+        store: &dyn Store,
+        keys: &Bound<'_, PyAny>,
+        timestamp: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Self> {
+        store.check_open().map_err(raise)?;
+        let timestamp = timestamp.map(convert::timestamp).transpose()?;
+        let call = Call::begin(&REMOVE_MANY);
+        Ok(Self { keys: convert::keys(keys)?.unbind(), timestamp, call, removed: 0, done: 0 })
+    }
+
+    /// The next keys.
+    pub(in crate::py) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
+        take_keys(&mut self.keys.bind(py).clone())
+    }
+
+    /// The same keys, hashed.
+    pub(in crate::py) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
+        hashed(batch).map_err(|error| self.call.after(py, error, self.done))
+    }
+
+    /// Takes note of what became of a batch. `refused` tells why one was: a warning that is an error ends the call now that all
+    /// of it is done.
+    pub(in crate::py) fn removed(
+        &mut self,
+        py: Python<'_>,
+        batch: &[Bound<'_, PyString>],
+        outcomes: Vec<Tried>,
+        mut refused: impl FnMut(usize, Timestamp) -> PyResult<()>,
+        ending: Ending,
+    ) -> PyResult<Ended> {
+        let (mut warned, mut removed) = (Ok(()), 0);
+        let done = |at: usize, outcome: Outcome| {
+            removed += usize::from(outcome.newest && outcome.was_live);
+            if let (false, Some(timestamp)) = (outcome.newest, self.timestamp) {
+                warned = std::mem::replace(&mut warned, Ok(())).and(refused(at, timestamp));
+            }
+            Ok(())
+        };
+        check_all(py, &self.call, outcomes, self.done, |at| batch[at].as_any(), done)?;
+        (self.removed, self.done) = (self.removed + removed, self.done + batch.len());
+        let ended = ending.go_on(py, &self.call, self.done)?;
+        warned.map_err(|error| self.call.after(py, error, self.done))?;
+        Ok(ended)
+    }
+}
+
+pub(in crate::py) fn remove_many(
+    py: Python<'_>,
+    engine: &Engine,
+    keys: &Bound<'_, PyAny>,
+    timestamp: Option<&Bound<'_, PyAny>>,
+    quorum: Option<Quorum>,
+) -> PyResult<usize> {
+    let store = engine.store();
+    let mut removes = Removes::begin(store, keys, timestamp)?;
+    loop {
+        let (batch, ending) = removes.batch(py);
+        let hashed = removes.hashed(py, &batch)?;
+        let timestamp = removes.timestamp;
+        let outcomes = py.detach(|| remove_each(store, &hashed, timestamp, quorum));
+        let refused = |at: usize, timestamp| timestamps::explain_rejection(py, store, hashed[at], timestamp, false).1;
+        if removes.removed(py, &batch, outcomes, refused, ending)? == Ended::All {
+            return Ok(removes.removed);
+        }
+    }
+}
+
+/// Removes each with this timestamp, or what is there now.
+fn remove_each(
+    store: &dyn Store,
+    keys: &[Key<'_>],
+    timestamp: Option<Timestamp>,
+    quorum: Option<Quorum>,
+) -> Vec<Tried> {
+    let stamp = timestamp.unwrap_or_else(|| store.now());
+    let remove = |key: &Key<'_>, _: &mut Vec<u8>| match timestamp {
+        Some(_) => store.write(Write::remove(*key, stamp), quorum),
+        None => store.remove_by_clock(*key, stamp, quorum),
+    };
+    each(keys, |key| key.hash(), remove)
+}

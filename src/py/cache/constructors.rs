@@ -1,0 +1,200 @@
+//! The ways to make a `Cache`: nodes in this process, servers, and a local server.
+
+use std::sync::Arc;
+
+use pyo3::prelude::*;
+use pyo3::types::PyDict;
+
+use crate::embedded::cluster::Cluster;
+use crate::embedded::runtime::embedded::Embedded;
+use crate::model::config::Config;
+use crate::model::error::Need;
+use crate::model::lifetime::Ttl;
+use crate::py::connect::{Arguments, connect, connect_locally};
+use crate::py::convert::{self, Given};
+use crate::py::engine::Engine;
+use crate::py::errors::raise;
+use crate::py::handle::Cache;
+use crate::py::pickle::format::Format;
+use crate::py::timestamps::{self};
+use crate::system::shortage;
+use crate::values::ValueCodec;
+
+#[pymethods]
+impl Cache {
+    #[new]
+    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None))]
+    #[pyo3(
+        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None)"
+    )]
+    #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
+    fn new(
+        py: Python<'_>,
+        nodes: Option<&Bound<'_, PyAny>>,
+        replicas: Option<&Bound<'_, PyAny>>,
+        node_capacity: Option<&Bound<'_, PyAny>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+        read_quorum: Option<&Bound<'_, PyAny>>,
+        gossip_interval: Given<'_>,
+        serializer: Option<&Bound<'_, PyAny>>,
+        decode: Option<&Bound<'_, PyAny>>,
+        compression: Given<'_>,
+        signing_key: Given<'_>,
+        default_ttl: Option<&Bound<'_, PyAny>>,
+        clock: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Self> {
+        let nodes = nodes.map_or(Ok(3), |nodes| convert::count("nodes", nodes, "from 1 to 100"))?;
+        let replicas =
+            replicas.map(|replicas| convert::count("replicas", replicas, &format!("from 1 to {nodes}"))).transpose()?;
+        let mut config = Config::new(nodes, replicas).map_err(raise)?;
+        let replicas = config.replicas();
+        if let Some(capacity) = node_capacity {
+            config = config.node_bytes(convert::size("node_capacity", capacity)?).map_err(raise)?;
+        }
+        if let Some(quorum) = write_quorum {
+            config = config.write_quorum(convert::quorum("write_quorum", quorum, replicas)?).map_err(raise)?;
+        }
+        if let Some(quorum) = read_quorum {
+            config = config.read_quorum(convert::quorum("read_quorum", quorum, replicas)?).map_err(raise)?;
+        }
+        if let Given(Some(interval)) = gossip_interval {
+            config = config.gossip_interval(convert::interval(&interval)?).map_err(raise)?;
+        }
+        let format = Format::new(serializer, decode)?;
+        if let Given(Some(compression)) = compression {
+            config = config.compression(convert::compression(&compression)?);
+        }
+        if let Given(Some(key)) = signing_key {
+            config = config.signing_keys(convert::signing_keys(&key)?).map_err(raise)?;
+        }
+        if let Some(ttl) = default_ttl
+            && let Ttl::For(ttl) = convert::given_ttl("default_ttl", ttl)?
+        {
+            config = config.default_ttl(Some(ttl)).map_err(raise)?;
+        }
+        shortage::check(Need::Node).map_err(raise)?;
+        let codec = Arc::new(ValueCodec::new(&config));
+        let clock = timestamps::given_clock(clock)?;
+        let nodes = clock.as_ref().map_or_else(Embedded::default, Embedded::in_time_of);
+        let cluster = Arc::new(Cluster::new(config, nodes));
+        Self::of(py, Engine::Nodes(cluster), format, codec)
+    }
+
+    /// A cache over Valkey or Redis servers that run already: independent
+    /// ones, each with a part of the entries and `replicas` copies of each.
+    /// All processes that connect with the same prefix share it.
+    ///
+    /// urls: one, or an iterable of valkey:// valkeys:// (TLS) redis://
+    /// rediss:// unix://, with user, password and port; cacert=, cert= and
+    /// key= name PEM files. They are where the fleet is looked for: who
+    /// belongs to it, is known to the servers, and changes with `add_server`
+    /// and `remove_server`.
+    ///
+    /// replicas: copies of each entry, 1 to as many as there are servers;
+    /// None for 2, or 1 if there is one server. remember_removes: seconds
+    /// that a remove refuses older puts. A fleet that is there has its own.
+    ///
+    /// prefix: all keys on the servers begin with it. It must not begin
+    /// with that of another cache there, whose `clear` would take them.
+    ///
+    /// timeout: seconds that a call waits for a server, once: then it counts
+    /// as down, and is tried again beside the calls. connect_timeout:
+    /// seconds that it is tried to reach one at all; None begins without:
+    /// gets miss and puts raise NoLiveNodeError until one is there.
+    ///
+    /// near: bytes of a cache in this process in front of the servers, such
+    /// as "64MiB"; None for none. What was read is kept in it, and forgotten
+    /// when any process changes it. staleness: no answer is more than so
+    /// many seconds behind the servers that can be reached; from 0.1 on.
+    /// near_ttl: seconds that an entry stays in it at most; None for no such
+    /// bound. A read with a read_quorum asks the servers.
+    ///
+    /// write_quorum, read_quorum, default_ttl, serializer, decode,
+    /// compression, signing_key, clock: see the class; "zstd-dict" is "zstd"
+    /// here.
+    ///
+    /// Values from a network are pickles, and reading one runs what it says:
+    /// give a signing_key, decode="plain" or a serializer, or say
+    /// unsigned=True. Over unix:// only, none of that is asked for.
+    ///
+    /// Returns a Cache. Raises ValueError or TypeError for a bad argument,
+    /// NoLiveNodeError when no server can be reached or is of use, with what
+    /// to do; nothing was written.
+    #[staticmethod]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None))]
+    #[pyo3(
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None)"
+    )]
+    #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
+    fn connect(
+        py: Python<'_>,
+        urls: &Bound<'_, PyAny>,
+        replicas: Option<&Bound<'_, PyAny>>,
+        prefix: Option<&Bound<'_, PyAny>>,
+        near: Given<'_>,
+        staleness: Option<&Bound<'_, PyAny>>,
+        near_ttl: Option<&Bound<'_, PyAny>>,
+        timeout: Option<&Bound<'_, PyAny>>,
+        connect_timeout: Given<'_>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+        read_quorum: Option<&Bound<'_, PyAny>>,
+        remember_removes: Option<&Bound<'_, PyAny>>,
+        default_ttl: Option<&Bound<'_, PyAny>>,
+        serializer: Option<&Bound<'_, PyAny>>,
+        decode: Option<&Bound<'_, PyAny>>,
+        compression: Given<'_>,
+        signing_key: Given<'_>,
+        unsigned: Option<&Bound<'_, PyAny>>,
+        clock: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Self> {
+        let arguments = Arguments {
+            replicas,
+            prefix,
+            near,
+            staleness,
+            near_ttl,
+            timeout,
+            connect_timeout,
+            write_quorum,
+            read_quorum,
+            remember_removes,
+            default_ttl,
+            serializer,
+            decode,
+            compression,
+            signing_key,
+            unsigned,
+            clock,
+            read_only: false,
+        };
+        connect(py, urls, arguments)
+    }
+
+    /// A cache that all processes of this user on this host share, with
+    /// nothing to set up: the first starts a Valkey or Redis server, which
+    /// listens on a Unix socket that nobody else can reach.
+    ///
+    /// The server outlives who started it, is started again, empty, when it
+    /// dies, and ends 10 seconds after its last user, however that ended. A
+    /// forked child is a user, too.
+    ///
+    /// name: any str; the same name is the same cache.
+    ///
+    /// memory: bytes that the server may use, or text such as "1GiB", from
+    /// 8 MiB. A server that runs has this from now on. None for 256 MiB, or
+    /// for what a server that runs has.
+    ///
+    /// options: arguments of `connect`, by keyword.
+    ///
+    /// Returns a Cache. Raises CacheError when no server can be started, with
+    /// what to do; else as `connect`.
+    #[staticmethod]
+    #[pyo3(signature = (name, memory=None, **options))]
+    fn local<'py>(
+        name: &Bound<'py, PyAny>,
+        memory: Option<&Bound<'py, PyAny>>,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        connect_locally(name, memory, options)
+    }
+}

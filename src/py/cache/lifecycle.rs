@@ -1,0 +1,102 @@
+//! Closing a `Cache`, and the special methods that Python expects of an object.
+
+use std::sync::atomic::Ordering;
+
+use pyo3::exceptions::PyTypeError;
+use pyo3::prelude::*;
+use pyo3::{PyTraverseError, PyVisit};
+
+use crate::py::engine::Engine;
+use crate::py::errors::raise;
+use crate::py::handle::Cache;
+use crate::py::runtime::process;
+
+#[pymethods]
+impl Cache {
+    /// Ends it: gossip stops, the memory of the nodes is given back, and
+    /// later calls raise ClosedError. A second time does nothing.
+    fn close(&self, py: Python<'_>) {
+        // In a forked child nothing is begun for it, and where a fork could not bring it there is nothing to end.
+        if let (Some(engine), Some(background)) = (&self.engine, &self.background)
+            && !background.is_lost()
+        {
+            py.detach(|| engine.store().close());
+            background.listeners.end();
+        }
+    }
+
+    /// True once it is closed. In a forked child also until it is used for
+    /// the first time: any call opens the child's own copy of what was
+    /// there. It never raises.
+    #[getter]
+    fn closed(&self) -> bool {
+        let is_here = self.generation.load(Ordering::Relaxed) == process::generation();
+        self.engine.as_ref().is_none_or(|engine| !is_here || engine.store().is_closed())
+    }
+
+    fn __enter__(slf: Bound<'_, Self>) -> PyResult<Bound<'_, Self>> {
+        slf.get().engine()?.store().check_open().map_err(raise)?;
+        Ok(slf)
+    }
+
+    #[pyo3(signature = (kind, error, traceback, /))]
+    fn __exit__(
+        &self,
+        py: Python<'_>,
+        kind: &Bound<'_, PyAny>,
+        error: &Bound<'_, PyAny>,
+        traceback: &Bound<'_, PyAny>,
+    ) {
+        let _ = (kind, error, traceback);
+        self.close(py);
+    }
+
+    /// True, also when it is empty or closed: a cache is a service, and not what it holds. See `len` and `closed`.
+    const fn __bool__(&self) -> bool {
+        true
+    }
+
+    fn __repr__(&self) -> String {
+        let (Some(engine), Some(background)) = (&self.engine, &self.background) else { return "<Cache>".to_owned() };
+        if background.is_lost() {
+            return "<Cache of another process>".to_owned();
+        }
+        let (members, live, what) = match engine {
+            Engine::Nodes(cluster) => {
+                let view = cluster.view();
+                (view.members().count(), view.live().len(), "node")
+            }
+            Engine::Servers(servers) => {
+                let all = servers.status();
+                (all.len(), all.iter().filter(|server| server.is_up()).count(), "server")
+            }
+        };
+        let down = if live < members { format!(", {} down", members - live) } else { String::new() };
+        let is_here = self.generation.load(Ordering::Relaxed) == process::generation();
+        let closed = match (engine.store().is_closed(), is_here) {
+            (true, _) => ", closed",
+            (false, true) => "",
+            (false, false) => ", not used since the fork",
+        };
+        let counted = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
+        let (nodes, replicas) = (counted(members, what), counted(usize::from(engine.store().replicas()), "replica"));
+        format!("<Cache: {nodes}, {replicas}{down}{closed}>")
+    }
+
+    fn __reduce__(&self) -> PyResult<()> {
+        let why = "a Cache cannot be pickled: it lives in this process; pickle its contents, or make a new one there";
+        Err(PyTypeError::new_err(why))
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        self.format.traverse(&visit)?;
+        visit.call(&self.miss)?;
+        self.background.as_ref().map_or(Ok(()), |background| background.listeners.traverse(&visit))
+    }
+
+    fn __clear__(&self) {
+        if let Some(background) = &self.background {
+            background.listeners.clear();
+        }
+    }
+}

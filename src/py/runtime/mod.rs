@@ -1,0 +1,7 @@
+//! Coexistence with the interpreter: `fork`, shutdown, Ctrl-C, logging, and calls into Python code.
+
+pub(super) mod interpreter;
+pub(super) mod interrupts;
+pub(super) mod logging;
+pub(super) mod process;
+pub(super) mod unwinding;

@@ -1,0 +1,181 @@
+//! The interface between the remote engine and a replication scheme.
+//!
+//! A backend knows which servers hold a key and how to read and write it there. The client above it adds the near cache and
+//! the operations that are built from these.
+//!
+//! Invariant: every method may be called from any thread, and finishes after a bounded number of round trips.
+
+mod clock;
+pub mod counts;
+mod outcome;
+mod roster;
+pub mod scan;
+mod shared;
+pub mod skew;
+pub mod writes;
+
+use super::protocol::member::MemberId;
+use super::protocol::record::{Header, Record};
+use super::protocol::request::{AHEAD_MAX_MS, Transport};
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::key::Key;
+use crate::model::version::Timestamp;
+use crate::model::write::Write;
+pub use outcome::{Fetch, Lookup, ReadOutcome, Repaired, Replica, WriteOptions, WriteOutcome, foreign_key};
+pub use roster::{Roster, ServerState};
+pub use shared::{Settings, Shared};
+
+/// The interval between two heartbeats of a client.
+pub const HEARTBEAT_MS: u64 = 1_000;
+
+/// A call first sends a heartbeat itself if the last one is older than this, for example after the process was suspended.
+/// The extra half interval allows for a late background thread.
+pub const HEARTBEAT_AGE_MAX_MS: u64 = HEARTBEAT_MS + HEARTBEAT_MS / 2;
+
+/// Stores records on a set of servers.
+///
+/// Call [`Backend::ready`] before each operation on keys. A backend flushes the near cache when any entry may have changed.
+/// It never fills the near cache or invalidates single keys: the client does.
+pub trait Backend {
+    /// How requests reach the servers.
+    type Transport: Transport;
+
+    /// The backend's transport.
+    fn transport(&self) -> &Self::Transport;
+
+    /// The state that the backend shares with its client.
+    fn shared(&self) -> &Shared;
+
+    /// The primaries and their state, as last seen. Sends nothing.
+    fn roster(&self) -> Roster;
+
+    /// How many servers the client writes each entry to.
+    fn replicas(&self) -> u8;
+
+    /// The partition that a key belongs to.
+    fn partition_of(&self, key: Key<'_>) -> PartitionId;
+
+    /// The servers that hold a partition, in the order in which reads try them.
+    fn owners_of(&self, partition: PartitionId) -> Vec<NodeId>;
+
+    /// The server that a read of this key tries first. Statistics count the call there.
+    fn first_owner(&self, key: Key<'_>) -> NodeId;
+
+    /// The marker of the latest `clear` that this client knows of.
+    fn last_clear(&self) -> Option<Header>;
+
+    /// Refreshes what is known about the servers if it is too old to act on.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    fn ready(&self) -> impl Future<Output = Result<(), Error>>;
+
+    /// Reads keys with one message per server. `quorum` overrides the configured read quorum.
+    ///
+    /// # Errors
+    /// Per key: [`Error::Quorum`] if too few replicas answer, [`Error::Server`] if another program uses the key.
+    fn read_many(
+        &self,
+        keys: &[Key<'_>],
+        fetch: Fetch,
+        quorum: Option<Quorum>,
+    ) -> impl Future<Output = Vec<Result<ReadOutcome, Error>>>;
+
+    /// The newest trusted record of each key, including tombstones and expired values. For snapshots.
+    fn newest_records(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Option<Record<'static>>>>;
+
+    /// What every replica of each key holds. Changes nothing.
+    fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>>;
+
+    /// Applies puts and removes, each independently, with one message per server.
+    ///
+    /// # Errors
+    /// Per write: [`Error::NoLiveNode`] if no replica is reachable, [`Error::Quorum`] if too few acknowledge it,
+    /// [`Error::Server`] if a server rejects it.
+    fn write_many(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>>;
+
+    /// Replaces the header `held` with `renewed` without sending the value. True if every replica did so.
+    fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool>;
+
+    /// Takes the stampede-protection lease of a key for `ms` milliseconds; 0 releases it. Returns whether `holder` may compute
+    /// the value, which it also may if no server answers, and the key's header, read after the lease.
+    fn lease(&self, key: Key<'_>, holder: u64, ms: u64) -> impl Future<Output = (bool, Option<Header>)>;
+
+    /// One page of a server's keys and the next cursor, which is 0 after the last page. `None` if the server does not answer.
+    fn scan(&self, server: NodeId, cursor: u64) -> impl Future<Output = Option<(Vec<Vec<u8>>, u64)>>;
+
+    /// Invalidates everything written so far by storing a marker.
+    ///
+    /// # Errors
+    /// [`Error::NoLiveNode`] if no server stored the marker, so nothing was cleared. [`Error::Quorum`] if other clients may
+    /// never see it.
+    fn clear(&self) -> impl Future<Output = Result<(), Error>>;
+
+    /// Asks every server for its state. Call it every [`HEARTBEAT_MS`].
+    fn heartbeat(&self) -> impl Future<Output = ()>;
+
+    /// One step of background maintenance. Call it every [`HEARTBEAT_MS`].
+    fn repair_tick(&self) -> impl Future<Output = ()>;
+
+    /// Brings all reachable replicas in sync now.
+    fn sync(&self) -> impl Future<Output = Repaired>;
+
+    /// Sets how long the near cache may serve hits. `tracked_us` gives the time up to which all invalidations of a server have
+    /// arrived. Call it when that changes, and several times per `staleness`.
+    fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>);
+
+    /// Resets per-process state in a forked child.
+    fn in_child(&self);
+
+    /// This process's monotonic clock, in microseconds: see [`Transport::now_us`].
+    #[inline]
+    fn now_us(&self) -> u64 {
+        self.transport().now_us()
+    }
+
+    /// The servers' time, in microseconds since 1970.
+    fn time_us(&self) -> u64 {
+        self.shared().clock.time_us(self.now_us())
+    }
+
+    /// The time that TTLs are measured against, in milliseconds since 1970.
+    fn now_ms(&self) -> u64 {
+        self.shared().clock.lifetime_ms(self.now_us())
+    }
+
+    /// A timestamp newer than any clock timestamp that this process has seen.
+    fn stamp(&self) -> Timestamp {
+        self.shared().clock.stamp(self.now_us())
+    }
+
+    /// Whether a correct clock could have made this timestamp. If so, later stamps are above it.
+    fn follows(&self, timestamp: Timestamp) -> bool {
+        self.shared().clock.follows(timestamp, self.now_us())
+    }
+
+    /// Whether a timestamp is further ahead of the servers' time than a correct clock can be.
+    fn is_ahead(&self, timestamp: Timestamp) -> bool {
+        timestamp.get() > self.time_us() + AHEAD_MAX_MS * 1000
+    }
+
+    /// The marker for a `clear` that starts now.
+    fn next_clear(&self) -> Header {
+        // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast.
+        let written_ms = (self.time_us() / 1000 + AHEAD_MAX_MS).max(self.now_ms());
+        Header::clear(self.stamp(), written_ms.max(self.last_clear().map_or(0, |known| known.written_ms + 1)))
+    }
+
+    /// Flushes the near cache and advances the clock if the latest clear is no longer `before`.
+    fn after_clear(&self, before: Option<Header>) {
+        if let Some(cleared) = self.last_clear().filter(|cleared| Some(*cleared) != before) {
+            self.follows(cleared.version.timestamp);
+            self.shared().flush_near();
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The arguments and results of a backend's operations.
+
+use crate::model::config::Quorum;
+use crate::model::error::{Error, short};
+use crate::model::ids::NodeId;
+use crate::model::key::Key;
+use crate::model::node_set::NodeSet;
+use crate::model::version::Version;
+use crate::remote::protocol::member::State;
+use crate::remote::protocol::record::{Header, NotOurs, Record};
+use crate::store::Outcome;
+use crate::telemetry::counters::Miss;
+
+/// How much of a record a read fetches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fetch {
+    /// The header and the value.
+    Value,
+    /// Only the header. The record comes back with an empty value.
+    Header,
+}
+
+/// The result of reading a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// The newest record, which holds a value.
+    Hit(Record<'static>),
+    /// There is no value, or no server can tell.
+    Miss(Miss),
+}
+
+/// A backend's answer to a read.
+#[derive(Clone, Debug)]
+pub struct ReadOutcome {
+    /// What the caller gets.
+    pub lookup: Lookup,
+    /// Whether the near cache may keep it.
+    pub is_cacheable: bool,
+}
+
+/// What one replica holds for a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Replica {
+    /// The server.
+    pub server: NodeId,
+    /// The server's state.
+    pub state: State,
+    /// `None` if the server did not answer, `Some(None)` if it has no record.
+    pub held: Option<Option<Header>>,
+}
+
+/// Options of a write.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriteOptions {
+    /// How many replicas must acknowledge it. `None` uses the configured write quorum.
+    pub quorum: Option<Quorum>,
+    /// It repeats an earlier write, as a restore does, so it does not override a later change of the TTL.
+    pub as_copy: bool,
+    /// When the value was first written, in milliseconds since 1970. A clear after that time also removes this write.
+    pub since_ms: Option<u64>,
+}
+
+/// The result of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteOutcome {
+    /// The version that was written, or tried last.
+    pub version: Version,
+    /// False if a newer write is stored or the condition did not hold.
+    pub newest: bool,
+    /// The key had a value.
+    pub was_live: bool,
+    /// How many servers hold the write.
+    pub reached: u8,
+}
+
+impl From<WriteOutcome> for Outcome {
+    fn from(WriteOutcome { newest, was_live, reached, .. }: WriteOutcome) -> Self {
+        Self { newest, was_live, reached }
+    }
+}
+
+/// What a repair did.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Repaired {
+    /// Keys compared.
+    pub keys: u64,
+    /// Missed writes delivered from hints.
+    pub hints: u64,
+    /// Servers that were scanned to the end.
+    pub scanned: NodeSet,
+    /// Servers that could not be given a record that they need.
+    pub lacking: NodeSet,
+    /// All replicas of all keys agree, as far as they have memory.
+    pub complete: bool,
+}
+
+/// The error for a key under this cache's prefix that another program uses.
+pub fn foreign_key(server: NodeId, key: Key<'_>) -> Error {
+    Error::Server { server, why: format!("{NotOurs}, under {}: choose another prefix", short(key.bytes())) }
+}

@@ -1,0 +1,72 @@
+//! A snapshot of a backend's servers, for status reports, scans and invalidation listeners. Not for the hot path.
+
+use crate::model::error::Error;
+use crate::model::ids::NodeId;
+use crate::model::node_set::NodeSet;
+use crate::remote::protocol::member::{Member, Part, State};
+use crate::remote::protocol::request::Memory;
+
+/// The servers of a cache at one moment.
+#[derive(Clone, Debug)]
+pub struct Roster {
+    /// Grows with each change of the topology. 0 until the topology is known.
+    pub epoch: u32,
+    /// How many servers the client writes each entry to.
+    pub replicas: u8,
+    /// The number of partitions.
+    pub partitions: u16,
+    /// How long tombstones are kept.
+    pub tombstone_ms: u64,
+    /// The servers, by ascending id.
+    pub servers: Vec<ServerState>,
+}
+
+/// What the last heartbeat found out about a server.
+#[derive(Clone, Debug)]
+pub struct ServerState {
+    /// Its id and address.
+    pub member: Member,
+    /// How far its data can be trusted.
+    pub state: State,
+    /// A hash of its `run_id`, which changes when it restarts. 0 if unknown.
+    pub run: u64,
+    /// Its memory, if it reports that.
+    pub memory: Option<Memory>,
+    /// Writes that it missed and that other servers hold hints for. `None` if the number is unknown.
+    pub missed: Option<u64>,
+    /// How far its clock is ahead of the other servers', in microseconds.
+    pub skew_us: i64,
+}
+
+impl ServerState {
+    /// The server's number.
+    pub const fn id(&self) -> NodeId {
+        self.member.member_id.id
+    }
+}
+
+impl Roster {
+    /// The servers that are not known to be down.
+    pub fn up(&self) -> impl Iterator<Item = &ServerState> {
+        self.servers.iter().filter(|server| server.state > State::Down)
+    }
+
+    /// Whether keys are being moved between servers.
+    pub fn is_rebalancing(&self) -> bool {
+        self.servers.iter().any(|server| server.member.part != Part::Stays)
+    }
+
+    /// Checks that every key has a replica on one of the `scanned` servers.
+    ///
+    /// # Errors
+    /// [`Error::Server`] with the text `why`, for a server that was not scanned.
+    pub fn check_covered(&self, scanned: NodeSet, why: &str) -> Result<(), Error> {
+        let mut missing = self.servers.iter().map(ServerState::id).filter(|id| !scanned.contains(*id));
+        match (missing.next(), missing.count()) {
+            (Some(server), more) if more + 1 >= usize::from(self.replicas) => {
+                Err(Error::Server { server, why: why.to_owned() })
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! The rules and errors of a write that are the same on every backend.
+
+use super::WriteOptions;
+use crate::model::error::{Error, short};
+use crate::model::ids::NodeId;
+use crate::model::key::Key;
+use crate::model::value::Form;
+use crate::model::write::Write;
+use crate::remote::protocol::record::Header;
+use crate::values::layout::tags_of;
+
+/// How often a write is sent again after it met a clear, or a version that it should replace.
+pub const RETRIES_MAX: u32 = 8;
+
+/// The header of a write's record.
+pub fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
+    let header = Header::new(write.version, written_ms, write.value.map_or(Form::Raw, |value| value.form()));
+    Header { has_tags: write.value.is_some_and(|value| !tags_of(value).is_empty()), ..header }
+}
+
+/// The time that a write is dated with: not before `now_ms`, and after the latest clear. A rewrite keeps its original time.
+pub fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
+    options.since_ms.unwrap_or(now_ms.max(cleared.map_or(0, |cleared| cleared.written_ms + 1)))
+}
+
+/// Whether a write depends on an earlier read. A clear since that read then cancels the write.
+pub fn follows_read(write: &Write<'_>, options: &WriteOptions) -> bool {
+    options.since_ms.is_some() || write.only.seen().is_some()
+}
+
+/// Raises a write's version above `stored` if they differ only in their TTL, so that the later TTL decision wins. Returns
+/// whether the write is now the newer one.
+pub fn outrank(write: &mut Write<'_>, stored: Header, options: &WriteOptions) -> bool {
+    match write.version.lifetime.after(stored.version.lifetime) {
+        Some(lifetime) if !options.as_copy && write.version.may_supersede(stored.version) => {
+            write.version.lifetime = lifetime;
+            write.version > stored.version
+        }
+        _ => false,
+    }
+}
+
+/// The error for a server that is full and does not evict.
+pub fn no_room(server: NodeId, key: Key<'_>) -> Error {
+    let key = short(key.bytes());
+    let why = format!("it has no room for {key}: set maxmemory-policy to allkeys-lru, or raise maxmemory");
+    Error::Server { server, why }
+}
+
+/// The error for a server that rejected a correct timestamp as too far ahead.
+pub fn clock_behind(server: NodeId) -> Error {
+    let why = "its clock is more than 5 seconds behind the timestamp: set the clocks of all servers";
+    Error::Server { server, why: why.to_owned() }
+}

@@ -1,0 +1,97 @@
+//! The background thread of a cache on servers: heartbeats, repair, advice and events. One per cache and process.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use super::backend::{Backend, HEARTBEAT_MS};
+use super::engine::Servers;
+use super::events::ServerEvents;
+use super::protocol::member::State;
+use super::status::log_advice;
+use crate::model::ids::NodeId;
+use crate::system::block_on::block_on;
+use crate::system::signals::begin;
+
+const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
+
+/// After `close`, calls in flight have this long to finish before the connections are dropped.
+const CLOSE_GRACE: Duration = Duration::from_millis(100);
+
+impl Servers {
+    /// Starts the background thread unless it is running. If no thread can be started, a warning is logged and calls send
+    /// heartbeats themselves.
+    pub fn start(self: &Arc<Self>) {
+        let mut background = self.background.lock();
+        if background.is_some() || self.backend().shared().settings.read_only {
+            return;
+        }
+        let (stop, stopped) = channel();
+        let servers = Arc::downgrade(self);
+        let initial: Vec<_> = self.status().iter().map(|server| (server.id, server.state)).collect();
+        match begin("cache-fleet", move || run(&servers, &initial, &stopped)) {
+            Ok(_) => *background = Some(stop),
+            Err(error) => log::warn!("cannot start the heartbeat thread, so calls send heartbeats themselves: {error}"),
+        }
+    }
+
+    /// One round of background work. `initial` holds the servers' states when the thread was started.
+    fn tick(self: &Arc<Self>, initial: &[(NodeId, State)], last_repair: &mut Option<Instant>) {
+        let backend = self.backend();
+        let mut reported = self.reported.lock().take();
+        block_on(backend.heartbeat());
+        self.track_invalidations();
+        // Also flushes the near cache periodically where no invalidations arrive.
+        self.trust_near();
+        let status = self.status();
+        log_advice(&status);
+        let were_all_in_sync = status.iter().all(|server| server.state == State::Live);
+        if let Some(reported) = &mut reported {
+            reported.report(&backend.roster(), status, &self.events);
+        }
+        if last_repair.is_none_or(|at| at.elapsed() >= HEARTBEAT) {
+            block_on(backend.repair_tick());
+            block_on(self.client.measure_near());
+            *last_repair = Some(Instant::now());
+        }
+        if !were_all_in_sync {
+            // Start using a repaired server now, not a second later.
+            block_on(backend.heartbeat());
+        }
+        let (roster, status) = (backend.roster(), self.status());
+        let mut reported = reported.unwrap_or_else(|| ServerEvents::new(&roster, initial, &status));
+        reported.report(&roster, status, &self.events);
+        *self.reported.lock() = Some(reported);
+    }
+
+    /// Starts a listener for each server that has none.
+    fn track_invalidations(self: &Arc<Self>) {
+        let servers = Arc::downgrade(self);
+        let on_progress = move || open(&servers).inspect(|servers| servers.trust_near()).is_some();
+        self.trackers.follow(self.backend(), &(Arc::new(on_progress) as _));
+    }
+
+    fn trust_near(&self) {
+        self.backend().trust_near(|member_id| self.trackers.tracked_us(member_id));
+    }
+}
+
+/// The cache, unless it was closed or dropped.
+fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
+    servers.upgrade().filter(|servers| !servers.backend().shared().is_closed())
+}
+
+fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], stopped: &Receiver<()>) {
+    let mut last_repair = None;
+    while let Some(servers) = open(weak) {
+        servers.tick(initial, &mut last_repair);
+        // A lagging server must be noticed before near-cache entries exceed their staleness bound.
+        let pause = servers.client.near().map_or(HEARTBEAT, |near| HEARTBEAT.min(near.settings().staleness / 2));
+        drop(servers);
+        if !matches!(stopped.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
+            break;
+        }
+    }
+    std::thread::sleep(CLOSE_GRACE);
+    weak.upgrade().inspect(|servers| servers.backend().transport().disconnect());
+}

@@ -1,0 +1,110 @@
+//! The consistency check behind `dccache fleet check`: do all replicas of each key hold the same version?
+//!
+//! Keys whose replicas differ are compared a second time, so that a write in flight is not reported.
+//!
+//! Invariant: changes nothing on any server.
+
+use std::collections::HashSet;
+
+use super::Client;
+use crate::model::error::Error;
+use crate::model::hash::KeyPrint;
+use crate::model::ids::NodeId;
+use crate::model::key::Key;
+use crate::remote::backend::scan::Scan;
+use crate::remote::backend::{Backend, Replica};
+use crate::remote::protocol::request::Transport;
+
+/// The report names at most this many keys that differ.
+const NAMED_MAX: usize = 10;
+
+/// On healthy servers, a write reaches all its replicas within this time.
+const IN_FLIGHT_MS: u64 = 10;
+
+/// Keys that expire within this time are skipped, because each server deletes them at a slightly different moment.
+const EXPIRES_SOON_MS: u64 = 1_000;
+
+/// How the replicas of a key compare. Ordered from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Copies {
+    /// All have the same version.
+    Agree,
+    /// A server did not answer.
+    Unknown,
+    /// A server has no record.
+    Missing,
+    /// A server has an older version.
+    Older,
+}
+
+/// The result of a check.
+#[derive(Clone, Debug, Default)]
+pub struct Checked {
+    /// The number of keys in each state of [`Copies`].
+    counts: [u64; 4],
+    /// A few keys whose replicas differ: the key, the difference, and the servers concerned.
+    pub named: Vec<(Vec<u8>, Copies, Vec<NodeId>)>,
+}
+
+impl Checked {
+    /// The number of keys in this state.
+    pub const fn count(&self, copies: Copies) -> u64 {
+        self.counts[copies as usize]
+    }
+
+    fn add(&mut self, key: &[u8], copies: Copies, servers: Vec<NodeId>) {
+        self.counts[copies as usize] += 1;
+        if copies != Copies::Agree && self.named.len() < NAMED_MAX {
+            self.named.push((key.to_vec(), copies, servers));
+        }
+    }
+}
+
+/// The worst state among a key's replicas, and the servers in that state. `None` if the key is gone or about to expire.
+fn compare(replicas: &[Replica], now_ms: u64, tombstone_ms: u64) -> Option<(Copies, Vec<NodeId>)> {
+    let newest = replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version)?;
+    if newest.keep_ms(now_ms, tombstone_ms).is_some_and(|ms| ms < EXPIRES_SOON_MS) {
+        return None;
+    }
+    let state = |replica: &Replica| match replica.held {
+        None => Copies::Unknown,
+        Some(None) => Copies::Missing,
+        Some(Some(held)) if held.version < newest.version => Copies::Older,
+        Some(Some(_)) => Copies::Agree,
+    };
+    let worst = replicas.iter().map(state).max()?;
+    Some((worst, replicas.iter().filter(|replica| state(replica) == worst).map(|replica| replica.server).collect()))
+}
+
+impl<B: Backend> Client<B> {
+    /// Compares the replicas of all keys.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn check(&self) -> Result<Checked, Error> {
+        self.backend.ready().await?;
+        let (roster, counts) = (self.backend.roster(), &self.backend.shared().counts);
+        let (mut scan, mut seen, mut checked) = (Scan::new(&roster), HashSet::new(), Checked::default());
+        counts.set_progress(0.0);
+        while let Some((_, mut names)) = scan.scan_next(&self.backend).await {
+            names.retain(|name| seen.insert(KeyPrint::of(name)));
+            let mut keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
+            for is_final in [false, true] {
+                let (now_ms, all) = (self.backend.now_ms(), self.backend.inspect(&keys).await);
+                for (key, replicas) in std::mem::take(&mut keys).into_iter().zip(all) {
+                    match compare(&replicas, now_ms, roster.tombstone_ms) {
+                        Some((copies, _)) if copies != Copies::Agree && !is_final => keys.push(key),
+                        Some((copies, servers)) => checked.add(key.bytes(), copies, servers),
+                        None => {}
+                    }
+                }
+                if keys.is_empty() {
+                    break;
+                }
+                self.backend.transport().sleep(IN_FLIGHT_MS).await;
+            }
+            counts.set_progress(scan.progress());
+        }
+        Ok(checked)
+    }
+}

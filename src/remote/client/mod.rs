@@ -1,0 +1,137 @@
+//! Reads and writes through a backend, with the near cache in front. Used by `Servers` and by the simulator.
+//!
+//! Invariant: a read fills the near cache only if the key was not invalidated after the read began, and a write invalidates
+//! its key before it returns. So a process always reads its own writes.
+
+pub mod check;
+pub mod count_keys;
+mod operations;
+
+use std::sync::Arc;
+
+use super::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
+use super::protocol::record::{Header, Record};
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::value::Value;
+use crate::model::write::Write;
+use crate::near::{Here, Near};
+use crate::store::Visit;
+
+/// One process's client of a cache on servers.
+pub struct Client<B> {
+    /// Where the records are stored. Writing to it directly bypasses the near cache's invalidation.
+    pub backend: B,
+}
+
+impl<B: Backend> Client<B> {
+    /// The near cache, if it is enabled.
+    #[inline]
+    pub fn near(&self) -> Option<&Arc<Near>> {
+        self.backend.shared().near.as_ref()
+    }
+
+    /// Looks a key up in the near cache and lends a hit to `visit`. `promote` makes it count for the LRU order. Without
+    /// `waits`, a locked near cache gives [`Here::Busy`].
+    #[inline]
+    pub fn read_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Here {
+        let shared = self.backend.shared();
+        match &shared.near {
+            Some(near) if !shared.is_closed() && shared.settings.read_quorum == Quorum::One => {
+                near.read(key, (promote, waits), self.backend.now_us(), || self.backend.now_ms(), visit)
+            }
+            _ => Here::Unknown,
+        }
+    }
+
+    /// Removes a key from the near cache.
+    pub fn invalidate(&self, key: Key<'_>) {
+        self.near().inspect(|near| near.invalidate(key));
+    }
+
+    /// Reads keys from the servers and fills the near cache. `quorum` overrides the configured read quorum.
+    ///
+    /// # Errors
+    /// [`Error::Closed`]. Per key, those of [`Backend::read_many`].
+    pub async fn read_many(
+        &self,
+        keys: &[Key<'_>],
+        quorum: Option<Quorum>,
+    ) -> Result<Vec<Result<Lookup, Error>>, Error> {
+        self.backend.ready().await?;
+        let near = self.near();
+        let tokens: Vec<_> = near.iter().flat_map(|near| keys.iter().map(|key| near.begin(*key))).collect();
+        let outcomes = self.backend.read_many(keys, Fetch::Value, quorum).await;
+        if let Some(near) = near {
+            let now_ms = self.backend.now_ms();
+            for ((&key, token), outcome) in keys.iter().zip(tokens).zip(&outcomes) {
+                let Ok(ReadOutcome { lookup, is_cacheable: true }) = outcome else { continue };
+                match lookup {
+                    Lookup::Hit(Record { header, value }) => {
+                        near.insert(token, key, header.version, Value::stored(value, header.form), now_ms);
+                    }
+                    Lookup::Miss(why) => near.insert_miss(token, key, *why, now_ms),
+                }
+            }
+        }
+        Ok(outcomes.into_iter().map(|outcome| outcome.map(|outcome| outcome.lookup)).collect())
+    }
+
+    /// Reads one key from the servers and fills the near cache.
+    ///
+    /// # Errors
+    /// Those of [`Client::read_many`].
+    pub async fn read(&self, key: Key<'_>) -> Result<Lookup, Error> {
+        single(self.read_many(&[key], None).await?)
+    }
+
+    /// What a read of the servers would find, without the value. Does not fill the near cache.
+    ///
+    /// # Errors
+    /// Those of [`Client::read_many`].
+    pub async fn peek(&self, key: Key<'_>) -> Result<Lookup, Error> {
+        self.backend.ready().await?;
+        single(self.backend.read_many(&[key], Fetch::Header, None).await).map(|outcome| outcome.lookup)
+    }
+
+    /// The header of a key's value on the servers, or `None` for a miss.
+    ///
+    /// # Errors
+    /// Those of [`Client::read_many`].
+    pub async fn header(&self, key: Key<'_>) -> Result<Option<Header>, Error> {
+        Ok(match self.peek(key).await? {
+            Lookup::Hit(record) => Some(record.header),
+            Lookup::Miss(_) => None,
+        })
+    }
+
+    /// Applies puts and removes, and invalidates their keys in the near cache.
+    ///
+    /// # Errors
+    /// [`Error::Closed`]. Per write, those of [`Backend::write_many`].
+    pub async fn write_many(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
+        self.backend.ready().await?;
+        let outcomes = self.backend.write_many(writes, options).await;
+        // Also after an error: the write may have been applied.
+        self.near().inspect(|near| writes.iter().for_each(|write| near.invalidate(write.key)));
+        Ok(outcomes)
+    }
+
+    /// Applies one put or remove.
+    ///
+    /// # Errors
+    /// Those of [`Client::write_many`].
+    pub async fn write(&self, write: Write<'_>, options: &WriteOptions) -> Result<WriteOutcome, Error> {
+        single(self.write_many(&[write], options).await?)
+    }
+}
+
+/// The result of a bulk call with one item.
+pub(super) fn single<T>(mut results: Vec<Result<T, Error>>) -> Result<T, Error> {
+    results.pop().unwrap_or(Err(Error::Closed))
+}

@@ -1,0 +1,216 @@
+//! Operations that are built from a backend's reads and writes: touch, remove without a timestamp, leases, iteration.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use super::Client;
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::hash::KeyPrint;
+use crate::model::hybrid_clock;
+use crate::model::key::Key;
+use crate::model::lifetime::Lifetime;
+use crate::model::value::Value;
+use crate::model::version::{Timestamp, Version};
+use crate::model::write::{Condition, Write};
+use crate::near::Sample;
+use crate::remote::backend::scan::Scan;
+use crate::remote::backend::{Backend, Fetch, Lookup, Repaired, Replica, WriteOptions, WriteOutcome};
+use crate::remote::protocol::member::State;
+use crate::remote::protocol::record::{Header, Record};
+use crate::store::retry::{Attempt, Written, retry_after_skew};
+use crate::store::{Outcome, RejectReason};
+
+impl<B: Backend> Client<B> {
+    /// Sets a new TTL for a key's value. Returns false for a miss.
+    ///
+    /// # Errors
+    /// Those of [`Client::read_many`] and [`Client::write_many`].
+    pub async fn touch(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
+        let Some(header) = self.header(key).await? else { return Ok(false) };
+        self.touch_held(key, header, lifetime).await
+    }
+
+    /// Sets a new TTL for a value that was just found with the header `held`.
+    pub(in crate::remote) async fn touch_held(
+        &self,
+        key: Key<'_>,
+        held: Header,
+        lifetime: Lifetime,
+    ) -> Result<bool, Error> {
+        if let Some(lifetime) = lifetime.after(held.version.lifetime) {
+            let renewed = Header { version: held.version.with_expiry(lifetime), ..held };
+            let is_done = self.backend.touch(key, held, renewed).await;
+            self.invalidate(key);
+            if is_done {
+                return Ok(true);
+            }
+        }
+        // A replica is down or has another version: write the whole record instead.
+        let Lookup::Hit(Record { header, value }) = self.read(key).await? else { return Ok(false) };
+        let Some(lifetime) = lifetime.after(header.version.lifetime) else { return Ok(false) };
+        let version = header.version.with_expiry(lifetime);
+        let write = Write::new(key, version, Some(Value::stored(&value, header.form)));
+        // The original write time is kept, so that a clear since the read still removes the value.
+        let options = WriteOptions { since_ms: Some(header.written_ms), ..WriteOptions::default() };
+        Ok(self.write(write, &options).await?.newest)
+    }
+
+    /// Repeats a rejected put if it lost only to clock skew: see [`retry_after_skew`]. `write_at` writes with the given
+    /// timestamp.
+    ///
+    /// # Errors
+    /// Those of `write_at`.
+    pub async fn retry_put<Again: Future<Output = Result<Outcome, Error>>>(
+        &self,
+        (key, condition): (Key<'_>, Condition),
+        first: Attempt,
+        mut write_at: impl FnMut(Timestamp) -> Again,
+    ) -> Result<Written, Error> {
+        let why = |tried: Attempt| async move { Ok(self.why_refused(key, tried.timestamp, tried.by_clock).await) };
+        let again = || {
+            let timestamp = self.backend.stamp();
+            let write = write_at(timestamp);
+            async move { Ok(Attempt { timestamp, by_clock: true, outcome: write.await? }) }
+        };
+        retry_after_skew(first, condition, why, again).await
+    }
+
+    /// Removes a key's current value.
+    ///
+    /// The tombstone gets the clock's timestamp. If the entry has a user's version number, or a timestamp far in the future,
+    /// the tombstone gets that one, so that the next version can still be written.
+    ///
+    /// # Errors
+    /// Those of [`Client::write_many`].
+    pub async fn remove_by_clock(&self, key: Key<'_>, quorum: Option<Quorum>) -> Result<WriteOutcome, Error> {
+        let own = self.newest_timestamp(key).await.filter(|&timestamp| !self.backend.follows(timestamp));
+        // Not retried if it loses: the newer value may have been written because the key was already gone.
+        let remove = Write::remove(key, own.unwrap_or_else(|| self.backend.stamp())).by_clock(own.is_none());
+        self.write(remove, &WriteOptions { quorum, ..WriteOptions::default() }).await
+    }
+
+    /// What every replica of a key holds.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn inspect(&self, key: Key<'_>) -> Result<Vec<Replica>, Error> {
+        self.backend.ready().await?;
+        Ok(self.backend.inspect(&[key]).await.pop().unwrap_or_default())
+    }
+
+    /// The newest timestamp that any replica has for a key, including a tombstone's.
+    pub async fn newest_timestamp(&self, key: Key<'_>) -> Option<Timestamp> {
+        self.newest_version(key).await.map(|version| version.timestamp)
+    }
+
+    async fn newest_version(&self, key: Key<'_>) -> Option<Version> {
+        let replicas = self.inspect(key).await.ok()?;
+        replicas.iter().filter_map(|replica| replica.held.flatten()).map(|held| held.version).max()
+    }
+
+    /// Why a write with the timestamp `tried` was rejected. `by_clock` says that the cache's clock made the timestamp.
+    pub async fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason {
+        let backend = &self.backend;
+        let cleared = backend.last_clear().map(|cleared| cleared.version.timestamp);
+        if by_clock && let Some(cleared) = cleared.filter(|&cleared| cleared >= tried && !backend.is_ahead(cleared)) {
+            // The clock advanced past the clear when the client learned of it.
+            return RejectReason::ByClockAhead(Duration::from_micros(cleared.get() - tried.get()));
+        }
+        if by_clock && backend.is_ahead(tried) {
+            // This process's own clock was ahead, and a heartbeat has corrected it since.
+            return RejectReason::ByClockAhead(Duration::ZERO);
+        }
+        let Some(known) = self.newest_version(key).await else { return RejectReason::Older };
+        let [is_tried, is_known] = [tried, known.timestamp].map(hybrid_clock::is_of_clock);
+        match [is_tried || by_clock, is_known] {
+            [true, true] if by_clock && known.timestamp >= tried => {
+                let ahead = Duration::from_micros(known.timestamp.get().saturating_sub(backend.time_us()));
+                let is_followed = backend.follows(known.timestamp);
+                if is_followed { RejectReason::ByClockAhead(ahead) } else { RejectReason::ByLater(known, ahead) }
+            }
+            [true, false] if known.timestamp > tried => RejectReason::ByOtherUnit(known),
+            [false, true] if known.timestamp > tried => RejectReason::ByClock(known),
+            _ => RejectReason::Older,
+        }
+    }
+
+    /// Takes a key's stampede-protection lease for `ms` milliseconds; 0 releases it. Returns whether `holder` may compute the
+    /// value, and the current value's TTL in the form of [`Store::time_left`](crate::store::Store::time_left).
+    ///
+    /// The lease saves work and is not a lock: after a partition or an eviction two holders compute, and the newer value wins.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn lease_fill(
+        &self,
+        key: Key<'_>,
+        holder: u64,
+        ms: u64,
+    ) -> Result<(bool, Option<Option<Duration>>), Error> {
+        self.backend.ready().await?;
+        let (is_granted, held) = self.backend.lease(key, holder, ms).await;
+        let now_ms = self.backend.now_ms();
+        Ok((is_granted, held.filter(|held| !held.is_over(now_ms)).map(|held| held.version.lifetime.left(now_ms))))
+    }
+
+    /// Calls `each` with pages of the keys that have a value. A key written or removed meanwhile may or may not appear.
+    ///
+    /// # Errors
+    /// [`Error::Closed`], any error of `each`, and [`Error::Server`] if some keys may be only on servers that do not answer.
+    pub async fn keys(
+        &self,
+        mut each: impl AsyncFnMut(&[(Key<'_>, Header)]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.backend.ready().await?;
+        let (mut scan, mut seen) = (Scan::new(&self.backend.roster()), HashSet::new());
+        while let Some((_, names)) = scan.scan_next(&self.backend).await {
+            let is_new = |name: &&Vec<u8>| seen.insert(KeyPrint::of(name));
+            let keys: Vec<_> = names.iter().filter(is_new).filter_map(|name| Key::new(name).ok()).collect();
+            self.backend.ready().await?;
+            let outcomes = self.backend.read_many(&keys, Fetch::Header, None).await;
+            let live = keys.into_iter().zip(outcomes).filter_map(|(key, outcome)| match outcome.ok()?.lookup {
+                Lookup::Hit(record) => Some((key, record.header)),
+                Lookup::Miss(_) => None,
+            });
+            each(&live.collect::<Vec<_>>()).await?;
+        }
+        let why = "it does not answer, and may have keys that no other server has";
+        self.backend.roster().check_covered(scan.scanned, why)
+    }
+
+    /// Invalidates everything written so far.
+    ///
+    /// # Errors
+    /// [`Error::Closed`], and those of [`Backend::clear`].
+    pub async fn clear(&self) -> Result<(), Error> {
+        self.backend.ready().await?;
+        self.backend.clear().await
+    }
+
+    /// Brings all reachable replicas in sync now.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn sync(&self) -> Result<Repaired, Error> {
+        self.backend.ready().await?;
+        Ok(self.backend.sync().await)
+    }
+
+    /// Measures staleness: compares sampled near-cache hits with the servers. A key that was written after its hit is
+    /// skipped, because its newest version at that time is unknown.
+    pub async fn measure_near(&self) {
+        let Some(near) = self.near() else { return };
+        for Sample { key, version, at_us } in near.meter().take() {
+            let Ok(key) = Key::new(&key) else { continue };
+            let Ok(replicas) = self.inspect(key).await else { return };
+            let held = replicas.iter().filter(|of| of.state == State::Live).filter_map(|of| of.held.flatten());
+            let newer = held.max_by_key(|held| held.version).filter(|held| held.version > version);
+            let newer = newer.filter(|held| !held.version.is_same_value(version));
+            let at_ms = self.backend.shared().clock.time_us(at_us) / 1000;
+            if let Some(stale_ms) = newer.map_or(Some(0), |held| at_ms.checked_sub(held.written_ms)) {
+                near.meter().note(stale_ms);
+            }
+        }
+    }
+}

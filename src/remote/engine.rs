@@ -1,0 +1,225 @@
+//! `Servers`: a cache on Valkey or Redis servers, shared by all threads of a process.
+//!
+//! It holds the client and what a process adds to it: statistics, events and background threads. Its methods are in
+//! `connect.rs`, `store.rs` (sync), `asynchronous.rs`, `observe.rs` and here.
+//!
+//! Invariant: a forked child continues with its own connections and threads, and closing never waits for a server.
+
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+
+use super::backend::{Backend, Lookup, ServerState, WriteOutcome};
+use super::client::Client;
+use super::client::check::Checked;
+use super::events::ServerEvents;
+use super::fleet::Fleet;
+use super::invalidation::Trackers;
+pub use super::status::ServerStatus;
+use super::status::same_as;
+use super::transport::{RespTransport, endpoint};
+use crate::model::dictionary::Dictionary;
+use crate::model::error::Error;
+use crate::model::ids::NodeId;
+use crate::model::key::Key;
+use crate::model::known::{Known, Read};
+use crate::model::value::Value;
+use crate::model::write::Write;
+use crate::near::Here;
+use crate::observe::recent::Recent;
+use crate::observe::services::Services;
+use crate::store::{Found, Outcome, ShouldContinue, Visit, WarnOnce, throttled};
+use crate::system::block_on::{block_on, block_on_while};
+use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
+use crate::telemetry::counters::Counters;
+use crate::telemetry::events::Events;
+use crate::values::lent::BorrowedValue;
+use crate::wire::ConnectionError;
+
+/// A cache on Valkey or Redis servers. Any number of threads may share it.
+pub struct Servers {
+    pub(super) client: Client<Fleet<RespTransport>>,
+    pub(super) default_ttl: Option<Duration>,
+    pub(super) counters: Counters,
+    pub(super) events: Arc<Events>,
+    pub(super) warned: WarnOnce,
+    pub(super) recent: Recent,
+    pub(super) services: Services,
+    pub(super) trackers: Trackers,
+    /// The compression dictionaries of a snapshot that is being restored.
+    pub(super) snapshot_dictionaries: ArcSwap<Vec<Dictionary>>,
+    /// Dropping the sender stops the background thread.
+    pub(super) background: Mutex<Option<Sender<()>>>,
+    /// The server states that were last reported as events. A forked child continues from them.
+    pub(super) reported: Mutex<Option<ServerEvents>>,
+}
+
+impl Servers {
+    pub(super) fn new(backend: Fleet<RespTransport>, default_ttl: Option<Duration>) -> Self {
+        Self {
+            client: Client { backend },
+            default_ttl,
+            counters: Counters::new(0),
+            events: Arc::default(),
+            warned: WarnOnce::default(),
+            recent: Recent::default(),
+            services: Services::default(),
+            trackers: Trackers::default(),
+            snapshot_dictionaries: ArcSwap::default(),
+            background: Mutex::new(None),
+            reported: Mutex::new(None),
+        }
+    }
+
+    #[inline]
+    pub(super) const fn backend(&self) -> &Fleet<RespTransport> {
+        &self.client.backend
+    }
+
+    /// Answers a read from the near cache, or returns `None` if the servers must be asked. A hit is lent to `visit`.
+    /// `promote` counts the read as a use. Without `waits`, a locked near cache gives `None`.
+    #[inline]
+    pub fn read_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Option<Found> {
+        match self.client.read_near(key, promote, waits, visit) {
+            Here::Value(timestamp) => Some(Ok(Some(timestamp))),
+            Here::Nothing(why) => {
+                if promote {
+                    self.counters.miss(self.backend().first_owner(key), why);
+                }
+                Some(Ok(None))
+            }
+            Here::Unknown | Here::Busy => None,
+        }
+    }
+
+    /// Each server's state, as this process last saw it. Sends nothing.
+    pub fn status(&self) -> Vec<ServerStatus> {
+        let roster = self.backend().roster();
+        let status = |server: &ServerState| {
+            let mut earlier = roster.up().take_while(|other| other.id() < server.id());
+            let same = earlier.find(|other| server.run != 0 && other.run == server.run);
+            ServerStatus {
+                id: server.id(),
+                address: server.member.address.clone(),
+                same_as: same.map(|same| same.member.address.clone()),
+                state: server.state,
+                health: self.backend().transport().health(server.id()),
+                memory: server.memory.clone(),
+                missed: server.missed,
+                ahead_us: server.skew_us,
+            }
+        };
+        roster.servers.iter().map(status).collect()
+    }
+
+    /// Adds a server and returns its number.
+    ///
+    /// # Errors
+    /// [`Error::Url`], [`Error::Unreachable`] if it does not answer or cannot be used, and [`Error::Quorum`] if too few servers
+    /// stored the change. The change may then still take effect.
+    pub fn add(&self, url: &str) -> Result<NodeId, Error> {
+        let address = endpoint(url)?.to_string();
+        let unreachable = |why: ConnectionError| Error::Unreachable { why: format!("{address}: {why}") };
+        let run = self.backend().transport().reach(&address).map_err(unreachable)?;
+        let same = self.backend().roster().servers.into_iter().find(|server| run != 0 && server.run == run);
+        if let Some(same) = same.filter(|same| same.member.address != address) {
+            return Err(Error::Unreachable { why: format!("{address}: {}", same_as(&same.member.address)) });
+        }
+        block_on(self.client.backend.add_server(&address, 1))?;
+        let joined = self.status().into_iter().find(|server| server.address == address).map(|server| server.id);
+        joined.ok_or_else(|| Error::Unreachable { why: format!("{address}: another process has removed it again") })
+    }
+
+    /// Removes a server. Its keys move to the other servers in the background.
+    ///
+    /// # Errors
+    /// [`Error::NoSuchNode`], [`Error::Invalid`] for the last server, and [`Error::Quorum`] as for [`Servers::add`].
+    pub fn remove(&self, server: NodeId) -> Result<(), Error> {
+        block_on(self.client.backend.remove_server(server))
+    }
+
+    /// Compares the replicas of all keys. Changes nothing.
+    ///
+    /// # Errors
+    /// [`Error::Closed`], also if `should_continue` stopped it.
+    pub fn check(&self, should_continue: ShouldContinue<'_>) -> Result<Checked, Error> {
+        block_on_while(self.client.check(), throttled(should_continue)).unwrap_or(Err(Error::Closed))
+    }
+
+    /// The progress of the running check or repair, from 0 to 1.
+    pub fn progress(&self) -> f64 {
+        self.backend().shared().counts.progress()
+    }
+
+    /// Starts or ends a simulated outage of all servers, for users' tests. Returns whether there was one before.
+    pub fn cut_off(&self, is_cut_off: bool) -> bool {
+        let was_cut_off = self.backend().transport().cut_off(is_cut_off);
+        block_on(self.backend().heartbeat());
+        self.backend().shared().flush_near();
+        was_cut_off
+    }
+
+    /// Calls `each` with every lock, so that `fork` can hold them all.
+    pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
+        each(self.trackers.lock());
+        self.client.near().inspect(|near| near.locks(each));
+        self.services.locks(each);
+        self.recent.locks(each);
+        self.counters.locks(each);
+        self.events.locks(each);
+        each(raw(&self.background));
+        each(raw(&self.reported));
+    }
+
+    /// Drops what refers to the parent's threads, in a forked child.
+    pub fn in_child(&self, alone: &OnlyThread) {
+        self.backend().in_child();
+        self.trackers.in_child();
+        self.client.near().inspect(|near| near.in_child());
+        self.services.in_child();
+        self.recent.in_child(alone);
+        self.events.in_child(alone);
+        *self.background.lock() = None;
+    }
+
+    /// Counts a read from the servers, and lends a hit to `visit`.
+    pub(super) fn count_read(
+        &self,
+        key: Key<'_>,
+        promote: bool,
+        read: Result<Lookup, Error>,
+        visit: Visit<'_>,
+    ) -> Found {
+        let first = self.backend().first_owner(key);
+        match read.inspect_err(|_| self.counters.unanswered(first))? {
+            Lookup::Hit(record) => {
+                if promote {
+                    self.counters.hit(first);
+                }
+                let (version, value) = (record.header.version, Value::stored(&record.value, record.header.form));
+                visit(Read { known: Known::Live(version), synced: true }, BorrowedValue::Now(value));
+                Ok(Some(version.timestamp))
+            }
+            Lookup::Miss(why) => {
+                if promote {
+                    self.counters.miss(first, why);
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    /// Counts a write.
+    pub(super) fn count_write(
+        &self,
+        write: &Write<'_>,
+        written: Result<WriteOutcome, Error>,
+    ) -> Result<Outcome, Error> {
+        let first = self.backend().first_owner(write.key);
+        let outcome = written.inspect_err(|_| self.counters.unanswered(first))?;
+        self.counters.wrote(first, write.value.is_some(), outcome.newest);
+        Ok(outcome.into())
+    }
+}

@@ -1,0 +1,90 @@
+//! ```text
+//!   key  ->  its owners: what does each have, and what is its word worth?  ->  what a get answers, and why
+//! ```
+//! Why a key on servers is found, or not.
+//!
+//! Promise: nothing changes, and nothing counts as a use.
+
+use super::backend::{Backend, Lookup, Replica};
+use super::engine::Servers;
+use super::protocol::member::State;
+use crate::model::error::Error;
+use crate::model::hybrid_clock::age;
+use crate::model::key::Key;
+use crate::near::{Here, Near};
+use crate::observe::explained::{Explanation, OwnerReport};
+use crate::system::block_on::block_on;
+use crate::telemetry::counters::Miss;
+
+impl Servers {
+    /// What each owner has of a key, and what a read would answer.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub fn explain(&self, key: Key<'_>) -> Result<Explanation, Error> {
+        let (owners, now_ms) = (block_on(self.client.inspect(key))?, self.backend().now_ms());
+        let partition = self.backend().partition_of(key);
+        let (answer, reason, sentence) = match block_on(self.client.peek(key)) {
+            Ok(Lookup::Hit(record)) => {
+                let timestamp = record.header.version.timestamp;
+                (Ok(Some(timestamp)), None, format!("a get finds the value of timestamp {}", timestamp.get()))
+            }
+            Ok(Lookup::Miss(why)) => (Ok(None), Some(why.name()), format!("a get misses: {}", in_words(why))),
+            Err(Error::Closed) => return Err(Error::Closed),
+            Err(error) => {
+                let sentence = format!("a get fails: {error}");
+                (Err(error), Some("quorum"), sentence)
+            }
+        };
+        let owners = owners.iter().map(|replica| of_owner(replica, now_ms)).collect();
+        let near = self.client.near().map(|near| self.explain_near(near, key));
+        Ok(Explanation { partition, owners, answer, reason, sentence, near })
+    }
+
+    fn explain_near(&self, near: &Near, key: Key<'_>) -> String {
+        let (now_us, now_ms) = (self.backend().now_us(), || self.backend().now_ms());
+        let as_of = format!("as it was {:.1} s ago at the earliest", near.age_max(now_us).as_secs_f64());
+        match near.read(key, (false, true), now_us, now_ms, &mut |_, _| {}) {
+            Here::Value(_) => format!("its value, {as_of}, which is the answer of a get"),
+            Here::Nothing(_) => format!("that there is none, {as_of}, which is the answer of a get"),
+            Here::Unknown | Here::Busy if near.is_trusted(now_us) => "nothing: a get asks the servers".to_owned(),
+            Here::Unknown | Here::Busy => "nothing that counts: servers are yet to say what was changed".to_owned(),
+        }
+    }
+}
+
+/// What a server has of a key.
+fn of_owner(replica: &Replica, now_ms: u64) -> OwnerReport {
+    let held = replica.held.flatten();
+    let is_over = held.is_some_and(|held| held.is_over(now_ms));
+    let left = held.filter(|_| !is_over).and_then(|held| held.version.lifetime.left(now_ms));
+    OwnerReport {
+        node: replica.server,
+        state: replica.state.name(),
+        synced: replica.held.map(|_| replica.state == State::Live),
+        knows: match (replica.held, held) {
+            (None, _) => "no answer",
+            (Some(_), None) => "nothing",
+            (_, Some(held)) if held.is_remove() => "removed",
+            _ if is_over => "expired",
+            _ => "live",
+        },
+        timestamp: held.map(|held| held.version.timestamp.get()),
+        age: held.and_then(|held| age(held.version.timestamp)).map(|age| age.as_secs_f64()),
+        ttl: left.map(|left| left.as_secs_f64()),
+        ..OwnerReport::default()
+    }
+}
+
+/// Why servers have no answer.
+const fn in_words(miss: Miss) -> &'static str {
+    match miss {
+        Miss::Removed => "the key was removed",
+        Miss::Expired => "its ttl is over",
+        Miss::ServerDown | Miss::OwnerDown => "the servers that it belongs on are down",
+        Miss::Cold => "the servers that answer lost their memory, and are yet to be filled",
+        Miss::Behind | Miss::NotSynced => "the servers that answer missed writes, and are yet to be brought them",
+        Miss::Superseded => "only servers that may have missed something have a value",
+        Miss::NeverSeen | Miss::Evicted => "no server knows of it: it was never put, or evicted",
+    }
+}

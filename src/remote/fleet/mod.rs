@@ -1,0 +1,186 @@
+//! The fleet backend: one cache over independent servers, replicated by the clients on a consistent-hash ring.
+//! Its rules are in `docs/fleet-rules.md`.
+//!
+//! ```text
+//!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
+//!   view.rs          the membership record (topology.rs, membership.rs) and each member's last heartbeat
+//!   batch.rs         one message per server
+//! ```
+
+mod batch;
+mod heartbeat;
+mod membership;
+mod operations;
+mod read;
+mod reconcile;
+mod repair;
+pub mod topology;
+pub mod view;
+mod write;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use arc_swap::ArcSwap;
+
+use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
+use super::protocol::member::MemberId;
+use super::protocol::record::{Header, Record};
+use super::protocol::request::{Request, Response, Transport};
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::key::Key;
+use crate::model::write::Write;
+use repair::RepairState;
+use topology::Topology;
+use view::View;
+
+/// One process's view of a fleet.
+pub struct Fleet<T> {
+    transport: T,
+    shared: Arc<Shared>,
+    view: ArcSwap<View>,
+    /// Identifies this process as the holder of the repair and membership leases.
+    ticket: AtomicU64,
+    repair: RepairState,
+    /// How many keys are reconciled at once. Adapts to the size of the values.
+    reconcile_batch_len: AtomicUsize,
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Contacts the servers in `list` and adopts the membership record that they hold. If none has one, `list` becomes the
+    /// fleet. Unreachable servers are tried again with each heartbeat.
+    pub async fn connect(transport: T, shared: Arc<Shared>, list: Topology) -> Self {
+        let list = Topology { number: 0, ..list };
+        transport.set_members(&list.members);
+        let fleet = Self {
+            ticket: AtomicU64::new(transport.ticket()),
+            view: ArcSwap::from_pointee(View::new(list, transport.now_us())),
+            transport,
+            shared,
+            repair: RepairState::default(),
+            reconcile_batch_len: AtomicUsize::new(1),
+        };
+        fleet.heartbeat().await;
+        // The first heartbeat finds the membership record. The second reaches the members that it names.
+        fleet.heartbeat().await;
+        fleet
+    }
+
+    /// The current view of the servers.
+    pub fn view(&self) -> Arc<View> {
+        self.view.load_full()
+    }
+
+    fn ticket(&self) -> u64 {
+        self.ticket.load(Ordering::Relaxed)
+    }
+}
+
+impl<T: Transport> Backend for Fleet<T> {
+    type Transport = T;
+
+    #[inline]
+    fn transport(&self) -> &T {
+        &self.transport
+    }
+
+    #[inline]
+    fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    fn roster(&self) -> Roster {
+        self.view().roster()
+    }
+
+    fn replicas(&self) -> u8 {
+        self.view.load().topology.copies
+    }
+
+    fn partition_of(&self, key: Key<'_>) -> PartitionId {
+        key.hash().partition(self.view().topology.partitions)
+    }
+
+    fn owners_of(&self, partition: PartitionId) -> Vec<NodeId> {
+        self.view().owners_of(partition).collect()
+    }
+
+    fn first_owner(&self, key: Key<'_>) -> NodeId {
+        self.view.load().owners(key.hash()).next().unwrap_or_default()
+    }
+
+    fn last_clear(&self) -> Option<Header> {
+        self.view.load().cleared
+    }
+
+    fn ready(&self) -> impl Future<Output = Result<(), Error>> {
+        self.refresh_if_stale()
+    }
+
+    fn read_many(
+        &self,
+        keys: &[Key<'_>],
+        fetch: Fetch,
+        quorum: Option<Quorum>,
+    ) -> impl Future<Output = Vec<Result<ReadOutcome, Error>>> {
+        self.read_replicas(keys, fetch, quorum)
+    }
+
+    fn newest_records(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Option<Record<'static>>>> {
+        self.read_newest(keys)
+    }
+
+    fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
+        self.inspect_replicas(keys)
+    }
+
+    fn write_many(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+        self.write_replicas(writes, options)
+    }
+
+    fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {
+        self.touch_replicas(key, held, renewed)
+    }
+
+    fn lease(&self, key: Key<'_>, holder: u64, ms: u64) -> impl Future<Output = (bool, Option<Header>)> {
+        self.lease_at_first_owner(key, holder, ms)
+    }
+
+    async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {
+        match self.request(server, Request::Scan(cursor)).await? {
+            Response::Keys(keys, next) => Some((keys, next)),
+            _ => None,
+        }
+    }
+
+    fn clear(&self) -> impl Future<Output = Result<(), Error>> {
+        self.clear_members()
+    }
+
+    fn heartbeat(&self) -> impl Future<Output = ()> {
+        self.heartbeat_members()
+    }
+
+    fn repair_tick(&self) -> impl Future<Output = ()> {
+        self.repair_or_scrub()
+    }
+
+    fn sync(&self) -> impl Future<Output = Repaired> {
+        self.repair_fully()
+    }
+
+    fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {
+        self.update_near_trust(tracked_us);
+    }
+
+    /// The child takes a ticket of its own, so that parent and child do not both hold a lease.
+    fn in_child(&self) {
+        self.ticket.store(self.transport.ticket(), Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,187 @@
+//! Client-side caching: receives each server's invalidations with `CLIENT TRACKING` and applies them to the near cache.
+//!
+//! ```text
+//!   one connection and thread per server     CLIENT TRACKING ON BCAST PREFIX shop:
+//!      <- invalidate [shop:user:1]           removed from the near cache
+//!      -> PING   <- PONG                     every invalidation from before the PING has arrived
+//! ```
+//!
+//! It uses broadcast mode, because the default mode leaks the server's tracking table when processes come and go. The connection
+//! is separate, so reads do not queue behind invalidations. An invalidation may therefore overtake the reply to a read, which
+//! [`Near::begin`] makes safe.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use super::backend::Backend;
+use super::protocol::keyspace::Keyspace;
+use super::protocol::member::{Member, MemberId};
+use super::transport::RespTransport;
+use crate::model::hybrid_clock::steady_now_us;
+use crate::model::key::Key;
+use crate::near::Near;
+use crate::resp::{Commands, List, Reply};
+use crate::system::lock::{Mutex, RawLock, raw};
+use crate::system::signals::begin;
+use crate::system::warn_once::warn_once;
+use crate::wire::{ConnectionError, Server, ServerError, ServerInfo};
+
+/// The wait before reconnecting a listener.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The wait after a server refused tracking. That rarely changes, and each try may be logged on the server.
+const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+
+/// Called whenever a listener advances or fails. Returns false once the cache is closed.
+type OnProgress = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// The state that a listener thread shares with the cache.
+#[derive(Default)]
+struct Tracker {
+    /// Every invalidation up to this time has arrived. 0 while some may be missing.
+    tracked_us: AtomicU64,
+    is_stopped: AtomicBool,
+}
+
+/// The listeners of one cache.
+#[derive(Default)]
+pub(super) struct Trackers(Mutex<BTreeMap<MemberId, Arc<Tracker>>>);
+
+impl Trackers {
+    /// Starts a listener for each server of the backend that has none, and stops those of servers that left.
+    pub(super) fn follow(&self, backend: &impl Backend<Transport = RespTransport>, on_progress: &OnProgress) {
+        let Some(near) = &backend.shared().near else { return };
+        let (roster, transport) = (backend.roster(), backend.transport());
+        let mut trackers = self.0.lock();
+        trackers.retain(|member_id, tracker| {
+            let stays = roster.servers.iter().any(|server| server.member.member_id == *member_id);
+            tracker.is_stopped.store(!stays, Ordering::Relaxed);
+            stays
+        });
+        for Member { member_id, address, .. } in roster.servers.iter().map(|server| &server.member) {
+            if trackers.contains_key(member_id) {
+                continue;
+            }
+            let (keyspace, target) = (transport.keyspace().clone(), Arc::clone(near));
+            let on_push = move |push: List<'_>| apply_push(&target, &keyspace, push);
+            let Some(server) = transport.listener(address, Arc::new(on_push)) else { continue };
+            let tracker = Arc::<Tracker>::default();
+            let listener = Listener {
+                near: Arc::clone(near),
+                tracker: Arc::clone(&tracker),
+                keyspace: transport.keyspace().clone(),
+                server,
+                on_progress: Arc::clone(on_progress),
+            };
+            match begin(format!("cache-near-{}", member_id.id), move || listener.run()) {
+                Ok(_) => drop(trackers.insert(*member_id, tracker)),
+                Err(error) => log::warn!("changes are not heard of, so that little is kept near: {error}"),
+            }
+        }
+    }
+
+    /// The time up to which all invalidations of a server have arrived, or `None` if some may be missing.
+    pub(super) fn tracked_us(&self, member_id: MemberId) -> Option<u64> {
+        let tracked_us = self.0.lock().get(&member_id)?.tracked_us.load(Ordering::Acquire);
+        Some(tracked_us).filter(|&tracked_us| tracked_us > 0)
+    }
+
+    /// The lock that `fork` must hold.
+    pub(super) fn lock(&self) -> &RawLock {
+        raw(&self.0)
+    }
+
+    /// Forgets the parent's listener threads, in a forked child.
+    pub(super) fn in_child(&self) {
+        self.0.lock().clear();
+    }
+}
+
+/// One listener thread.
+struct Listener {
+    near: Arc<Near>,
+    tracker: Arc<Tracker>,
+    keyspace: Keyspace,
+    server: Server,
+    on_progress: OnProgress,
+}
+
+impl Listener {
+    fn run(&self) {
+        while !self.tracker.is_stopped.load(Ordering::Relaxed) {
+            let ended = self.enable_tracking().and_then(|connection| self.listen(&connection));
+            self.tracker.tracked_us.store(0, Ordering::Release);
+            if !(self.on_progress)() {
+                return;
+            }
+            let Err(ConnectionError::Refused(error)) = ended else {
+                std::thread::sleep(RETRY_PAUSE);
+                continue;
+            };
+            warn_once(&format!(
+                "{}: changes cannot be heard of, so little is kept near: {error}",
+                self.server.endpoint()
+            ));
+            std::thread::sleep(REFUSED_PAUSE);
+        }
+    }
+
+    /// Turns tracking on, and returns the handshake that identifies the connection.
+    fn enable_tracking(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
+        let mut commands = Commands::default();
+        commands.command(b"CLIENT", 5).argument(b"TRACKING").argument(b"ON").argument(b"BCAST");
+        commands.argument(b"PREFIX").argument(self.keyspace.prefix());
+        let connection = self.request(&commands)?;
+        // Entries read until now may have changed without an invalidation.
+        self.near.invalidate_all();
+        Ok(connection)
+    }
+
+    /// Receives invalidations until the connection is replaced, the server leaves or the cache is closed.
+    fn listen(&self, connection: &Arc<ServerInfo>) -> Result<(), ConnectionError> {
+        let mut ping = Commands::default();
+        ping.command(b"PING", 0);
+        let pause = self.near.settings().staleness / 8;
+        let pause = pause.clamp(Duration::from_millis(10), Duration::from_millis(250));
+        loop {
+            let sent_us = steady_now_us();
+            if !Arc::ptr_eq(&self.request(&ping)?, connection) {
+                return Ok(());
+            }
+            self.tracker.tracked_us.store(sent_us, Ordering::Release);
+            if !(self.on_progress)() || self.tracker.is_stopped.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            self.server.listen(Instant::now() + pause)?;
+        }
+    }
+
+    /// Sends a command, waits for its reply, and returns the handshake of the connection that carried it.
+    fn request(&self, commands: &Commands) -> Result<Arc<ServerInfo>, ConnectionError> {
+        let deadline = Instant::now() + self.near.settings().staleness / 2;
+        let sent = self.server.send(commands, deadline)?;
+        let (connection, mut refused) = (Arc::clone(sent.facts()), None);
+        self.server.receive(sent, deadline, &mut |_, reply| {
+            if let Reply::Error(error) = reply {
+                refused = Some(ServerError::of(error));
+            }
+        })?;
+        refused.map_or(Ok(connection), |error| Err(ConnectionError::Refused(Arc::new(error))))
+    }
+}
+
+/// Applies an `invalidate` push: a list of changed keys, or null after a flush.
+fn apply_push(near: &Near, keyspace: &Keyspace, mut push: List<'_>) {
+    if push.next().and_then(|kind| kind.bytes()) != Some(b"invalidate") {
+        return;
+    }
+    match push.next() {
+        Some(Reply::List(changed)) => {
+            let keys = changed.filter_map(|name| keyspace.key(name.bytes()?)).filter_map(|key| Key::new(key).ok());
+            keys.for_each(|key| near.invalidate(key));
+        }
+        _ => near.invalidate_all(),
+    }
+}

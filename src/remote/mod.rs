@@ -1,0 +1,33 @@
+//! The remote engine: a cache on Valkey or Redis servers.
+//!
+//! ```text
+//!   engine.rs, store.rs, asynchronous.rs    `Servers`: counters, events, background threads; sync and async methods
+//!   client/                                 the near cache, and the operations that are the same on every backend
+//!   backend/                                the `Backend` trait: where a key lives and how it is replicated
+//!     fleet/                                independent servers; the clients replicate
+//!   protocol/                               requests, records, key names, scripts, and the `Transport` trait
+//!     transport/                            RESP over sockets; the simulator has its own transports
+//! ```
+//!
+//! Every operation is written once, as an `async` function that needs no runtime. A thread runs it with `block_on`, an
+//! event loop with the `LocalExecutor`, and the simulator in virtual time. From `client/` down to `protocol/`, no code reads
+//! a clock, opens a socket or starts a thread.
+
+pub mod asynchronous;
+pub mod backend;
+mod background;
+pub mod client;
+pub mod connect;
+pub mod engine;
+mod events;
+pub mod executor;
+mod explain;
+pub mod fleet;
+mod invalidation;
+mod observe;
+pub mod protocol;
+pub mod restore;
+pub mod save;
+mod status;
+mod store;
+pub mod transport;

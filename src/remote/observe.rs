@@ -1,0 +1,123 @@
+//! Servers as what can be looked at: see [`Observe`]. What it shows is what this process knows; only gauges and explanations
+//! ask the servers for something.
+
+use std::time::Duration;
+
+use super::backend::Backend;
+use super::engine::Servers;
+use super::protocol::member::Part;
+use super::status::ServerStatus;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::observe::explained::Explanation;
+use crate::observe::recent::Recent;
+use crate::observe::services::Services;
+use crate::observe::{Observe, OnRing, RingReport};
+use crate::store::{ShouldContinue, Store, throttled};
+use crate::system::block_on::block_on;
+use crate::telemetry::counters::Call;
+use crate::telemetry::servers::ServerReport;
+use crate::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
+
+/// For those who ask often so many steps are walked on each server: it costs the same however many keys there are, and is exact
+/// for the first two thousand.
+const STEPS_A_LOOK: usize = 2;
+
+impl Servers {
+    fn count(&self, steps_max: usize, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
+        let Some(tally) = block_on(self.client.count_keys(steps_max, throttled(go_on)))? else { return Ok(None) };
+        let unseen_writes = self.status().iter().filter_map(|server| server.missed).sum();
+        let [keys, copies] = [tally.keys, tally.replicas].map(|count| count.round() as u64);
+        Ok(Some(Gauges { keys, copies, unseen_writes, ..Gauges::default() }))
+    }
+
+    fn report(&self, status: ServerStatus) -> NodeReport {
+        let (is_live, trouble, advice) = (status.is_up(), status.trouble(), status.advice());
+        let ServerStatus { id: node, address, state, health, memory, missed, .. } = status;
+        let health = health.as_ref();
+        let server = ServerReport {
+            address,
+            trouble,
+            advice,
+            round_trip: health.and_then(|health| health.round_trip).map(|time| time.as_secs_f64()),
+            missed,
+            breaker_open: health.is_some_and(|health| health.down.is_some()),
+            connections: health.map_or(0, |health| health.connections),
+        };
+        // One that is down says nothing of its memory.
+        let holds = memory.filter(|_| is_live).map_or_else(NodeStats::default, |memory| NodeStats {
+            bytes_used: memory.bytes_used,
+            bytes_max: memory.bytes_max,
+            ..NodeStats::default()
+        });
+        let activity = self.counters.activity(node, &NodeStats::default());
+        NodeReport { node, state: state.name(), is_live, holds, activity, server: Some(server) }
+    }
+}
+
+impl Observe for Servers {
+    fn is_up(&self) -> bool {
+        self.backend().roster().up().next().is_some()
+    }
+
+    /// What calls of this process did, by the server that was asked first.
+    fn statistics(&self) -> Statistics {
+        let nodes: Vec<_> = self.status().into_iter().map(|status| self.report(status)).collect();
+        let mut report = Statistics {
+            epoch: self.backend().roster().epoch.into(),
+            latency: Call::ALL.map(|call| self.counters.latency(call)),
+            fleet: Some(self.backend().shared().counts.report()),
+            ..Statistics::default()
+        };
+        for node in &nodes {
+            report.total.add(&node.activity);
+            report.holds.hold(&node.holds);
+        }
+        report.near = self.client.near().map(|near| near.report(self.backend().now_us()));
+        // No server was asked for these.
+        report.total.hits += report.near.map_or(0, |near| near.hits);
+        Statistics { nodes, ..report }
+    }
+
+    fn ring(&self) -> RingReport {
+        let roster = self.backend().roster();
+        let on_ring = roster.servers.iter().map(|server| OnRing {
+            id: server.id(),
+            state: server.state.name(),
+            leaving: server.member.part == Part::Leaves,
+            bytes_max: server.memory.as_ref().map_or(0, |memory| memory.bytes_max),
+            homes: 0,
+            owned: 0,
+            first: 0,
+        });
+        let (epoch, partitions, replicas) = (roster.epoch.into(), roster.partitions, roster.replicas);
+        let mut ring = RingReport { epoch, partitions, replicas, nodes: on_ring.collect() };
+        for partition in 0..partitions {
+            // No other server takes over for one that is down.
+            let owners = self.backend().owners_of(partition);
+            ring.count(owners.iter().copied(), &owners);
+        }
+        ring
+    }
+
+    fn explain(&self, key: Key<'_>) -> Result<Explanation, Error> {
+        self.explain(key)
+    }
+
+    fn gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
+        self.count(usize::MAX, go_on)
+    }
+
+    fn recent(&self) -> &Recent {
+        &self.recent
+    }
+
+    fn recent_gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
+        self.check_open()?;
+        self.recent.or_count(|| self.count(STEPS_A_LOOK, go_on))
+    }
+
+    fn services(&self) -> &Services {
+        &self.services
+    }
+}

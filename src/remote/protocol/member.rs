@@ -1,0 +1,88 @@
+//! How a client identifies a server, and how far it trusts that server's data.
+//! Used by the backends, the transport and the status reports.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::model::ids::{NODES_MAX, NodeId};
+
+/// Orders membership records: the record's number, then the digest of its text as a tie-breaker.
+pub type Rank = (u32, u32);
+
+/// Identifies one period of a server's membership. A server that leaves and joins again gets a new id, so hints and
+/// sync state from its earlier membership do not apply to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MemberId {
+    /// The server's number.
+    pub id: NodeId,
+    /// The number of the membership record that added the server.
+    pub since: u32,
+}
+
+impl fmt::Display for MemberId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.id, self.since)
+    }
+}
+
+impl FromStr for MemberId {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let (id, since) = text.split_once('.').ok_or(())?;
+        let member_id = Self { id: id.parse().map_err(|_| ())?, since: since.parse().map_err(|_| ())? };
+        if member_id.id < NODES_MAX { Ok(member_id) } else { Err(()) }
+    }
+}
+
+/// A member's role in a rebalance, during which there is a current ring and a next ring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// In both rings.
+    Stays,
+    /// Only in the next ring: keys are being copied to it.
+    Joins,
+    /// Only in the current ring: its keys are being copied to others.
+    Leaves,
+}
+
+/// One entry of the member list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// The member's id.
+    pub member_id: MemberId,
+    /// Its role in a rebalance.
+    pub part: Part,
+    /// Its share of the keys, relative to the other members' weights.
+    pub weight: u32,
+    /// Its URL, without credentials.
+    pub address: String,
+}
+
+/// How far a server's data can be trusted. Ordered from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    /// The last request got no reply.
+    Down,
+    /// No heartbeat has been answered on the current connection yet.
+    Unheard,
+    /// Needs a resync: it lost its data or may have older data. A miss there proves nothing, and a hit may be stale.
+    Cold,
+    /// Lagging: it missed writes that other replicas accepted.
+    Behind,
+    /// In sync.
+    Live,
+}
+
+impl State {
+    /// The name used in the Python API, in JSON and in metric labels.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Down => "down",
+            Self::Unheard => "unheard",
+            Self::Cold => "cold",
+            Self::Behind => "behind",
+            Self::Live => "live",
+        }
+    }
+}

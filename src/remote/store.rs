@@ -1,0 +1,204 @@
+//! The synchronous methods of `Servers`: the [`Store`] trait. Each runs its async form on the calling thread.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::asynchronous::VALUE_BYTES_MAX;
+use super::backend::{Backend, Repaired, WriteOptions};
+use super::engine::Servers;
+use crate::model::config::Quorum;
+use crate::model::dictionary::{Dictionary, DictionaryId, Library};
+use crate::model::error::Error;
+use crate::model::ids::NodeId;
+use crate::model::key::Key;
+use crate::model::lifetime::{Lifetime, Ttl};
+use crate::model::version::Timestamp;
+use crate::model::write::Write;
+use crate::store::{
+    Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce, throttled,
+};
+use crate::system::block_on::{block_on, block_on_while};
+use crate::telemetry::counters::Counters;
+use crate::telemetry::events::{Events, What};
+use crate::telemetry::stats::SyncReport;
+
+/// Values on servers use no compression dictionaries, because every process would need the same ones. Only a snapshot that is
+/// being restored has some.
+impl Library for Servers {
+    fn find(&self, id: DictionaryId) -> Option<Dictionary> {
+        self.snapshot_dictionaries.load().iter().find(|known| known.id() == id).cloned()
+    }
+
+    fn register(&self, _: &Dictionary) -> bool {
+        false
+    }
+
+    fn claim(&self) -> Option<Dictionary> {
+        None
+    }
+
+    fn unclaimed(&self) -> Vec<DictionaryId> {
+        Vec::new()
+    }
+
+    fn needed(&self, _: &[DictionaryId]) -> Vec<DictionaryId> {
+        Vec::new()
+    }
+
+    fn unpacked_bytes_max(&self) -> u64 {
+        VALUE_BYTES_MAX
+    }
+
+    fn forget(&self, _: &[DictionaryId]) -> Vec<DictionaryId> {
+        Vec::new()
+    }
+}
+
+impl Store for Servers {
+    fn read(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>, visit: Visit<'_>) -> Found {
+        block_on(self.get(key, promote, quorum, visit))
+    }
+
+    fn read_many(&self, keys: &[Key<'_>], quorum: Option<Quorum>, visit: VisitMany<'_>) -> Vec<Found> {
+        block_on(self.get_many(keys, quorum, visit))
+    }
+
+    fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
+        block_on(self.write_one(write, quorum))
+    }
+
+    fn write_many(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
+        block_on(self.write_all(writes, quorum))
+    }
+
+    fn remove_by_clock(&self, key: Key<'_>, stamp: Timestamp, quorum: Option<Quorum>) -> Result<Outcome, Error> {
+        let ended = block_on(self.client.remove_by_clock(key, quorum));
+        self.count_write(&Write::remove(key, stamp), ended)
+    }
+
+    fn newest_timestamp(&self, key: Key<'_>) -> Option<Timestamp> {
+        block_on(self.client.newest_timestamp(key))
+    }
+
+    fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason {
+        block_on(self.client.why_refused(key, tried, by_clock))
+    }
+
+    fn told(&self) -> &WarnOnce {
+        &self.warned
+    }
+
+    fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
+        block_on(self.set_ttl(key, ttl))
+    }
+
+    fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
+        block_on(self.ttl(key))
+    }
+
+    fn some_keys(&self, from: u64) -> Result<Option<(Vec<Keys>, u64)>, Error> {
+        // Duplicates are filtered within one scan, so the first call returns all keys.
+        self.check_open()?;
+        if from > 0 {
+            return Ok(None);
+        }
+        let mut all = Keys::default();
+        block_on(self.client.keys(async |live| {
+            live.iter().for_each(|(key, _)| all.push(key.bytes()));
+            Ok(())
+        }))?;
+        Ok(Some((vec![all], 1)))
+    }
+
+    fn count_keys(&self, go_on: ShouldContinue<'_>) -> Result<Option<usize>, Error> {
+        let (mut count, mut goes_on) = (0, true);
+        let counted = block_on(self.client.keys(async |live| {
+            count += live.len();
+            goes_on = go_on();
+            if goes_on { Ok(()) } else { Err(Error::Closed) }
+        }));
+        if goes_on { counted.map(|()| Some(count)) } else { Ok(None) }
+    }
+
+    fn clear(&self) -> Result<(), Error> {
+        block_on(self.client.clear())
+    }
+
+    fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared {
+        let mut cleared = Cleared::NOTHING;
+        let ended = block_on(self.client.keys(async |live| {
+            cleared.is_over = go_on();
+            if !cleared.is_over {
+                return Err(Error::Closed);
+            }
+            let removes: Vec<_> = live.iter().map(|(key, _)| Write::remove(*key, timestamp)).collect();
+            for (write, ended) in removes.iter().zip(self.client.write_many(&removes, &WriteOptions::default()).await?)
+            {
+                let outcome = self.count_write(write, ended)?;
+                cleared.removed += usize::from(outcome.newest && outcome.was_live);
+                if !outcome.newest && cleared.of_other_unit.is_none() {
+                    cleared.of_other_unit = Some(write.key.bytes().into());
+                }
+            }
+            Ok(())
+        }));
+        if cleared.is_over {
+            cleared.error = ended.err();
+        }
+        cleared
+    }
+
+    fn sync(&self, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error> {
+        let began = Instant::now();
+        // The caller ignores the result of a cancelled sync.
+        let repaired =
+            block_on_while(self.client.sync(), throttled(go_on)).unwrap_or_else(|| Ok(Repaired::default()))?;
+        self.events.tell(|| What::SyncFinished { items: repaired.hints, converged: repaired.complete });
+        Ok(SyncReport {
+            rounds: 1,
+            items: repaired.hints,
+            bytes: 0,
+            converged: repaired.complete,
+            seconds: began.elapsed().as_secs_f64(),
+        })
+    }
+
+    fn check_fits(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {
+        self.check_size(key, value_bytes)
+    }
+
+    fn lifetime(&self, ttl: Ttl) -> Lifetime {
+        self.lifetime_from_now(ttl)
+    }
+
+    fn now(&self) -> Timestamp {
+        self.backend().stamp()
+    }
+
+    fn replicas(&self) -> u8 {
+        self.backend().replicas()
+    }
+
+    fn first_owner(&self, key: Key<'_>) -> NodeId {
+        self.backend().first_owner(key)
+    }
+
+    fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    fn events(&self) -> &Arc<Events> {
+        &self.events
+    }
+
+    fn close(&self) {
+        self.backend().shared().close();
+        self.events.close();
+        drop(self.background.lock().take());
+        self.services.end();
+    }
+
+    fn is_closed(&self) -> bool {
+        self.backend().shared().is_closed()
+    }
+}

@@ -1,0 +1,94 @@
+//! The retry after clock skew. Used by every put that takes its timestamp from the cache's clock: sync and async, single and
+//! bulk, conditional or not, and in the simulator.
+//!
+//! A put can lose to an earlier write whose clock ran ahead. Finding out why it lost advances the local clock past that write,
+//! so the put is repeated with a new timestamp.
+
+use super::{Outcome, RejectReason, TRIES_MAX};
+use crate::model::version::Timestamp;
+use crate::model::write::Condition;
+
+/// One try of a write.
+#[derive(Clone, Copy, Debug)]
+pub struct Attempt {
+    /// The timestamp that was used.
+    pub timestamp: Timestamp,
+    /// The cache's clock made the timestamp. A user's timestamp is never replaced.
+    pub by_clock: bool,
+    /// The result.
+    pub outcome: Outcome,
+}
+
+/// The last try of a write, and why it was rejected. There is no reason if it was applied or if its condition failed.
+pub type Written = (Attempt, Option<RejectReason>);
+
+/// Repeats a put that lost only to clock skew, at most [`TRIES_MAX`] times.
+///
+/// `why_rejected` looks up what a rejected attempt lost to. `write_again` writes with a new timestamp. Synchronous callers
+/// return ready futures from both.
+///
+/// # Errors
+/// The first error of either function.
+pub async fn retry_after_skew<E, Why, Again>(
+    mut attempt: Attempt,
+    condition: Condition,
+    mut why_rejected: impl FnMut(Attempt) -> Why,
+    mut write_again: impl FnMut() -> Again,
+) -> Result<Written, E>
+where
+    Why: Future<Output = Result<RejectReason, E>>,
+    Again: Future<Output = Result<Attempt, E>>,
+{
+    let mut retries = 0;
+    // A condition that met a value has failed, whatever the clocks say. A tombstone from a fast clock is not a value.
+    while !(attempt.outcome.newest || condition.is_condition() && attempt.outcome.was_live) {
+        let reason = why_rejected(attempt).await?;
+        if !attempt.by_clock || !matches!(reason, RejectReason::ByClockAhead(_)) || retries == TRIES_MAX {
+            return Ok((attempt, Some(reason)));
+        }
+        (attempt, retries) = (write_again().await?, retries + 1);
+    }
+    Ok((attempt, None))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::system::block_on::block_on;
+
+    const SKEW: RejectReason = RejectReason::ByClockAhead(Duration::from_secs(1));
+
+    /// Runs a put that is rejected `rejections` times for `reason`. Returns the number of retries and the final reason.
+    fn run(by_clock: bool, condition: Condition, reason: RejectReason, rejections: u32) -> (u32, Option<RejectReason>) {
+        let attempt = |number: u32| Attempt {
+            timestamp: Timestamp::default(),
+            by_clock,
+            outcome: Outcome { newest: number >= rejections, was_live: true, reached: 0 },
+        };
+        let mut retries = 0;
+        let again = || {
+            retries += 1;
+            ready(Ok::<_, ()>(attempt(retries)))
+        };
+        let (_, reason) =
+            block_on(retry_after_skew(attempt(0), condition, |_| ready(Ok(reason)), again)).expect("no error");
+        (retries, reason)
+    }
+
+    #[test]
+    fn put_is_retried_until_it_wins_or_the_tries_run_out() {
+        assert_eq!(run(true, Condition::Always, SKEW, 0), (0, None));
+        assert_eq!(run(true, Condition::Always, SKEW, 2), (2, None));
+        assert_eq!(run(true, Condition::Always, SKEW, 100), (TRIES_MAX, Some(SKEW)));
+    }
+
+    #[test]
+    fn put_is_not_retried_with_a_users_timestamp_another_reason_or_a_failed_condition() {
+        assert_eq!(run(false, Condition::Always, SKEW, 1), (0, Some(SKEW)));
+        assert_eq!(run(true, Condition::Always, RejectReason::Older, 1), (0, Some(RejectReason::Older)));
+        assert_eq!(run(true, Condition::IfAbsent, SKEW, 1), (0, None));
+    }
+}
