@@ -1,8 +1,7 @@
-# The documentation site: `make docs` builds it into target/site. Nothing is asked of a network, neither then nor by whoever
-# reads it; it works from a folder, too.
+# The documentation site. `make docs` builds it into target/site. Building and reading it need no network.
 
 site_name: distributed-consistent-cache
-site_description: A bounded cache for Python in which the newest write wins, in the process or on Valkey and Redis servers
+site_description: "A Python cache with a Rust core, in-process or on Redis and Valkey: memoization, client-side caching, invalidation and replication"
 docs_dir: docs
 site_dir: target/site
 strict: true
@@ -14,62 +13,59 @@ validation:
 not_in_nav: |
   /source/
 nav:
-  - Start: index.md
-  - Tutorial: tutorial.md
-  - How-to guides:
-      - how-to/copies.md
-      - how-to/size.md
-      - how-to/grow.md
-      - how-to/valkey.md
-      - how-to/secure.md
-      - how-to/debug-a-miss.md
-      - how-to/test.md
-      - how-to/migrate.md
-      - Frameworks:
-          - django.md
-          - flask.md
-          - fastapi.md
-          - celery.md
-          - dogpile.md
-          - requests-cache.md
-          - applications.md
-  - Reference:
-      - The package:
-          - reference/index.md
-          - reference/cache.md
-          - reference/async-cache.md
-          - reference/parts.md
-          - reference/reports.md
-          - reference/errors.md
-          - reference/testing.md
-          - reference/frameworks.md
-      - computing.md
-      - values.md
+  - Start:
+      - Overview: index.md
+      - tutorial.md
+      - migrate.md
+      - comparison.md
+      - promises.md
+      - performance.md
+      - compatibility.md
+      - source/CHANGELOG.md
+  - Usage:
+      - memoize.md
+      - invalidation.md
       - timestamps.md
+      - counters.md
+      - values.md
       - asyncio.md
-      - local.md
-      - fleet.md
-      - nodes.md
       - snapshots.md
+      - unit-tests.md
+  - Frameworks:
+      - frameworks.md
+      - django.md
+      - flask.md
+      - fastapi.md
+      - celery.md
+      - dogpile.md
+      - requests-cache.md
+  - Operations:
+      - deployment.md
+      - nodes.md
+      - local.md
+      - servers.md
+      - fleet.md
+      - near-cache.md
+      - memory.md
       - signing.md
       - monitoring.md
-      - compatibility.md
-      - building.md
-      - source/CHANGELOG.md
-  - Explanations:
-      - explanations/versions.md
-      - explanations/convergence.md
-      - explanations/near-cache.md
-      - explanations/no-shared-memory.md
-      - promises.md
-      - memory.md
-      - performance.md
+      - troubleshooting.md
+  - Reference:
+      - reference/index.md
+      - reference/cache.md
+      - reference/async-cache.md
+      - reference/parts.md
+      - reference/reports.md
+      - reference/errors.md
+      - reference/testing.md
+      - reference/frameworks.md
+      - glossary.md
+  - Internals:
+      - testing.md
       - reliability.md
       - fleet-rules.md
-      - simulator.md
-      - glossary.md
-      - The map of the source: source/src/README.md
-  - Comparison: comparison.md
+      - building.md
+      - Source map: source/src/README.md
 theme:
   name: material
   font: false
@@ -84,7 +80,7 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 extra:
   generator: false
-  # What a search needs where the page is opened as a file; the theme would take it from a network.
+  # Search needs this on file:// pages. The theme would otherwise load it from a CDN.
   polyfills: [assets/iframe-worker.js]
 extra_css: [assets/site.css]
 plugins:

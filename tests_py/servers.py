@@ -29,7 +29,7 @@ class Server:
     """One that runs until `kill`, or until this process ends."""
 
     def __init__(self, *options: str) -> None:
-        """With these options, or as `docs/fleet.md` advises."""
+        """With these options, or as `docs/servers.md` advises."""
         self.folder = tempfile.TemporaryDirectory(prefix="dcc-", ignore_cleanup_errors=True)
         self.socket = f"{self.folder.name}/socket"
         self.options = options

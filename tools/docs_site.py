@@ -1,8 +1,6 @@
-"""A hook of mkdocs: pages link to files of the repository, as GitHub shows them, and a site has only those of docs/.
+"""An mkdocs hook that makes links to repository files outside docs/ work on the site.
 
-docs/promises.md -> ../tests_py/contract/test_bulk.py    a page of the site that shows this file, below source/
-docs/fleet.md    -> ../README.md                         the same, with its own links
-docs/fleet.md    -> ../tests_py/contract                 a folder: its name, and no link
+A link to a source file or a Markdown file leads to a generated page under source/. A link to a folder becomes text.
 """
 
 import os
@@ -18,7 +16,7 @@ from mkdocs.structure.pages import Page
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 
-# Code comes first, so that what looks like a link in it stays as it is.
+# Code matches first, so that link syntax inside code is left unchanged.
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|`[^`\n]*`|\[([^]]*)]\(([^)\s]+)\)", re.MULTILINE | re.DOTALL)
 
 SHOWN = """# {name}
@@ -38,12 +36,12 @@ def address(file: Path) -> str:
 
 
 def leads_to(target: str, page: Path) -> Path:
-    """What a link of a page names."""
+    """The file that a link on a page points to."""
     return Path(os.path.normpath(page.parent / target.partition("#")[0]))
 
 
 def linked(page: Path) -> Iterator[Path]:
-    """The files outside of docs/ to which a page leads."""
+    """The files outside docs/ that a page links to."""
     for link in CODE_OR_LINK.finditer(page.read_text(encoding="utf-8")):
         if link[2] and "://" not in link[2]:
             file = leads_to(link[2], page)
@@ -52,10 +50,10 @@ def linked(page: Path) -> Iterator[Path]:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add a page for each file outside of docs/ that a page leads to."""
+    """Add a page for each file outside docs/ that a page links to."""
     pages = [Path(file.abs_src_path) for file in files.documentation_pages() if file.abs_src_path]
     seen = set(pages)
-    for page in pages:  # it grows meanwhile
+    for page in pages:  # the loop appends to the list
         for file in linked(page) if page.suffix == ".md" else ():
             if file in seen:
                 continue
@@ -70,14 +68,14 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
-    """Have links lead to pages of the site. Those to folders, and to names of Rust, are text."""
+    """Point links at site pages. Links to folders and Rust items become plain text."""
     here = page.file.src_uri
     if here.startswith("source/") and not page.ancestors:
-        # It is in no menu, and so in no search.
+        # Pages outside the navigation are left out of the search.
         page.meta["search"] = {"exclude": True}
     file = ROOT / here.removeprefix("source/") if here.startswith("source/") else DOCS / here
 
-    def mended(link: re.Match[str]) -> str:
+    def rewritten(link: re.Match[str]) -> str:
         text, target = link[1], link[2]
         if not target or "://" in target or target.startswith("#"):
             return link[0]
@@ -87,4 +85,4 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
         _, sign, anchor = target.partition("#")
         return f"[{text}]({relpath(address(there), dirname(here) or '.')}{sign}{anchor})"
 
-    return CODE_OR_LINK.sub(mended, markdown) if file.suffix == ".md" else markdown
+    return CODE_OR_LINK.sub(rewritten, markdown) if file.suffix == ".md" else markdown

@@ -1,9 +1,9 @@
-"""An extension of griffe: the types of the native module, as the reference of the site shows them.
+"""A griffe extension that prepares the native module's stubs for the API reference.
 
-@overload def get(..)            ->   one `get`, as the first of them has it
+@overload def get(..)            ->   one `get`, with the first overload's signature
 def __new__(cls, nodes: _Int)    ->   the signature of the class:  Cache(nodes: Int)
-ttl: seconds that it lives       ->   `ttl`: seconds that it lives
->>> cache.get("user:1")          ->   a block of code; and so a drawing, as this is one
+ttl: seconds until expiry        ->   `ttl`: seconds until expiry
+>>> cache.get("user:1")          ->   a code block; so does a diagram like this one
 """
 
 import re
@@ -13,10 +13,10 @@ from griffe import Class, Expr, ExprName, Extension, Function, Module, Object
 
 
 class Types(Extension):
-    """What is private in the types has a name that readers can look up: `_Seconds` is Seconds."""
+    """Shows private aliases under their documented names: `_Seconds` becomes Seconds."""
 
     def on_class_members(self, *, cls: Class, **_: Any) -> None:
-        """Have a member for each method, in the order of the source."""
+        """Keep one member per method, in source order."""
         members = {name: overloads[0] for name, overloads in cls.overloads.items() if overloads} | cls.members
         if "__new__" in members:
             members["__init__"] = members.pop("__new__")
@@ -24,12 +24,12 @@ class Types(Extension):
         cls.members = dict(sorted(members.items(), key=lambda member: member[1].lineno or 0))
 
     def on_package(self, *, pkg: Module, **_: Any) -> None:
-        """Go through all that was read."""
-        mend(pkg)
+        """Process the loaded package."""
+        prepare(pkg)
 
 
-def mend(subject: Object) -> None:
-    """Mend the text and the types of an object, and of all that is in it."""
+def prepare(subject: Object) -> None:
+    """Rewrite the docstring and annotations of an object and its members."""
     made = subject.members.get("__init__", subject)
     parameters = list(made.parameters) if isinstance(made, Function) else []
     if isinstance(subject, Function):
@@ -43,11 +43,11 @@ def mend(subject: Object) -> None:
         subject.docstring.value = "\n\n".join(markdown(paragraph, names) for paragraph in paragraphs)
     for member in subject.members.values():
         if not member.is_alias:
-            mend(member)
+            prepare(member)
 
 
 def markdown(paragraph: str, names: str) -> str:
-    """A paragraph of a docstring, with the arguments of these names marked."""
+    """A paragraph of a docstring, with these argument names formatted as code."""
     if paragraph.startswith(">>>"):
         return f"```pycon\n{paragraph}\n```"
     if re.search(r"\S {2,}\S", paragraph):

@@ -1,41 +1,77 @@
-"""What the how-to pages have beside Python that runs: a server's configuration, and a file of tests."""
+"""Examples that need more than `exec`: a pytest file, shell commands, Django settings and a FastAPI app."""
 
+import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import outside
 import servers
-from distributed_consistent_cache import Cache
-
-PAGES = Path(__file__).parents[2] / "docs" / "how-to"
+from face.manual import block, commands, dccache
 
 
-def block(page: str, language: str) -> str:
-    """The first block of a page in this language."""
-    text = (PAGES / page).read_text(encoding="utf-8")
-    return text.partition(f"```{language}\n")[2].partition("```")[0]
-
-
-@outside.needs("server")
-def test_a_server_with_the_configuration_of_the_page_needs_no_advice_and_lets_in_its_user_alone(tmp_path: Path) -> None:
-    configuration = tmp_path / "valkey.conf"
-    configuration.write_text(block("valkey.md", "text").replace("port 6379", "port 0"), encoding="utf-8")
-    server = servers.Server("--include", str(configuration))
-    with Cache.connect(server.url.replace("unix://", "unix://app:change-me@"), prefix="shop:") as cache:
-        assert cache.put("key", 1, 1)
-        assert cache.sync().converged
-        (status,) = cache.servers()
-        assert (status.bytes_max, status.policy, status.advice) == (4 << 30, "allkeys-lru", [])
-    with pytest.raises(RuntimeError, match="NOAUTH"):
-        server.ask("GET", "shop:key")
+@pytest.fixture
+def url() -> Iterator[str]:
+    server = servers.Server()
+    yield server.url
     server.kill()
 
 
-def test_the_test_file_of_the_page_passes(tmp_path: Path) -> None:
-    (tmp_path / "test_rates.py").write_text(block("test.md", "python"), encoding="utf-8")
-    run = [sys.executable, "-m", "pytest", "-q", "-W", "error", str(tmp_path)]
-    done = subprocess.run(run, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
+def run(source: str, environment: dict[str, str]) -> None:
+    command = [sys.executable, "-c", source]
+    done = subprocess.run(
+        command, env=os.environ | environment, capture_output=True, text=True, timeout=100, check=False
+    )
+    assert done.returncode == 0, done.stderr
+
+
+def test_the_example_pytest_file_passes(tmp_path: Path) -> None:
+    (tmp_path / "test_rates.py").write_text(block("unit-tests", "python"), encoding="utf-8")
+    command = [sys.executable, "-m", "pytest", "-q", "-W", "error", str(tmp_path)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, "2 passed" in done.stdout) == (0, True), done.stdout
+
+
+@pytest.mark.parametrize("name", [pytest.param("local", marks=outside.needs("server")), "testing"])
+def test_the_documented_commands_succeed(name: str, tmp_path: Path) -> None:
+    calls = commands(name, "dccache")
+    assert calls
+    # Every command runs before the comparison, so that `local stop` is reached.
+    assert [dccache(call, {"TMPDIR": str(tmp_path)}) for call in calls] == [(0, "")] * len(calls)
+
+
+USE_DJANGO = """
+from django.conf import settings
+settings.configure(SECRET_KEY="of tests", CACHES=CACHES)
+from django.core.cache import cache
+cache.set("a", 1)
+assert (cache.incr("a"), cache.get("a"), cache.delete("a"), cache.get("a")) == (2, 2, True, None)
+assert not cache.failures
+"""
+
+
+@outside.needs("server")
+@pytest.mark.parametrize("name", ["django", "migrate"])
+def test_the_django_settings_work(name: str, url: str) -> None:
+    settings = block(name, "python")
+    assert '"LOCATION": "redis://localhost:6379"' in settings
+    run(settings.replace("redis://localhost:6379", url) + USE_DJANGO, {})
+
+
+USE_FASTAPI = """
+from fastapi.testclient import TestClient
+with TestClient(app) as client:
+    assert client.get("/products/7").json() == {"price": 12}
+    prices[7] = 13
+    assert client.get("/products/7").json() == {"price": 12}
+    assert client.put("/products/7?new_price=14").is_success
+    assert client.get("/products/7").json() == {"price": 14}
+"""
+
+
+@outside.needs("server")
+def test_the_fastapi_app_caches_and_invalidates(url: str) -> None:
+    run(block("fastapi", "python") + USE_FASTAPI, {"REDIS_URL": url, "CACHE_KEY": "a secret of 16 to 64 bytes"})

@@ -1,4 +1,4 @@
-"""The tables of docs/how-to/migrate.md are true: a call of another cache and the one that takes its place do the same.
+"""The tables of docs/migrate.md are true: a call of another cache and the one that takes its place do the same.
 
 | `cache.pop("a")` | `cache.pop("a")[0]` |    each is run on its own cache: both return the same, and leave the same
 | `@cached(..)`    | `@cache.memoize(..)` |    each is put on a function `square`, which then is called twice
@@ -20,7 +20,7 @@ import outside
 import servers
 from distributed_consistent_cache import Cache
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "migrate.md"
+PAGE = Path(__file__).parents[2] / "docs" / "migrate.md"
 ROW = re.compile(r"^\| `(.+)` \| `(.+)` \|$", re.MULTILINE)
 
 

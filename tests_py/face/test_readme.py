@@ -4,6 +4,7 @@ to what is there."""
 import ast
 import re
 import textwrap
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,6 +12,7 @@ import pytest
 
 import outside
 import servers
+from distributed_consistent_cache import Cache
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
@@ -80,7 +82,8 @@ def run(block: Block, namespace: dict[str, Any]) -> int:
 
     # Line numbers as in the page, so that a traceback leads there.
     ast.increment_lineno(module, block.line - 1)
-    exec(compile(module, block.page, "exec"), namespace | {"__compare": compare})
+    namespace["__compare"] = compare
+    exec(compile(module, block.page, "exec"), namespace)
     assert len(kept) == len(comparing.promises), "an example was not reached"
     return len(kept)
 
@@ -88,8 +91,12 @@ def run(block: Block, namespace: dict[str, Any]) -> int:
 BLOCKS = [block for page in PAGES for block in python_blocks(page.read_text(encoding="utf-8"), page)]
 
 
+# How an example names a server. The test replaces each name with a server that it started.
+SERVER = re.compile(r"(?:valkey|redis)s?://[\w.:-]+|REDIS_URL")
+
+
 def example(block: Block) -> Any:
-    is_on_servers = any(word in block.source for word in ("valkey://", "Cache.local(", '"local:'))
+    is_on_servers = SERVER.search(block.source) or any(word in block.source for word in ("Cache.local(", '"local:'))
     marks = [outside.needs("server")] if is_on_servers else []
     return pytest.param(block, id=f"{name_of(block.page)}:{block.line}", marks=marks)
 
@@ -99,17 +106,34 @@ def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: py
     monkeypatch.chdir(tmp_path)
     # A cache that all processes of the host share is this example's alone.
     source = block.source.replace("local:shop", f"local:{tmp_path}").replace('local("shop"', f'local("{tmp_path}"')
-    if "valkey://" in source:
-        # The servers that it names are those of the tests.
-        for number, server in enumerate(servers.three(), 1):
-            source = source.replace(f"valkey://10.0.0.{number}", server.url)
-    run(block._replace(source=source), {"__name__": "__main__"})
+    monkeypatch.setenv("CACHE_KEY", "a secret of 16 to 64 bytes")
+    with ExitStack() as stack:
+        urls = {}
+        for name in set(SERVER.findall(source)):
+            server = servers.Server()
+            stack.callback(server.kill)
+            urls[name] = server.url
+        if "REDIS_URL" in urls:
+            monkeypatch.setenv("REDIS_URL", urls.pop("REDIS_URL"))
+        source = SERVER.sub(lambda name: urls.get(name[0], name[0]), source)
+        namespace = {"__name__": "__main__"}
+        stack.callback(close_caches, namespace)
+        run(block._replace(source=source), namespace)
 
 
-LOOK_UP = [ROOT / "docs" / f"{name}.md" for name in ("nodes", "signing", "snapshots", "timestamps", "values")]
+def close_caches(namespace: dict[str, Any]) -> None:
+    for value in namespace.values():
+        if isinstance(value, Cache):
+            value.close()
 
 
-@pytest.mark.parametrize("page", [README, *LOOK_UP, *sorted((ROOT / "docs" / "how-to").glob("*.md"))], ids=name_of)
+GUIDES = (
+    "asyncio", "counters", "deployment", "fleet", "invalidation", "local", "memoize", "memory", "migrate", "monitoring",
+    "near-cache", "nodes", "servers", "signing", "snapshots", "timestamps", "troubleshooting", "unit-tests", "values",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize("page", [README, *(ROOT / "docs" / f"{name}.md" for name in GUIDES)], ids=name_of)
 def test_a_page_for_users_has_examples(page: Path) -> None:
     assert any(block.page == page for block in BLOCKS)
 

@@ -102,8 +102,8 @@ def test_a_search_without_a_network_finds_a_word(site: Path, phone: Any) -> None
     phone.goto((site / "index.html").as_uri())
     phone.locator("label.md-header__button[for=__search]").click()
     phone.locator(".md-search__input").press_sequentially("tombstone")
-    phone.locator(".md-search-result__link", has_text="How versions win").first.click()
-    phone.wait_for_url("**/explanations/versions.html*")
+    phone.locator(".md-search-result__link", has_text="Timestamps and TTL").first.click()
+    phone.wait_for_url("**/timestamps.html*")
 
 
 def test_the_reference_has_every_public_name(site: Path) -> None:
@@ -113,6 +113,18 @@ def test_the_reference_has_every_public_name(site: Path) -> None:
     # A name for a type, which the first page of the reference explains.
     there |= {"Quorum", "__version__"}
     assert {*package.__all__, *simulation.__all__, *testing.__all__, *verbs} <= there
+
+
+@pytest.mark.parametrize(("name", "last"), [("reliability", 18), ("fleet-rules", 22)])
+def test_every_rule_number_is_a_heading(site: Path, name: str, last: int) -> None:
+    numbers = re.findall(r"<h3[^>]*>Rule (\d+):", (site / f"{name}.html").read_text(encoding="utf-8"))
+    assert len(numbers) >= last
+    assert numbers == [str(number) for number in range(1, len(numbers) + 1)]
+
+
+@pytest.mark.parametrize("name", PAGES, ids=str)
+def test_no_table_row_is_rendered_as_text(site: Path, name: Path) -> None:
+    assert "<p>|" not in (site / name).read_text(encoding="utf-8")
 
 
 def test_a_link_to_a_file_of_the_repository_shows_it(site: Path) -> None:
