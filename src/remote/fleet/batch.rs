@@ -1,73 +1,80 @@
+//! Request batching: groups the requests for many keys into one message per server, and sends all messages
+//! concurrently.
+//!
 //! ```text
-//!   key 1 of servers 4, 0  ┐      message to 4: key 1          ┐      (4, key 1, answer)
-//!   key 2 of servers 0, 6  ┘  ->  message to 0: key 1, key 2   ┘  ->  (0, key 1, answer), (0, key 2, answer) ..
+//!   key 1 on servers 4, 0  ┐      message to 4: key 1          ┐      (4, key 1, response)
+//!   key 2 on servers 0, 6  ┘  ->  message to 0: key 1, key 2   ┘  ->  (0, key 1, response), (0, key 2, response) ..
 //!                                 message to 6: key 2
 //! ```
-//! One round of a conversation: whatever it is about, each server gets one message, all at once.
 
 use super::Fleet;
 use crate::model::ids::NodeId;
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::request::{Request, Response, ServerBatch, Transport};
 
-/// What is to be asked in one round.
+/// The requests of one round trip, grouped by server.
 #[derive(Default)]
 pub(super) struct FanOut<'a> {
     batches: Vec<ServerBatch<'a>>,
-    /// What each ask of each message is about.
-    about: Vec<Vec<usize>>,
+    /// The caller's index for each request of each batch.
+    indexes: Vec<Vec<usize>>,
 }
 
-/// What a server told about one thing.
+/// One server's response to one request.
 pub(super) struct ReplicaReply {
     pub(super) from: NodeId,
-    /// The number that the ask had.
-    pub(super) about: usize,
-    /// What the server's word is worth.
+    /// The index that was passed to [`FanOut::add`].
+    pub(super) index: usize,
+    /// The server's state on the connection that carried the response.
     pub(super) state: State,
-    /// Nothing when none came.
-    pub(super) answer: Option<Response>,
+    /// `None` if the server did not respond.
+    pub(super) response: Option<Response>,
 }
 
 impl<'a> FanOut<'a> {
-    /// Asks a server about the thing with this number.
-    pub(super) fn add(&mut self, server: NodeId, about: usize, ask: Request<'a>) {
-        let place = self.batches.iter().position(|batch| batch.server == server);
-        if let Some(place) = place {
-            self.batches[place].requests.push(ask);
-            self.about[place].push(about);
+    /// Queues a request. `index` comes back in its [`ReplicaReply`].
+    pub(super) fn add(&mut self, server: NodeId, index: usize, request: Request<'a>) {
+        let position = self.batches.iter().position(|batch| batch.server == server);
+        if let Some(position) = position {
+            self.batches[position].requests.push(request);
+            self.indexes[position].push(index);
         } else {
-            self.batches.push(ServerBatch::new(server, vec![ask]));
-            self.about.push(vec![about]);
+            self.batches.push(ServerBatch::new(server, vec![request]));
+            self.indexes.push(vec![index]);
         }
     }
 
-    /// Whether nobody is asked anything.
+    /// Whether no request is queued.
     pub(super) const fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Carries a round, and remembers who did not answer.
+    /// Sends all batches and returns one reply per request. Marks servers that did not respond as down.
     pub(super) async fn execute<'a>(&'a self, fan_out: FanOut<'a>) -> Vec<ReplicaReply> {
-        let FanOut { batches, about } = fan_out;
+        let FanOut { batches, indexes } = fan_out;
         let batches = self.transport.execute(batches).await;
-        let mut told = Vec::with_capacity(batches.len());
-        for (ServerBatch { server: from, requests, heard }, about) in batches.into_iter().zip(about) {
-            // An answer is missing: nobody knows which.
-            let heard = heard.ok().filter(|heard| heard.responses.len() == requests.len());
-            self.learn(from, heard.as_ref());
+        let mut replies = Vec::with_capacity(batches.len());
+        for (ServerBatch { server: from, requests, heard: reply }, indexes) in batches.into_iter().zip(indexes) {
+            // If a response is missing, the others cannot be matched to their requests.
+            let reply = reply.ok().filter(|reply| reply.responses.len() == requests.len());
+            self.note_reply(from, reply.as_ref());
             let view = self.view();
-            let state = heard.as_ref().map_or(State::Down, |heard| view.state_on(from, heard.link));
-            let responses = heard.map(|heard| heard.responses).unwrap_or_default();
-            let mut responses = responses.into_iter().map(|answer| view.after_clear(answer));
-            told.extend(about.into_iter().map(|about| ReplicaReply { from, about, state, answer: responses.next() }));
+            let state = reply.as_ref().map_or(State::Down, |reply| view.state_on(from, reply.link));
+            let responses = reply.map(|reply| reply.responses).unwrap_or_default();
+            let mut responses = responses.into_iter().map(|response| view.after_clear(response));
+            replies.extend(indexes.into_iter().map(|index| ReplicaReply {
+                from,
+                index,
+                state,
+                response: responses.next(),
+            }));
         }
-        told
+        replies
     }
 
-    /// Has all these done, and waits for nobody.
+    /// Sends all batches without waiting for responses.
     pub(super) fn send_no_reply(&self, fan_out: FanOut<'_>) {
         if !fan_out.is_empty() {
             self.transport.send_no_reply(fan_out.batches);

@@ -1,11 +1,12 @@
-//! ```text
-//!   all servers that answer say: it is your turn  ->  the next ring document, on most of them  ->  the turn is over
-//!   add, remove  ->  a document with two rings  ->  repair hands the keys over  ->  the one with the new ring alone
-//! ```
-//! Changes of who the servers are.
+//! Membership changes: adding and removing servers.
 //!
-//! Promise: nobody goes by a document that another one of its number wins over: documents are made one after the other, by
-//! whoever has the turn on every server that answers, and on most of those that stay.
+//! ```text
+//!   take the change lease on all servers  ->  store the next record on a majority  ->  release the lease
+//!   add, remove  ->  a record with two rings  ->  repair moves the keys  ->  a record with only the new ring
+//! ```
+//!
+//! Invariant: no client uses a record that loses to another one with the same number. Records are created one at a
+//! time, by the client that holds the lease on every responding server and on a majority of those that stay.
 
 use std::sync::Arc;
 
@@ -19,17 +20,18 @@ use crate::remote::backend::Backend;
 use crate::remote::protocol::member::{Part, State};
 use crate::remote::protocol::request::{LeaseKind, Request, Response, Transport};
 
-/// A change that is not its turn is tried again so often, after a pause that grows.
+/// How often a change is tried if it gets no lease or no majority. The pause grows with each try.
 const TRIES_MAX: u64 = 12;
 const PAUSE_MS: u64 = 50;
-/// For so long it is the turn of one that died in the middle of it. What it takes is some messages.
-const TURN_MS: u64 = 3_000;
+/// How long a client that dies during a change blocks others. A change takes only a few round trips.
+const CHANGE_LEASE_MS: u64 = 3_000;
 
 impl<T: Transport> Fleet<T> {
-    /// A server joins. Keys are handed to it in the background, or by [`Backend::sync`].
+    /// Adds a server. Keys are rebalanced in the background, or by [`Backend::sync`].
     ///
     /// # Errors
-    /// [`Error::Invalid`] for no address, and [`Error::Quorum`] when too few servers heard of it; then it may still happen.
+    /// [`Error::Invalid`] for an invalid address. [`Error::Quorum`] if too few servers stored the change; it may still
+    /// take effect.
     pub async fn add_server(&self, address: &str, weight: u32) -> Result<(), Error> {
         let is_done = |topology: &Topology| {
             topology.members.iter().any(|member| member.address == address && member.part != Part::Leaves)
@@ -37,10 +39,11 @@ impl<T: Transport> Fleet<T> {
         self.change(is_done, |topology| topology.with(address, weight)).await
     }
 
-    /// A server leaves, also one that is gone. What it has is handed over in the background, or by [`Backend::sync`].
+    /// Removes a server, even one that is down. Keys are rebalanced in the background, or by [`Backend::sync`].
     ///
     /// # Errors
-    /// [`Error::NoSuchNode`], [`Error::Invalid`] for the last one, and [`Error::Quorum`] as for [`Fleet::add_server`].
+    /// [`Error::NoSuchNode`], [`Error::Invalid`] for the last server, and [`Error::Quorum`] as for
+    /// [`Fleet::add_server`].
     pub async fn remove_server(&self, id: NodeId) -> Result<(), Error> {
         let Some(member_id) = self.view().topology.member_id(id) else {
             return self.view().topology.without(id).map(|_| ());
@@ -51,51 +54,51 @@ impl<T: Transport> Fleet<T> {
         self.change(is_done, |topology| topology.without(id)).await
     }
 
-    /// Makes a change, unless it is done already, when it is this process's turn.
+    /// Applies a membership change under the lease, unless `is_done` finds it applied already. Retries on contention.
     pub(super) async fn change(
         &self,
         is_done: impl Fn(&Topology) -> bool,
         make: impl Fn(&Topology) -> Result<Topology, Error>,
     ) -> Result<(), Error> {
-        let mut ended = Err(Error::NoLiveNode);
+        let mut result = Err(Error::NoLiveNode);
         for tries in 1..=TRIES_MAX {
             self.ready().await?;
-            ended = self.succeed(|now| (!is_done(now)).then(|| make(now))).await;
-            if !matches!(ended, Err(Error::Quorum { .. } | Error::NoLiveNode)) {
-                return ended;
+            result = self.try_change(|current| (!is_done(current)).then(|| make(current))).await;
+            if !matches!(result, Err(Error::Quorum { .. } | Error::NoLiveNode)) {
+                return result;
             }
-            // Not as long as whoever tries the same.
+            // Jitter, so that competing clients do not retry in step.
             self.transport.sleep(tries * PAUSE_MS + self.transport.ticket() % PAUSE_MS).await;
         }
-        ended
+        result
     }
 
-    /// Makes the next document of the newest one, if one is to be made, while nobody else makes one.
-    async fn succeed(&self, make: impl Fn(&Topology) -> Option<Result<Topology, Error>>) -> Result<(), Error> {
-        let agree = self.take_turn(TURN_MS).await;
-        let ended = match agree {
-            Some(agree) => self.make_next(agree, make).await,
+    /// One attempt at a change, under the lease. `make` derives the next record from the newest, or returns `None`.
+    async fn try_change(&self, make: impl Fn(&Topology) -> Option<Result<Topology, Error>>) -> Result<(), Error> {
+        let granted = self.take_change_lease(CHANGE_LEASE_MS).await;
+        let result = match granted {
+            Some(granted) => self.publish_next(granted, make).await,
             None => Err(Error::NoLiveNode),
         };
-        self.take_turn(0).await;
-        ended
+        self.take_change_lease(0).await;
+        result
     }
 
-    async fn make_next(
+    async fn publish_next(
         &self,
-        agree: NodeSet,
+        granted: NodeSet,
         make: impl Fn(&Topology) -> Option<Result<Topology, Error>>,
     ) -> Result<(), Error> {
-        // Who had the turn before may have made one.
+        // The previous lease holder may have published a record.
         self.heartbeat().await;
-        let now = Arc::clone(&self.view().topology);
-        if now.number == 0 {
+        let current = Arc::clone(&self.view().topology);
+        if current.number == 0 {
             return Err(Error::NoLiveNode);
         }
-        let Some(next) = make(&now) else { return Ok(()) };
+        let Some(next) = make(&current) else { return Ok(()) };
         let next = next?;
         let staying = next.members.iter().filter(|member| member.part == Part::Stays).map(|member| member.member_id.id);
-        let (required, reached) = (staying.clone().count() / 2 + 1, staying.filter(|id| agree.contains(*id)).count());
+        let (required, reached) = (staying.clone().count() / 2 + 1, staying.filter(|id| granted.contains(*id)).count());
         if reached < required {
             return Err(Error::Quorum { required, reached });
         }
@@ -107,18 +110,19 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Asks every server that is up for the turn, or gives it back; who gave it, if nobody refused.
-    async fn take_turn(&self, ms: u64) -> Option<NodeSet> {
+    /// Takes the change lease on every server that is up, or releases it if `ms` is 0. Returns the servers that granted
+    /// it, or `None` if any refused or none responded.
+    async fn take_change_lease(&self, ms: u64) -> Option<NodeSet> {
         let (view, mut fan_out) = (self.view(), FanOut::default());
-        for of in view.members().iter().filter(|of| of.state > State::Down) {
-            fan_out.add(of.member_id.id, 0, Request::Lease { kind: LeaseKind::Change, holder: self.ticket(), ms });
+        for member in view.members().iter().filter(|member| member.state > State::Down) {
+            fan_out.add(member.member_id.id, 0, Request::Lease { kind: LeaseKind::Change, holder: self.ticket(), ms });
         }
-        let told = self.execute(fan_out).await;
-        let gave = |gives: bool| {
-            let is_so =
-                move |told: &&ReplicaReply| matches!(told.answer, Some(Response::Lease(given)) if given == gives);
-            told.iter().filter(is_so).map(|told| told.from).collect::<NodeSet>()
+        let replies = self.execute(fan_out).await;
+        let responded = |is_granted: bool| {
+            let is_match =
+                move |reply: &&ReplicaReply| matches!(reply.response, Some(Response::Lease(has)) if has == is_granted);
+            replies.iter().filter(is_match).map(|reply| reply.from).collect::<NodeSet>()
         };
-        (gave(false).is_empty() && !gave(true).is_empty()).then(|| gave(true))
+        (responded(false).is_empty() && !responded(true).is_empty()).then(|| responded(true))
     }
 }

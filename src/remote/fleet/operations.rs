@@ -30,8 +30,8 @@ impl<T: Transport> Fleet<T> {
             }
         }
         for reply in self.execute(fan_out).await {
-            let replica = all[reply.about].iter_mut().find(|replica| replica.server == reply.from);
-            if let (Some(replica), Some(Response::Head(held))) = (replica, reply.answer) {
+            let replica = all[reply.index].iter_mut().find(|replica| replica.server == reply.from);
+            if let (Some(replica), Some(Response::Head(held))) = (replica, reply.response) {
                 replica.held = Some(held);
             }
         }
@@ -48,7 +48,7 @@ impl<T: Transport> Fleet<T> {
         for server in view.owners(key.hash()) {
             fan_out.add(server, 0, Request::Renew { key: Cow::Borrowed(key.bytes()), held, header, keep_ms });
         }
-        self.execute(fan_out).await.iter().all(|reply| matches!(reply.answer, Some(Response::Renewed(true))))
+        self.execute(fan_out).await.iter().all(|reply| matches!(reply.response, Some(Response::Renewed(true))))
     }
 
     /// Takes or releases a key's lease on its first owner that is up.
@@ -60,7 +60,7 @@ impl<T: Transport> Fleet<T> {
         fan_out.add(first, 0, Request::Head(Cow::Borrowed(key.bytes())));
         let (mut is_granted, mut held) = (true, None);
         for reply in self.execute(fan_out).await {
-            match reply.answer {
+            match reply.response {
                 Some(Response::Lease(has)) => is_granted = has,
                 Some(Response::Head(header)) => held = header,
                 _ => {}
@@ -76,7 +76,7 @@ impl<T: Transport> Fleet<T> {
             for member in view.members().iter().filter(|member| member.state > State::Down) {
                 fan_out.add(member.member_id.id, 0, Request::Clear(clear));
             }
-            let stored = self.execute(fan_out).await.into_iter().filter_map(|reply| match reply.answer {
+            let stored = self.execute(fan_out).await.into_iter().filter_map(|reply| match reply.response {
                 Some(Response::Cleared(marker)) => Some((reply.from, marker)),
                 _ => None,
             });

@@ -1,16 +1,15 @@
-//! ```text
-//!   start --Read--> the first owner that is live, and beside it those of which nobody knows what they have
-//!            | it has a value or a tombstone: the newest that was heard counts
-//!            | it has nothing, or did not answer
-//!            v
-//!         --Read--> all others that are up, at once
-//!            v
-//!         the newest of all, if a live owner has any; what only others have counts when no live owner answered
-//! ```
-//! Reads, many at once with one message a server.
+//! Replicated reads, batched into one message per server.
 //!
-//! Promise: what comes back is not older than what any live owner that was asked has, nor than a tombstone of anybody. In
-//! doubt it is a miss. An owner that lacks what was found is given it, and nobody waits for that.
+//! ```text
+//!   round 1: the first in-sync owner, and with it the owners whose state is unknown or that need a resync
+//!            | the in-sync owner has a value or a tombstone: the newest response wins
+//!            v it has no record, or did not respond
+//!   round 2: all other owners that are up
+//!            the newest response wins if an in-sync owner has a record, or if no in-sync owner responded
+//! ```
+//!
+//! Invariant: the result is not older than the record of any in-sync owner that was asked, nor than a tombstone on any
+//! owner that was asked. An uncertain read is a miss. Read repair updates outdated owners without delaying the caller.
 
 use std::borrow::Cow;
 
@@ -28,27 +27,27 @@ use crate::remote::protocol::record::Record;
 use crate::remote::protocol::request::{PutRequest, Request, Response, Transport};
 use crate::telemetry::counters::Miss;
 
-/// A read on its way.
-struct Reading<'k> {
+/// The state of one key's read.
+struct PendingRead<'k> {
     key: Key<'k>,
-    /// The value is not required.
+    /// Only the header is needed.
     is_head: bool,
     owners: Vec<NodeId>,
-    /// Those that have had it for a while: to the others it is being handed.
+    /// The owners on the present ring. The others are still receiving the key from a rebalance.
     present: NodeSet,
     asked: NodeSet,
-    /// Live owners that answered, and those of them that have a record.
+    /// In-sync owners that responded, and those of them that have a record.
     live: NodeSet,
-    having: NodeSet,
-    /// Others that answered.
+    live_with_record: NodeSet,
+    /// Other owners that responded.
     others: NodeSet,
     newest: Option<Record<'static>>,
-    /// Those that have it.
+    /// The owners that have `newest`.
     holders: NodeSet,
     foreign: Option<NodeId>,
 }
 
-impl<'k> Reading<'k> {
+impl<'k> PendingRead<'k> {
     fn new(key: Key<'k>, is_head: bool, view: &View) -> Self {
         Self {
             key,
@@ -57,7 +56,7 @@ impl<'k> Reading<'k> {
             present: view.present_owners(key.hash()).collect(),
             asked: NodeSet::new(),
             live: NodeSet::new(),
-            having: NodeSet::new(),
+            live_with_record: NodeSet::new(),
             others: NodeSet::new(),
             newest: None,
             holders: NodeSet::new(),
@@ -65,18 +64,18 @@ impl<'k> Reading<'k> {
         }
     }
 
-    /// Whether live owners have told enough.
+    /// Whether enough in-sync owners responded, and one of them has a record.
     fn has_enough(&self, required: usize) -> bool {
-        self.live.len() >= required && !self.having.is_empty()
+        self.live.len() >= required && !self.live_with_record.is_empty()
     }
 
-    /// Whether a server that was asked did not answer: others were asked.
-    fn had_no_answer(&self) -> bool {
+    /// Whether a server failed to respond, so that the read fell back to others.
+    fn had_failover(&self) -> bool {
         self.asked.len() > self.live.len() + self.others.len() && self.foreign.is_none()
     }
 
-    /// Asks whoever is next.
-    fn next(&mut self, about: usize, view: &View, required: usize, fan_out: &mut FanOut<'k>) {
+    /// Queues the requests of the next round, if one is needed.
+    fn queue_requests(&mut self, index: usize, view: &View, required: usize, fan_out: &mut FanOut<'k>) {
         let is_first = self.asked.is_empty();
         if !is_first && self.has_enough(required) || self.foreign.is_some() {
             return;
@@ -84,35 +83,35 @@ impl<'k> Reading<'k> {
         let state = |id: &NodeId| view.state(*id);
         let is_live = |id: &&NodeId| state(id) == State::Live && self.present.contains(**id);
         let mut live = self.owners.iter().filter(is_live).take(required).copied().peekable();
-        let to: Vec<NodeId> = if is_first && live.peek().is_some() {
-            // A server that lost what it knew may have known that the live one missed something.
+        let targets: Vec<NodeId> = if is_first && live.peek().is_some() {
+            // A server that lost its data may have held hints saying that the in-sync owner missed a write.
             let unknown = |id: &&NodeId| matches!(state(id), State::Unheard | State::Cold);
             live.chain(self.owners.iter().filter(unknown).copied()).collect()
         } else {
             let is_left = |id: &&NodeId| state(id) > State::Down && !self.asked.contains(**id);
             self.owners.iter().filter(is_left).copied().collect()
         };
-        for server in to {
+        for server in targets {
             self.asked.insert(server);
             let key = Cow::Borrowed(self.key.bytes());
-            fan_out.add(server, about, if self.is_head { Request::Head(key) } else { Request::Read(key) });
+            fan_out.add(server, index, if self.is_head { Request::Head(key) } else { Request::Read(key) });
         }
     }
 
-    /// What a server has.
-    fn hear(&mut self, told: ReplicaReply) {
-        let record = match told.answer {
+    /// Records one owner's response.
+    fn on_reply(&mut self, reply: ReplicaReply) {
+        let record = match reply.response {
             Some(Response::Record(record)) => record,
             Some(Response::Head(header)) => header.map(Record::without_value),
-            Some(Response::NotOurs) => return self.foreign = Some(told.from),
+            Some(Response::NotOurs) => return self.foreign = Some(reply.from),
             _ => return,
         };
-        let is_live = told.state == State::Live && self.present.contains(told.from);
-        let heard = if is_live { &mut self.live } else { &mut self.others };
-        heard.insert(told.from);
+        let is_live = reply.state == State::Live && self.present.contains(reply.from);
+        let responders = if is_live { &mut self.live } else { &mut self.others };
+        responders.insert(reply.from);
         let Some(record) = record else { return };
         if is_live {
-            self.having.insert(told.from);
+            self.live_with_record.insert(reply.from);
         }
         let known = self.newest.as_ref().map(|newest| newest.header.version);
         if Some(record.header.version) > known {
@@ -121,25 +120,25 @@ impl<'k> Reading<'k> {
         } else if Some(record.header.version) < known {
             return;
         }
-        self.holders.insert(told.from);
+        self.holders.insert(reply.from);
     }
 
-    /// Whether what was found is an answer: in doubt only a tombstone is.
-    fn counts(&self) -> bool {
-        self.live.is_empty() || !self.having.is_empty()
+    /// Whether `newest` is trusted. If not, it counts only if it is a tombstone.
+    fn is_trusted(&self) -> bool {
+        self.live.is_empty() || !self.live_with_record.is_empty()
     }
 
-    /// What was found, if it counts.
+    /// The newest record, if it is trusted or a tombstone.
     fn newest(self) -> Option<Record<'static>> {
-        let counts = self.counts();
-        self.newest.filter(|newest| counts || newest.header.is_remove())
+        let is_trusted = self.is_trusted();
+        self.newest.filter(|newest| is_trusted || newest.header.is_remove())
     }
 
-    /// The answer, when nobody is left to ask.
-    fn end(self, now_ms: u64, view: &View) -> Lookup {
-        let counts = self.counts();
+    /// The result after the last round.
+    fn finish(self, now_ms: u64, view: &View) -> Lookup {
+        let is_trusted = self.is_trusted();
         match self.newest {
-            Some(newest) if !counts => {
+            Some(newest) if !is_trusted => {
                 Lookup::Miss(if newest.header.is_remove() { Miss::Removed } else { Miss::Superseded })
             }
             Some(newest) if newest.header.is_remove() => Lookup::Miss(Miss::Removed),
@@ -169,21 +168,21 @@ impl<T: Transport> Fleet<T> {
         let (view, is_head) = (self.view(), fetch == Fetch::Header);
         // `None` stands for all owners that can be reached.
         let quorum = quorum.unwrap_or(self.shared.settings.read_quorum).required(view.topology.copies).map(usize::from);
-        let all = self.ask_owners(keys, is_head, quorum.unwrap_or(usize::MAX), &view).await;
+        let reads = self.query_owners(keys, is_head, quorum.unwrap_or(usize::MAX), &view).await;
         if !is_head {
-            self.read_repair(&all, &view);
+            self.read_repair(&reads, &view);
         }
-        self.shared.counts.retried(all.iter().filter(|reading| reading.had_no_answer()).count() as u64);
+        self.shared.counts.retried(reads.iter().filter(|read| read.had_failover()).count() as u64);
         let now_ms = self.now_ms();
-        let outcomes = all.into_iter().map(|reading| {
-            let reached = reading.live.len();
-            if let Some(server) = reading.foreign {
-                return Err(foreign_key(server, reading.key));
+        let outcomes = reads.into_iter().map(|read| {
+            let reached = read.live.len();
+            if let Some(server) = read.foreign {
+                return Err(foreign_key(server, read.key));
             }
             if let Some(required) = quorum.filter(|&required| required > 1 && reached < required) {
                 return Err(Error::Quorum { required, reached });
             }
-            let lookup = reading.end(now_ms, &view);
+            let lookup = read.finish(now_ms, &view);
             // A miss says something about the key only if an in-sync owner answered.
             Ok(ReadOutcome { is_cacheable: reached > 0 || matches!(lookup, Lookup::Hit(_)), lookup })
         });
@@ -192,33 +191,42 @@ impl<T: Transport> Fleet<T> {
 
     /// The newest trusted record of each key, including tombstones.
     pub(super) async fn read_newest(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
-        self.ask_owners(keys, false, 1, &self.view()).await.into_iter().map(Reading::newest).collect()
+        self.query_owners(keys, false, 1, &self.view()).await.into_iter().map(PendingRead::newest).collect()
     }
 
-    /// Asks the owners of all these keys until enough have told.
-    async fn ask_owners<'k>(&self, keys: &[Key<'k>], is_head: bool, required: usize, view: &View) -> Vec<Reading<'k>> {
-        let mut all: Vec<_> = keys.iter().map(|key| Reading::new(*key, is_head, view)).collect();
+    /// Reads all keys in at most two rounds, until `required` in-sync owners have responded.
+    async fn query_owners<'k>(
+        &self,
+        keys: &[Key<'k>],
+        is_head: bool,
+        required: usize,
+        view: &View,
+    ) -> Vec<PendingRead<'k>> {
+        let mut reads: Vec<_> = keys.iter().map(|key| PendingRead::new(*key, is_head, view)).collect();
         for _ in 0..2 {
             let mut fan_out = FanOut::default();
-            all.iter_mut().enumerate().for_each(|(about, reading)| reading.next(about, view, required, &mut fan_out));
+            reads
+                .iter_mut()
+                .enumerate()
+                .for_each(|(index, read)| read.queue_requests(index, view, required, &mut fan_out));
             if fan_out.is_empty() {
                 break;
             }
-            for told in self.execute(fan_out).await {
-                all[told.about].hear(told);
+            for reply in self.execute(fan_out).await {
+                reads[reply.index].on_reply(reply);
             }
         }
-        all
+        reads
     }
 
-    /// Read repair: live owners that were asked, and have nothing or something older, are given what was found.
-    fn read_repair(&self, all: &[Reading<'_>], view: &View) {
+    /// Sends the newest record to in-sync owners that responded with an older one or with none.
+    fn read_repair(&self, reads: &[PendingRead<'_>], view: &View) {
         let (now_ms, mut fan_out) = (self.now_ms(), FanOut::default());
-        for reading in all.iter().filter(|reading| !reading.having.is_empty()) {
-            let Some(newest) = &reading.newest else { continue };
+        for read in reads.iter().filter(|read| !read.live_with_record.is_empty()) {
+            let Some(newest) = &read.newest else { continue };
             let keep_ms = newest.header.keep_ms(now_ms, view.topology.remember_ms);
-            for server in reading.live.difference(reading.holders).iter().filter(|_| keep_ms != Some(0)) {
-                let key = Cow::Borrowed(reading.key.bytes());
+            for server in read.live.difference(read.holders).iter().filter(|_| keep_ms != Some(0)) {
+                let key = Cow::Borrowed(read.key.bytes());
                 fan_out.add(server, 0, Request::Put(PutRequest::copy(key, newest.clone(), keep_ms, view.cleared)));
             }
         }

@@ -1,13 +1,15 @@
-//! ```text
-//!   cold:     Begin  ->  walk all servers, level every key  ->  End: it has all that it should, unless it restarted meanwhile
-//!   behind:   its hints, some at a time  ->  level  ->  forget the hints that were brought
-//!   moving:   wait until all clients know of it  ->  walk  ->  the next ring document: all is handed over
-//! ```
-//! Has the servers hold what they should, after whatever happened to them. One process of the fleet does it at a time, by a
-//! lease; two at once do no harm.
+//! Background repair: resync, hinted handoff, rebalancing and the anti-entropy scrub.
 //!
-//! Promise: a server is said to be whole only after everything was compared with everybody who may have had something for
-//! it, and after that nothing was lost. Whoever repairs may die at any step: the next begins again.
+//! ```text
+//!   needs resync:  Begin  ->  scan all servers, reconcile each key  ->  End: in sync, unless it restarted meanwhile
+//!   lagging:       read its hints in batches  ->  reconcile  ->  delete the delivered hints
+//!   rebalancing:   wait until all clients know the new ring  ->  scan  ->  publish the settled membership record
+//! ```
+//!
+//! A lease lets one client repair at a time. Concurrent repairs are harmless.
+//!
+//! Invariant: a server is marked in sync only if it was compared with every server that may have had data for it, and
+//! has lost nothing since. The repairing client may die at any step: the next one starts again.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -23,15 +25,15 @@ use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Repaired};
 use crate::remote::protocol::member::{MemberId, Part, State};
 use crate::remote::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, ServerBatch, Subject, Transport};
 
-/// For so long nobody else repairs. It is renewed every second, so this is how long nobody does after one has gone.
+/// The TTL of the repair lease. It is renewed every second, so repair pauses this long after its holder dies.
 const LEASE_MS: u64 = 3_000;
 
-/// Where a server is down or full, what cannot be completed is tried again when something changes, or after so many times as
-/// long as it took.
-const PAUSE_TIMES: u64 = 10;
+/// A repair that is blocked by a down or full server is retried when the situation changes, or after this multiple of
+/// its duration.
+const BACKOFF_FACTOR: u64 = 10;
 
-/// After a change of the ring every client knows of it after so long: it asks at least every [`HEARTBEAT_AGE_MAX_MS`], and what it
-/// sent before that has arrived or timed out.
+/// After this long, every client uses a new ring: it sends a heartbeat at least every [`HEARTBEAT_AGE_MAX_MS`], and its
+/// earlier requests have arrived or timed out.
 const SETTLED_MS: u64 = 2 * HEARTBEAT_AGE_MAX_MS;
 
 /// How often a full repair starts again when the topology changes or another client's repair interferes.
@@ -70,16 +72,16 @@ impl RepairState {
     }
 }
 
-/// Something that ends when all was compared.
-type Begun = (NodeId, Subject, u64);
+/// A resync in progress: the server that records it, its subject, and its ticket. A full comparison ends it.
+type Resync = (NodeId, Subject, u64);
 
 fn is_up(member: &MemberState) -> bool {
     member.state > State::Down
 }
 
 impl<T: Transport> Fleet<T> {
-    /// What a process does every second in the background, beside its beat: it repairs what there
-    /// is to repair, or else looks for differences that nobody knows of, unless another process does.
+    /// The background tick, once a second. If this client gets the lease, it runs any pending repair, or else delivers
+    /// hints and scrubs.
     pub(super) async fn repair_or_scrub(&self) {
         if self.shared.is_closed() || !self.take_repair_lease().await {
             return;
@@ -87,13 +89,13 @@ impl<T: Transport> Fleet<T> {
         let (before, began_us) = (situation(&self.view()), self.transport.now_us());
         if before != 0 && !self.repair.is_stuck(before, began_us) {
             let (repaired, view, now_us) = (self.repair(false).await, self.view(), self.transport.now_us());
-            let cannot_have = |id| !view.member(id).is_some_and(|of| is_up(of) && of.heartbeat.has_room);
-            // What has changed meanwhile may do.
-            if !repaired.complete && repaired.lacking.iter().any(cannot_have) && situation(&view) == before {
-                self.repair.set_stuck(before, now_us + PAUSE_TIMES * now_us.saturating_sub(began_us));
+            let is_blocked = |id| !view.member(id).is_some_and(|member| is_up(member) && member.heartbeat.has_room);
+            // If the situation changed meanwhile, the next try may succeed.
+            if !repaired.complete && repaired.lacking.iter().any(is_blocked) && situation(&view) == before {
+                self.repair.set_stuck(before, now_us + BACKOFF_FACTOR * now_us.saturating_sub(began_us));
             }
         } else {
-            self.drain(&mut Repaired::default()).await;
+            self.deliver_hints(&mut Repaired::default()).await;
             self.scrub().await;
         }
     }
@@ -113,105 +115,114 @@ impl<T: Transport> Fleet<T> {
         self.repair(true).await
     }
 
-    /// Compares some keys more: a thousand a second cost the servers next to nothing, and find what a client left behind
-    /// that died between two messages.
+    /// Anti-entropy: reconciles the next page of keys. A thousand keys a second cost the servers almost nothing, and
+    /// this finds the differences left by a client that died between two messages.
     async fn scrub(&self) {
-        let (view, (place, from)) = (self.view(), self.repair.scrubbed());
-        let Some(of) = view.members().get(place).filter(|of| is_up(of)) else {
-            return self.repair.set_scrubbed(if place < view.members().len() { place + 1 } else { 0 }, 0);
+        let (view, (index, from)) = (self.view(), self.repair.scrubbed());
+        let Some(member) = view.members().get(index).filter(|member| is_up(member)) else {
+            return self.repair.set_scrubbed(if index < view.members().len() { index + 1 } else { 0 }, 0);
         };
-        let Some(Response::Keys(keys, next)) = self.request(of.member_id.id, Request::Scan(from)).await else { return };
+        let Some(Response::Keys(keys, next)) = self.request(member.member_id.id, Request::Scan(from)).await else {
+            return;
+        };
         if view.cleared.is_some() {
-            self.request(of.member_id.id, Request::Sweep(keys.clone())).await;
+            self.request(member.member_id.id, Request::Sweep(keys.clone())).await;
         }
-        self.reconcile(keys.into_iter().map(|key| (key, None)).collect(), Some(of.member_id.id)).await;
-        self.repair.set_scrubbed(place + usize::from(next == 0), next);
+        self.reconcile(keys.into_iter().map(|key| (key, None)).collect(), Some(member.member_id.id)).await;
+        self.repair.set_scrubbed(index + usize::from(next == 0), next);
     }
 
-    /// Makes all servers that are up agree: what some missed is brought, and if a server lost its memory, keys are to move,
-    /// or `whole` is asked for, everything is compared.
-    pub async fn repair(&self, whole: bool) -> Repaired {
+    /// Delivers hints to all servers that are up. Also compares all affected keys if a server lost data or a rebalance
+    /// is pending, and all keys if `full` is set.
+    pub async fn repair(&self, full: bool) -> Repaired {
         let (view, mut repaired) = (self.view(), Repaired::default());
-        let begun = self.begin_fills(&view).await;
-        self.drain(&mut repaired).await;
-        if !whole && begun.is_empty() && !view.topology.is_moving() {
+        let resyncs = self.begin_resyncs(&view).await;
+        self.deliver_hints(&mut repaired).await;
+        if !full && resyncs.is_empty() && !view.topology.is_moving() {
             return repaired;
         }
         if view.topology.is_moving() {
             let known_ms = self.transport.now_us().saturating_sub(view.since_us) / 1000;
             self.transport.sleep(SETTLED_MS.saturating_sub(known_ms)).await;
         }
-        // Some may have come back while it waited.
-        let now = self.view();
-        // Whose memory is in doubt is walked first, while it has least. Of what others have, only its keys matter.
-        let doubted = begun
+        // Servers may have come back during the wait.
+        let current = self.view();
+        // Scan the servers that need a resync first, while they hold the fewest keys. On the others, only the keys that
+        // they own matter.
+        let suspects = resyncs
             .iter()
             .map(|(id, subject, _)| if let Subject::Other(member_id) = subject { member_id.id } else { *id });
-        let doubted: NodeSet = doubted.collect();
-        let all = whole || view.topology.is_moving();
+        let suspects: NodeSet = suspects.collect();
+        let all = full || view.topology.is_moving();
         let matters = |id, key: &[u8]| {
-            all || doubted.contains(id) || now.owners(KeyHash::of(key)).any(|owner| doubted.contains(owner))
+            all || suspects.contains(id) || current.owners(KeyHash::of(key)).any(|owner| suspects.contains(owner))
         };
-        self.reconcile_all(Scan::beginning_with(doubted, &now.roster()), matters, &mut repaired).await;
-        // Nobody waits for who leaves and is down: it may be leaving because it is gone. But what it alone has goes with it.
-        let stays =
-            |id: NodeId| view.topology.members.iter().any(|of| of.member_id.id == id && of.part != Part::Leaves);
-        let now = self.view();
-        let is_same = now.topology.rank() == view.topology.rank();
+        self.reconcile_all(Scan::beginning_with(suspects, &current.roster()), matters, &mut repaired).await;
+        // Do not wait for a leaving server that is down: that may be why it was removed. Keys that only it holds are
+        // lost.
+        let stays = |id: NodeId| {
+            view.topology.members.iter().any(|member| member.member_id.id == id && member.part != Part::Leaves)
+        };
+        let current = self.view();
+        let is_same = current.topology.rank() == view.topology.rank();
         let is_compared = |id: NodeId| match (stays(id), repaired.scanned.contains(id)) {
-            (true, is_walked) => is_walked && !repaired.lacking.contains(id),
-            (false, is_walked) => is_walked || now.state(id) == State::Down,
+            (true, is_scanned) => is_scanned && !repaired.lacking.contains(id),
+            (false, is_scanned) => is_scanned || current.state(id) == State::Down,
         };
         repaired.complete = is_same && view.members().iter().all(|member| is_compared(member.member_id.id));
-        self.end_fills(begun, &repaired, is_same).await;
+        self.end_resyncs(resyncs, &repaired, is_same).await;
         if repaired.complete && view.topology.is_moving() {
-            // If somebody else changed it meanwhile, there may be more to hand over.
-            let is_over = |now: &Topology| now.rank() != view.topology.rank();
-            let ended = self.change(is_over, |now| Ok(now.settled())).await;
+            // If another client changed the membership meanwhile, more keys may have to move.
+            let is_over = |current: &Topology| current.rank() != view.topology.rank();
+            let ended = self.change(is_over, |current| Ok(current.settled())).await;
             repaired.complete = ended.is_ok() && !self.view().topology.is_moving();
         }
-        // What was missed while all was compared.
+        // Deliver the writes that were missed during the scan.
         self.heartbeat().await;
-        self.drain(&mut repaired).await;
+        self.deliver_hints(&mut repaired).await;
         self.heartbeat().await;
         repaired
     }
 
-    /// Notes on the servers what is about to be made good, so that what is lost from now on is noted anew.
-    async fn begin_fills(&self, view: &View) -> Vec<Begun> {
-        let mut begun = Vec::new();
-        for of in view.members().iter().filter(|member| is_up(member)) {
-            if of.heartbeat.filled != Some((of.heartbeat.run, of.member_id)) {
-                begun.push((of.member_id.id, Subject::Own(of.heartbeat.run, of.member_id), self.transport.ticket()));
+    /// Records the start of each resync on the servers, so that a loss from now on is recorded separately.
+    async fn begin_resyncs(&self, view: &View) -> Vec<Resync> {
+        let mut resyncs = Vec::new();
+        for member in view.members().iter().filter(|member| is_up(member)) {
+            if member.heartbeat.filled != Some((member.heartbeat.run, member.member_id)) {
+                resyncs.push((
+                    member.member_id.id,
+                    Subject::Own(member.heartbeat.run, member.member_id),
+                    self.transport.ticket(),
+                ));
             }
-            for missed in of.heartbeat.missed.iter().filter(|missed| missed.keys.is_none()) {
-                begun.push((of.member_id.id, Subject::Other(missed.member_id), self.transport.ticket()));
+            for missed in member.heartbeat.missed.iter().filter(|missed| missed.keys.is_none()) {
+                resyncs.push((member.member_id.id, Subject::Other(missed.member_id), self.transport.ticket()));
             }
         }
         let batches =
-            begun.iter().map(|&(id, subject, ticket)| ServerBatch::new(id, vec![Request::Begin(subject, ticket)]));
-        let heard = self.transport.execute(batches.collect()).await;
-        begun.into_iter().zip(heard).filter(|(_, batch)| batch.heard.is_ok()).map(|(begun, _)| begun).collect()
+            resyncs.iter().map(|&(id, subject, ticket)| ServerBatch::new(id, vec![Request::Begin(subject, ticket)]));
+        let replies = self.transport.execute(batches.collect()).await;
+        resyncs.into_iter().zip(replies).filter(|(_, batch)| batch.heard.is_ok()).map(|(resync, _)| resync).collect()
     }
 
-    /// Everything was compared: who was given all is whole.
-    async fn end_fills(&self, begun: Vec<Begun>, repaired: &Repaired, is_same: bool) {
-        let is_whole = |&(id, subject, _): &Begun| match subject {
+    /// After a scan, marks as in sync the servers that received all their keys.
+    async fn end_resyncs(&self, resyncs: Vec<Resync>, repaired: &Repaired, is_same: bool) {
+        let is_complete = |&(id, subject, _): &Resync| match subject {
             Subject::Own(..) => repaired.complete,
-            // Who knows what was missed must have been heard of each key, too.
+            // The server that recorded the loss must also have responded for every key.
             Subject::Other(member_id) => {
                 is_same
                     && repaired.scanned.contains(id)
                     && ![id, member_id.id].iter().any(|&id| repaired.lacking.contains(id))
             }
         };
-        let ended = begun.into_iter().filter(is_whole);
+        let ended = resyncs.into_iter().filter(is_complete);
         let batches =
             ended.map(|(id, subject, ticket)| ServerBatch::new(id, vec![Request::End(subject, ticket)])).collect();
         self.transport.execute(batches).await;
     }
 
-    /// Levels every key that any server has, if it matters.
+    /// Scans all servers and reconciles the keys that `matters` selects.
     async fn reconcile_all(&self, mut scan: Scan, matters: impl Fn(NodeId, &[u8]) -> bool, repaired: &mut Repaired) {
         self.shared.counts.set_progress(0.0);
         while let Some((id, mut keys)) = scan.scan_next(self).await {
@@ -228,50 +239,51 @@ impl<T: Transport> Fleet<T> {
         repaired.scanned = scan.scanned;
     }
 
-    /// Whom a server has hints for that can be brought.
-    fn hinting<'v>(&self, view: &'v View, by: NodeId) -> impl Iterator<Item = MemberId> + 'v {
+    /// The members for which server `by` holds hints that can be processed now.
+    fn hinted_members<'v>(&self, view: &'v View, by: NodeId) -> impl Iterator<Item = MemberId> + 'v {
         let missed = view.member(by).map_or(&[][..], |member| &member.heartbeat.missed);
-        let can_have =
-            |member_id: &MemberId| view.member(member_id.id).is_none_or(|of| of.member_id != *member_id || is_up(of));
+        let is_deliverable = |member_id: &MemberId| {
+            view.member(member_id.id).is_none_or(|member| member.member_id != *member_id || is_up(member))
+        };
         missed
             .iter()
             .filter(|missed| missed.keys.is_some_and(|keys| keys > 0))
             .map(|missed| missed.member_id)
-            .filter(can_have)
+            .filter(is_deliverable)
     }
 
-    /// Brings what servers missed, and forgets the hints.
-    async fn drain(&self, repaired: &mut Repaired) {
+    /// Hinted handoff: delivers missed writes, then deletes their hints.
+    async fn deliver_hints(&self, repaired: &mut Repaired) {
         let view = self.view();
-        for of in view.members().iter().filter(|member| is_up(member)) {
-            let by = of.member_id.id;
-            if let Some(cleared) = view.cleared.filter(|_| of.heartbeat.cleared != view.cleared) {
-                // Else it would keep hints of what is gone.
+        for member in view.members().iter().filter(|member| is_up(member)) {
+            let by = member.member_id.id;
+            if let Some(cleared) = view.cleared.filter(|_| member.heartbeat.cleared != view.cleared) {
+                // Otherwise it would keep hints for cleared keys.
                 self.request(by, Request::Clear(cleared)).await;
             }
-            for member_id in self.hinting(&view, by) {
-                // A server that lost count of its hints forgets none of them: then it says so in its next beat.
+            for member_id in self.hinted_members(&view, by) {
+                // A server that lost count of its hints deletes none of them, and reports that in its next heartbeat.
                 let (mut left, mut before) = (HINTS_MAX as usize, Vec::new());
                 while left > 0
                     && let Some(Response::Hints(hints)) = self.request(by, Request::Hints(member_id)).await
                     && hints != before
                 {
                     before.clone_from(&hints);
-                    let doubts = hints.iter().map(|(key, header)| (key.clone(), Some(*header))).collect();
-                    let reconciled = self.reconcile(doubts, Some(by)).await;
-                    // Who owns the key no more needs it no more.
+                    let candidates = hints.iter().map(|(key, header)| (key.clone(), Some(*header))).collect();
+                    let reconciled = self.reconcile(candidates, Some(by)).await;
+                    // A former owner no longer needs the key.
                     let needs = |key: &[u8]| view.owners(KeyHash::of(key)).any(|id| id == member_id.id);
-                    let brought = hints.into_iter().zip(reconciled).filter_map(|((key, header), reconciled)| {
+                    let delivered = hints.into_iter().zip(reconciled).filter_map(|((key, header), reconciled)| {
                         let has = reconciled.has.contains(member_id.id) || !needs(&key);
                         has.then_some((key, reconciled.newest.unwrap_or(header)))
                     });
-                    let brought: Vec<_> = brought.collect();
-                    if brought.is_empty() {
+                    let delivered: Vec<_> = delivered.collect();
+                    if delivered.is_empty() {
                         break;
                     }
-                    repaired.hints += brought.len() as u64;
-                    left = left.saturating_sub(brought.len());
-                    if self.request(by, Request::Brought(member_id, brought)).await.is_none() {
+                    repaired.hints += delivered.len() as u64;
+                    left = left.saturating_sub(delivered.len());
+                    if self.request(by, Request::Brought(member_id, delivered)).await.is_none() {
                         break;
                     }
                 }
@@ -279,35 +291,35 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Whether this process may repair from now on, for so long. The first server that is up decides.
+    /// Takes or renews the repair lease on the first server that is up. Returns whether this client holds it.
     async fn take_repair_lease(&self) -> bool {
         let view = self.view();
         let Some(first) = view.members().iter().find(|member| is_up(member)) else { return false };
-        let (now_us, ask) =
+        let (now_us, request) =
             (self.transport.now_us(), Request::Lease { kind: LeaseKind::Repair, holder: self.ticket(), ms: LEASE_MS });
         self.repair.leased_us.store(now_us, Relaxed);
-        matches!(self.request(first.member_id.id, ask).await, Some(Response::Lease(true)))
+        matches!(self.request(first.member_id.id, request).await, Some(Response::Lease(true)))
     }
 
-    /// One question to one server.
-    pub(super) async fn request(&self, id: NodeId, ask: Request<'_>) -> Option<Response> {
-        let batch = self.transport.execute(vec![ServerBatch::new(id, vec![ask])]).await.into_iter().next()?;
-        let heard = batch.heard.ok();
-        self.learn(id, heard.as_ref());
-        heard?.responses.into_iter().next()
+    /// Sends one request to one server. Returns `None` if it does not respond.
+    pub(super) async fn request(&self, id: NodeId, request: Request<'_>) -> Option<Response> {
+        let batch = self.transport.execute(vec![ServerBatch::new(id, vec![request])]).await.into_iter().next()?;
+        let reply = batch.heard.ok();
+        self.note_reply(id, reply.as_ref());
+        reply?.responses.into_iter().next()
     }
 }
 
-/// What there is to repair by comparing everything, as a number: 0 when there is nothing.
+/// A fingerprint of the conditions that need a full comparison, or 0 if there are none.
 fn situation(view: &View) -> u64 {
-    let is_lost = |of: &&MemberState| view.may_be_old(of.member_id.id) && is_up(of);
+    let is_lost = |member: &&MemberState| view.may_be_old(member.member_id.id) && is_up(member);
     if view.members().iter().find(is_lost).is_none() && !view.topology.is_moving() {
         return 0;
     }
-    let of = |member: &MemberState| {
+    let words_of = |member: &MemberState| {
         let lost = u64::from(view.may_be_old(member.member_id.id)) << 1 | u64::from(is_up(member));
         [u64::from(member.member_id.id), member.heartbeat.run, lost, member.heartbeat.has_room.into()]
     };
-    let words = view.members().iter().flat_map(of).chain([view.topology.number.into()]);
+    let words = view.members().iter().flat_map(words_of).chain([view.topology.number.into()]);
     point(&words.collect::<Vec<_>>()).max(1)
 }

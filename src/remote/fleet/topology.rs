@@ -1,18 +1,18 @@
+//! The membership record: the list of servers. Every server stores it and the newest one wins, so all clients place
+//! keys alike, whatever addresses they were started with.
+//!
 //! ```text
-//!   dcc-fleet 1 7 2718281828         format, number of the change, digest of the rest
+//!   dcc-fleet 1 7 2718281828         format, change number, digest of the rest
 //!   copies 2 partitions 512 remember_ms 3600000
-//!   0.1 stays 1 valkey://10.0.0.1    id, in which change it got its seat, weight, address without a password
+//!   0.1 stays 1 valkey://10.0.0.1    id.change in which it joined, part, weight, address without a password
 //!   1.1 leaves 1 valkey://10.0.0.2
 //!   2.7 joins 1 valkey://10.0.0.3
 //! ```
-//! The ring document: who the servers are. Each server has it, the newest wins, and so all clients place keys alike,
-//! whatever addresses they were started with.
 //!
-//! Between a change and the one that says that all was handed over, there are two rings: that of who stays and who leaves,
-//! which has everything, and that of who stays and who joins, which is being given it.
+//! During a rebalance there are two rings. The present ring (staying and leaving servers) has all data. The next ring
+//! (staying and joining servers) is receiving it.
 //!
-//! Promise: a document that was parsed makes two valid rings; and of two documents each client and each server finds the
-//! same one newer.
+//! Invariants: a parsed record yields two valid rings, and all clients and servers order any two records the same way.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -23,29 +23,29 @@ use crate::model::ids::{NODES_MAX, NodeId};
 use crate::remote::protocol::member::{Member, MemberId, Part, Rank};
 use crate::ring::Ring;
 
-/// The longest document: 100 servers with long addresses.
+/// The size limit of a record: enough for 100 servers with long addresses.
 const BYTES_MAX: usize = 64 * 1024;
 const ADDRESS_BYTES_MAX: usize = 512;
-/// Partitions cost a fleet nothing but the walks of its clients, and with this many even 100 servers get equal shares.
+/// Partitions cost only client time in scans. With this many, even 100 servers get equal shares.
 const PARTITIONS: u16 = 1600;
 
-/// Removes are remembered for a hundred years at most, as values live.
+/// The longest tombstone TTL: a hundred years, the same as for values.
 const REMEMBER_MS_MAX: u64 = 36_500 * 86_400_000;
 
 const PARTS: [(&str, Part); 3] = [("stays", Part::Stays), ("joins", Part::Joins), ("leaves", Part::Leaves)];
 
-/// Who the servers are.
+/// A fleet's membership record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
-    /// Each change has the next number.
+    /// Increases by one with each change.
     pub number: u32,
-    /// Copies of each entry.
+    /// The number of replicas of each entry.
     pub copies: u8,
-    /// Slices of the hash space.
+    /// The number of slices of the hash space.
     pub partitions: u16,
-    /// How long removes are remembered.
+    /// The tombstone TTL.
     pub remember_ms: u64,
-    /// Each id once, ascending.
+    /// Sorted by id, without duplicates.
     pub members: Vec<Member>,
 }
 
@@ -54,11 +54,10 @@ fn invalid(argument: &'static str, value: impl Into<String>, expected: &str) -> 
 }
 
 impl Topology {
-    /// That of a fleet that begins. The same addresses in any order make the same document, so that several clients can
-    /// begin at once.
+    /// The record of a new fleet. The order of the addresses does not matter, so several clients can start at once.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for no server at all, too many, one that is there twice, or an address that is none.
+    /// [`Error::Invalid`] for no servers, too many, a duplicate or an invalid address.
     pub fn first(addresses: &[String], copies: u8, remember_ms: u64) -> Result<Self, Error> {
         let mut addresses = addresses.to_vec();
         addresses.sort_unstable();
@@ -83,7 +82,8 @@ impl Topology {
         if let Some(twice) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(invalid("address", twice[0], "there once"));
         }
-        let has_rings = [Part::Joins, Part::Leaves].iter().all(|&out| self.members.iter().any(|of| of.part != out));
+        let has_rings =
+            [Part::Joins, Part::Leaves].iter().all(|&out| self.members.iter().any(|member| member.part != out));
         let are_valid = self.members.iter().all(|member| member.weight > 0 && member.member_id.id < NODES_MAX);
         let ascend = self.members.is_sorted_by(|one, next| one.member_id.id < next.member_id.id);
         if !(has_rings && are_valid && ascend) {
@@ -96,7 +96,7 @@ impl Topology {
         if self.copies == 0 || self.partitions == 0 {
             return Err(invalid("replicas", self.copies.to_string(), "at least 1"));
         }
-        // Somebody else wrote it: no fleet changes so often.
+        // No fleet changes this often, so the record is not ours.
         if !(1..u32::MAX).contains(&self.number) {
             return Err(invalid("number", self.number.to_string(), "one with a next"));
         }
@@ -107,31 +107,31 @@ impl Topology {
         Ok(self)
     }
 
-    /// As servers keep it.
+    /// The text that servers store.
     pub fn to_text(&self) -> Arc<str> {
-        let rest = self.rest();
-        format!("dcc-fleet 1 {} {}\n{rest}", self.number, digest(&rest)).into()
+        let body = self.body();
+        format!("dcc-fleet 1 {} {}\n{body}", self.number, digest(&body)).into()
     }
 
-    fn rest(&self) -> String {
+    fn body(&self) -> String {
         let Self { copies, partitions, remember_ms, members, .. } = self;
-        let mut rest = format!("copies {copies} partitions {partitions} remember_ms {remember_ms}\n");
+        let mut body = format!("copies {copies} partitions {partitions} remember_ms {remember_ms}\n");
         for Member { member_id, part, weight, address } in members {
             let part = PARTS.iter().find(|(_, other)| other == part).map_or("", |(name, _)| name);
-            // Writing into a text cannot fail.
-            let _ = writeln!(rest, "{member_id} {part} {weight} {address}");
+            // Writing to a `String` cannot fail.
+            let _ = writeln!(body, "{member_id} {part} {weight} {address}");
         }
-        rest
+        body
     }
 
-    /// Reads what [`Topology::to_text`] wrote; nothing when it is something else, or damaged.
+    /// Parses the output of [`Topology::to_text`]. Returns `None` for any other or damaged text.
     pub fn parse(text: &str) -> Option<Self> {
-        let (first, rest) = text.split_once('\n').filter(|_| text.len() <= BYTES_MAX)?;
-        let [number, said] = numbers(first.strip_prefix("dcc-fleet 1 ")?)?;
-        if said != u64::from(digest(rest)) {
+        let (first, body) = text.split_once('\n').filter(|_| text.len() <= BYTES_MAX)?;
+        let [number, stated_digest] = numbers(first.strip_prefix("dcc-fleet 1 ")?)?;
+        if stated_digest != u64::from(digest(body)) {
             return None;
         }
-        let (sizes, servers) = rest.split_once('\n')?;
+        let (sizes, servers) = body.split_once('\n')?;
         let words: Vec<&str> = sizes.split(' ').collect();
         let ["copies", copies, "partitions", partitions, "remember_ms", remember_ms] = words[..] else { return None };
         let topology = Self {
@@ -141,21 +141,21 @@ impl Topology {
             remember_ms: remember_ms.parse().ok()?,
             members: servers.lines().map(member).collect::<Option<_>>()?,
         };
-        // One way to write each: whatever else a text says, nobody of us wrote it.
+        // Each record has one canonical text. Any other text was not written by this library.
         topology.checked().ok().filter(|topology| *topology.to_text() == *text)
     }
 
-    /// What orders documents: that with the higher counts. Of two changes that were made at once one wins, everywhere.
+    /// The sort key of records: the higher one wins. Of two concurrent changes, the same one wins everywhere.
     pub fn rank(&self) -> Rank {
-        (self.number, digest(&self.rest()))
+        (self.number, digest(&self.body()))
     }
 
-    /// Whether keys are being handed over.
+    /// Whether a rebalance is in progress.
     pub fn is_moving(&self) -> bool {
         self.members.iter().any(|member| member.part != Part::Stays)
     }
 
-    /// The ring that has everything, and the one to which it is being handed, if that is another.
+    /// The present ring, and during a rebalance the next ring.
     pub fn rings(&self) -> (Ring, Option<Ring>) {
         let ring = |without: Part| {
             let members = self.members.iter().filter(|member| member.part != without);
@@ -165,12 +165,12 @@ impl Topology {
         (ring(Part::Joins), self.is_moving().then(|| ring(Part::Leaves)))
     }
 
-    /// Where a member is.
+    /// The address of a server.
     pub fn address(&self, id: NodeId) -> Option<&str> {
         self.members.iter().find(|member| member.member_id.id == id).map(|member| &*member.address)
     }
 
-    /// The seat of a server.
+    /// The member id of a server.
     pub fn member_id(&self, id: NodeId) -> Option<MemberId> {
         self.members.iter().map(|member| member.member_id).find(|member_id| member_id.id == id)
     }
@@ -179,18 +179,18 @@ impl Topology {
         Self { number: self.number.saturating_add(1), ..self.clone() }
     }
 
-    /// The next document, in which this server joins.
+    /// The next record, in which this server joins.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when there are 100, or the address is none.
+    /// [`Error::Invalid`] if there are already 100 servers, or the address is invalid.
     pub fn with(&self, address: &str, weight: u32) -> Result<Self, Error> {
         let mut next = self.next();
         if let Some(known) = next.members.iter_mut().find(|member| member.address == address) {
-            // It was about to leave and has still what it had.
+            // A leaving server still has its data, so it can simply stay.
             known.part = if known.part == Part::Leaves { Part::Stays } else { known.part };
             return next.checked();
         }
-        // The lowest free number: the ring moves the fewest keys then.
+        // The lowest free id moves the fewest keys on the ring.
         let free = |id: &NodeId| self.members.iter().all(|member| member.member_id.id != *id);
         let id = (0..NODES_MAX).find(free).ok_or_else(|| invalid("servers", "101", "at most 100"))?;
         let member_id = MemberId { id, since: next.number };
@@ -199,24 +199,24 @@ impl Topology {
         next.checked()
     }
 
-    /// The next document, in which this server leaves.
+    /// The next record, in which this server leaves.
     ///
     /// # Errors
-    /// [`Error::NoSuchNode`], and [`Error::Invalid`] for the last one.
+    /// [`Error::NoSuchNode`], and [`Error::Invalid`] for the last server.
     pub fn without(&self, id: NodeId) -> Result<Self, Error> {
         let mut next = self.next();
-        let Some(place) = next.members.iter().position(|member| member.member_id.id == id) else {
+        let Some(position) = next.members.iter().position(|member| member.member_id.id == id) else {
             let nodes = next.members.iter().map(|member| member.member_id.id).collect();
             return Err(Error::NoSuchNode { node: id.to_string(), nodes });
         };
-        match next.members[place].part {
-            Part::Joins => drop(next.members.remove(place)),
-            _ => next.members[place].part = Part::Leaves,
+        match next.members[position].part {
+            Part::Joins => drop(next.members.remove(position)),
+            _ => next.members[position].part = Part::Leaves,
         }
         next.checked()
     }
 
-    /// The next document, once all is handed over: who leaves is gone, and who joins stays.
+    /// The next record, after a rebalance: leaving servers are dropped and joining servers stay.
     pub fn settled(&self) -> Self {
         let mut next = self.next();
         next.members.retain(|member| member.part != Part::Leaves);
@@ -225,9 +225,9 @@ impl Topology {
     }
 }
 
-/// Of the rest of a document: 32 bits, so that a server's script can compare them.
-fn digest(rest: &str) -> u32 {
-    hash::digest(rest.as_bytes()) as u32
+/// The digest of a record's body. It has 32 bits so that a Lua script can compare it.
+fn digest(body: &str) -> u32 {
+    hash::digest(body.as_bytes()) as u32
 }
 
 fn numbers(words: &str) -> Option<[u64; 2]> {
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_read_as_it_was_written_and_not_when_it_was_changed() {
+    fn record_round_trips_and_is_rejected_when_altered() {
         let topology = fleet(3).with("unix:///run/valkey.sock", 7).and_then(|next| next.without(1)).expect("valid");
         let text = topology.to_text();
         assert_eq!(Topology::parse(&text), Some(topology));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_owns_until_all_is_handed_over_and_who_joins_from_then_on() {
+    fn leaving_server_owns_keys_until_the_rebalance_settles() {
         let moving = fleet(3).with("valkey://new", 1).and_then(|next| next.without(0)).expect("valid");
         let members = |ring: &Ring| ring.members().iter().collect::<Vec<_>>();
         let (present, next) = moving.rings();
@@ -278,23 +278,23 @@ mod tests {
         let settled = moving.settled();
         assert!(settled.rank() > moving.rank() && !settled.is_moving());
         assert_eq!(settled.rings(), (next.expect("moving"), None));
-        // Number 0 is free again; whoever gets it has another seat.
+        // Id 0 is free again. The server that reuses it gets a different member id.
         assert_eq!(settled.with("valkey://later", 1).expect("valid").member_id(0), Some(MemberId { id: 0, since: 5 }));
     }
 
     #[test]
-    fn one_of_two_changes_with_one_number_wins_everywhere() {
+    fn concurrent_changes_have_distinct_and_stable_ranks() {
         let (one, other) = (fleet(3).without(0).expect("valid"), fleet(3).without(1).expect("valid"));
         assert_ne!(one.rank(), other.rank());
         assert_eq!(one.rank(), one.clone().rank());
     }
 
     #[test]
-    fn what_makes_no_fleet_is_refused() {
+    fn invalid_membership_is_rejected() {
         let first = |addresses: &[&str], copies| {
             Topology::first(&addresses.iter().map(|&address| address.to_owned()).collect::<Vec<_>>(), copies, 1)
         };
-        assert!(Topology::first(&["a".to_owned()], 1, u64::MAX).is_err(), "nobody remembers for so long");
+        assert!(Topology::first(&["a".to_owned()], 1, u64::MAX).is_err(), "the tombstone TTL is too long");
         for (addresses, copies) in [(&["a", "a"][..], 1), (&[], 1), (&["a b"], 1), (&["a"], 0), (&["a\n"], 1)] {
             assert!(matches!(first(addresses, copies), Err(Error::Invalid { .. })), "{addresses:?}");
         }
@@ -304,8 +304,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(rest in "(copies [0-9]{1,3} partitions [0-9]{1,5} remember_ms [0-9]{1,20}\n)?([0-9]{1,3}\\.[0-9] (stays|joins|leaves) [0-9] [a-z]{0,3}\n){0,4}") {
-            let text = format!("dcc-fleet 1 3 {}\n{rest}", digest(&rest));
+        fn any_text_is_rejected_or_round_trips(body in "(copies [0-9]{1,3} partitions [0-9]{1,5} remember_ms [0-9]{1,20}\n)?([0-9]{1,3}\\.[0-9] (stays|joins|leaves) [0-9] [a-z]{0,3}\n){0,4}") {
+            let text = format!("dcc-fleet 1 3 {}\n{body}", digest(&body));
             if let Some(topology) = Topology::parse(&text) {
                 let _ = topology.rings();
                 prop_assert_eq!(&*topology.to_text(), &text);

@@ -1,12 +1,11 @@
-//! ```text
-//!   ring document  ->  who owns a key, in which order            present ring: 4 0   next ring: 4 6
-//!   beats          ->  live | behind | cold | down                             asked and told: 4 0 6
-//! ```
-//! What this process knows of the fleet at a moment: who owns what, and whose word counts. It never changes: what is heard
-//! makes another.
+//! An immutable snapshot of what this client knows about the fleet: the owners of each key, from the membership record,
+//! and the state of each server, from heartbeats. Each update creates a new view.
 //!
-//! Promise: a server counts as live only if it has answered, has all that it should by its own word, missed nothing by the
-//! word of all others that were heard, and is still on the link by which it said so.
+//! During a rebalance a key has the owners of both rings: with `4 0` on the present ring and `4 6` on the next, reads
+//! and writes use `4 0 6`.
+//!
+//! Invariant: a server is in sync (`Live`) only if it responded, reports that it has all its data, has missed no write
+//! according to any other server, and is still on the connection that carried that heartbeat.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -22,37 +21,37 @@ use crate::remote::protocol::record::Header;
 use crate::remote::protocol::request::{BatchReply, Heartbeat, Response};
 use crate::ring::Ring;
 
-/// What is known of a server.
+/// What this client knows about one server.
 #[derive(Clone, Debug)]
 pub struct MemberState {
-    /// Its seat.
+    /// The server's identity in the membership record.
     pub member_id: MemberId,
-    /// What its word is worth.
+    /// How far its data can be trusted.
     pub state: State,
-    /// What it last said of itself and of others.
+    /// Its latest heartbeat response.
     pub heartbeat: Arc<Heartbeat>,
-    /// On which link it said so.
+    /// The connection that carried that response.
     pub link: u64,
-    /// When, by this process's clock.
-    pub heard_us: u64,
+    /// When that heartbeat was sent, by this process's clock.
+    pub heartbeat_sent_us: u64,
     /// Its clock, compared with this process's.
     pub clock: ClockOffset,
-    /// How far it is ahead of the fleet's.
+    /// How far its clock is ahead of the fleet's.
     pub skew_us: i64,
-    /// It answered when it was last asked.
+    /// Whether it responded to the latest request.
     is_up: bool,
 }
 
-/// What is known of the fleet.
+/// What this client knows about the fleet.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// Who the servers are.
+    /// The membership record.
     pub topology: Arc<Topology>,
-    /// It is known since then, by this process's clock.
+    /// When the record was adopted, by this process's clock.
     pub since_us: u64,
-    /// When all servers were last asked how they are; 0 when one of them never was.
-    pub asked_us: u64,
-    /// The last clear that anybody told of.
+    /// When the latest heartbeat to all servers was sent, or 0 if a server has not had one.
+    pub refreshed_us: u64,
+    /// The latest clear that any server reported.
     pub cleared: Option<Header>,
     present: Arc<Ring>,
     next: Option<Arc<Ring>>,
@@ -60,7 +59,7 @@ pub struct View {
 }
 
 impl View {
-    /// Nothing was heard yet of these servers.
+    /// A view in which no server has responded yet.
     pub fn new(topology: Topology, now_us: u64) -> Self {
         let (present, next) = topology.rings();
         let unheard = |member_id| MemberState {
@@ -68,7 +67,7 @@ impl View {
             state: State::Unheard,
             heartbeat: Arc::default(),
             link: 0,
-            heard_us: 0,
+            heartbeat_sent_us: 0,
             clock: ClockOffset::default(),
             skew_us: 0,
             is_up: true,
@@ -77,19 +76,19 @@ impl View {
             members: topology.members.iter().map(|member| unheard(member.member_id)).collect(),
             topology: Arc::new(topology),
             since_us: now_us,
-            asked_us: 0,
+            refreshed_us: 0,
             cleared: None,
             present: Arc::new(present),
             next: next.map(Arc::new),
         }
     }
 
-    /// The same fleet by another document. What was heard of those that are in both still counts.
+    /// This view with another membership record. Servers that are in both records keep their state.
     #[must_use]
     pub fn with(&self, topology: Topology, now_us: u64) -> Self {
         let mut view = Self::new(topology, now_us);
-        (view.asked_us, view.cleared) = (self.asked_us, self.cleared);
-        // A list that a process began with may have given a server's number to another.
+        (view.refreshed_us, view.cleared) = (self.refreshed_us, self.cleared);
+        // The client's initial server list may have given the same id to a different address.
         let address = |topology: &Topology, member_id| {
             topology.members.iter().find(|member| member.member_id == member_id).map(|member| member.address.clone())
         };
@@ -98,25 +97,26 @@ impl View {
             let is_same = address(&self.topology, member_id) == address(&view.topology, member_id);
             match self.members.iter().find(|known| known.member_id == member_id && is_same) {
                 Some(known) => *member = known.clone(),
-                // Who was never asked may know what all others do not.
-                None => view.asked_us = 0,
+                // A server that has had no heartbeat may know something that the others do not.
+                None => view.refreshed_us = 0,
             }
         }
-        view.weigh();
+        view.update_states();
         view
     }
 
-    /// Who owns a key: those who have it, in the order in which they are asked, and then those to whom it is being handed.
+    /// The owners of a key: those on the present ring in read order, then those that are receiving it in a rebalance.
     pub fn owners(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + '_ {
         self.owners_of(hash.partition(self.topology.partitions))
     }
 
-    /// Those of them who have it. The others are being given it, and their word on it is not that of a live one yet.
+    /// The owners of a key on the present ring. Other owners are still receiving it, and do not count as in sync for
+    /// it.
     pub fn present_owners(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + '_ {
         owners_on(&self.present, hash.partition(self.topology.partitions)).iter().copied()
     }
 
-    /// The same of all keys of a partition.
+    /// The owners of a partition, in the order of [`View::owners`].
     pub fn owners_of(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         let present = owners_on(&self.present, partition);
         let next = self.next.as_deref().map_or(&[][..], |next| owners_on(next, partition));
@@ -128,24 +128,24 @@ impl View {
         &self.members
     }
 
-    /// One of them.
+    /// The server with this id.
     pub fn member(&self, id: NodeId) -> Option<&MemberState> {
         self.members.iter().find(|member| member.member_id.id == id)
     }
 
-    /// What the word of a server is worth. Nobody is asked who is in no document.
+    /// The state of a server. One that is not a member counts as down, so it gets no requests.
     pub fn state(&self, id: NodeId) -> State {
         self.member(id).map_or(State::Down, |member| member.state)
     }
 
-    /// Who decides whether a condition holds, of these: all clients are to find the same one. So it is who has been whole for the
-    /// longest time, and not who became so a moment ago, which others have yet to hear.
+    /// The owner that evaluates the condition of a conditional write. All clients must choose the same one, so it is
+    /// the one that has been in sync longest: other clients may not know yet about a server that just caught up.
     pub fn decider(&self, owners: impl Iterator<Item = NodeId>) -> Option<NodeId> {
         let since_s = |id| self.member(id).map_or(u64::MAX, |member| member.heartbeat.whole_since_s);
         owners.filter(|&id| self.state(id) > State::Down).max_by_key(|&id| (self.state(id), Reverse(since_s(id)), id))
     }
 
-    /// The same of an answer that came by this link.
+    /// The state of a server for a response that arrived on this connection.
     pub fn state_on(&self, id: NodeId, link: u64) -> State {
         match self.member(id) {
             Some(member) if member.link == link => member.state,
@@ -154,7 +154,7 @@ impl View {
         }
     }
 
-    /// Whether what a server has may be older than removes that nobody remembers any more.
+    /// Whether a server may hold records that were deleted so long ago that the tombstones have expired.
     pub fn may_be_old(&self, id: NodeId) -> bool {
         self.state(id) <= State::Cold || self.missed(id).any(|(_, keys)| keys.is_none())
     }
@@ -178,76 +178,77 @@ impl View {
         }
     }
 
-    /// Who says that a server missed something, and how many keys; `None` when it is not known which.
+    /// The servers that report missed writes of server `id`, each with the number of keys, or `None` if the keys are
+    /// unknown.
     pub fn missed(&self, id: NodeId) -> impl Iterator<Item = (NodeId, Option<u64>)> + '_ {
         let member_id = self.member(id).map(|member| member.member_id);
         self.members.iter().flat_map(move |by| {
-            let of = by
+            let reports = by
                 .heartbeat
                 .missed
                 .iter()
                 .filter(move |missed| Some(missed.member_id) == member_id && missed.keys != Some(0));
-            of.map(|missed| (by.member_id.id, missed.keys))
+            reports.map(|missed| (by.member_id.id, missed.keys))
         })
     }
 
-    /// Whether this message is news: its sender is on another link than was thought, or did not answer.
-    pub fn is_news(&self, id: NodeId, heard: Option<&BatchReply>) -> bool {
-        self.member(id).is_some_and(|member| match heard {
-            Some(heard) => heard.link != member.link && member.state > State::Unheard,
+    /// Whether a reply changes the view: it came on a new connection, or a server that was up did not respond.
+    pub fn changes_link(&self, id: NodeId, reply: Option<&BatchReply>) -> bool {
+        self.member(id).is_some_and(|member| match reply {
+            Some(reply) => reply.link != member.link && member.state > State::Unheard,
             None => member.is_up,
         })
     }
 
-    /// A server did not answer, or answered on another link than before.
+    /// This view after a server failed to respond, or responded on a new connection.
     #[must_use]
-    pub fn doubting(&self, id: NodeId, answered: bool) -> Self {
+    pub fn with_lost_link(&self, id: NodeId, responded: bool) -> Self {
         let mut view = self.clone();
         if let Some(member) = view.members.iter_mut().find(|member| member.member_id.id == id) {
-            (member.is_up, member.link) = (answered, 0);
+            (member.is_up, member.link) = (responded, 0);
         }
-        view.weigh();
+        view.update_states();
         view
     }
 
-    /// A server said how it is. `sent_us` and what it took are by this process's clock.
-    pub fn hear(&mut self, id: NodeId, heartbeat: Heartbeat, sent_us: u64, link: u64, took_us: u64) {
+    /// Records a heartbeat response. `sent_us` and `took_us` are by this process's clock.
+    pub fn record_heartbeat(&mut self, id: NodeId, heartbeat: Heartbeat, sent_us: u64, link: u64, took_us: u64) {
         let Some(member) = self.members.iter_mut().find(|member| member.member_id.id == id) else { return };
-        // An answer that was overtaken by a later one says nothing new.
-        if sent_us < member.heard_us {
+        // Ignore a response that a later one has overtaken.
+        if sent_us < member.heartbeat_sent_us {
             return;
         }
         member.clock.update(heartbeat.time_us, sent_us, took_us);
-        (member.heard_us, member.link, member.is_up) = (sent_us, link, true);
+        (member.heartbeat_sent_us, member.link, member.is_up) = (sent_us, link, true);
         let cleared = heartbeat.cleared;
         member.heartbeat = Arc::new(heartbeat);
         cleared.inspect(|&cleared| self.was_cleared(cleared));
     }
 
-    /// Somebody tells of this clear.
+    /// Records a clear, unless a later one is known.
     pub fn was_cleared(&mut self, cleared: Header) {
         if self.cleared.is_none_or(|known| !known.clears(&cleared)) {
             self.cleared = Some(cleared);
         }
     }
 
-    /// Whether what has this header was cleared.
+    /// Whether the record with this header was cleared.
     pub fn is_cleared(&self, header: &Header) -> bool {
         self.cleared.is_some_and(|cleared| cleared.clears(header))
     }
 
-    /// What a server answers, without what was cleared.
-    pub(super) fn after_clear(&self, answer: Response) -> Response {
-        match answer {
+    /// Turns a response with a cleared record into a miss.
+    pub(super) fn after_clear(&self, response: Response) -> Response {
+        match response {
             Response::Record(Some(record)) if self.is_cleared(&record.header) => Response::Record(None),
             Response::Head(Some(header)) if self.is_cleared(&header) => Response::Head(None),
-            answer => answer,
+            response => response,
         }
     }
 
-    /// Finds what the word of each is worth, after something was heard.
-    pub fn weigh(&mut self) {
-        let states: Vec<State> = self.members.iter().map(|member| self.weighed(member)).collect();
+    /// Recomputes each server's state and clock skew. Call it after recording responses.
+    pub fn update_states(&mut self) {
+        let states: Vec<State> = self.members.iter().map(|member| self.state_of(member)).collect();
         let ahead_us = self.ahead_us();
         for (member, state) in self.members.iter_mut().zip(states) {
             member.state = state;
@@ -255,7 +256,7 @@ impl View {
         }
     }
 
-    fn weighed(&self, member: &MemberState) -> State {
+    fn state_of(&self, member: &MemberState) -> State {
         if !member.is_up {
             State::Down
         } else if member.link == 0 {
@@ -269,18 +270,18 @@ impl View {
         }
     }
 
-    /// How far the servers' clocks are ahead of this process's: the middle one, so that one that is wrong moves nothing.
+    /// How far the servers' clocks are ahead of this process's. It is the median, so one wrong clock has no effect.
     pub fn ahead_us(&self) -> i64 {
         skew::common_offset_us(self.members.iter().map(|member| member.clock))
     }
 
-    /// Whether a server's clock is so far behind the others that it would take right stamps for wrong ones.
+    /// Whether a server's clock is so far behind the others that it would reject correct timestamps.
     pub(super) fn is_slow(&self, id: NodeId) -> bool {
         self.member(id).is_some_and(|member| skew::is_slow(member.skew_us))
     }
 }
 
-/// Who owns a partition by one ring.
+/// The owners of a partition on one ring.
 fn owners_on(ring: &Ring, partition: PartitionId) -> &[NodeId] {
     &ring.preference_list(partition)[..usize::from(ring.replicas()).min(ring.members().len())]
 }
@@ -290,14 +291,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_heard_of_a_server_is_not_taken_for_anothers_word() {
+    fn heartbeat_state_is_reset_when_a_member_gets_a_new_address() {
         let topology = |addresses: &[&str]| {
             let addresses: Vec<String> = addresses.iter().map(|&address| address.to_owned()).collect();
             Topology::first(&addresses, 1, 1000).expect("two servers")
         };
         let mut view = View::new(topology(&["valkey://a", "valkey://c"]), 0);
         for id in [0, 1] {
-            view.hear(id, Heartbeat { run: 7, ..Heartbeat::default() }, 1, 1, 1);
+            view.record_heartbeat(id, Heartbeat { run: 7, ..Heartbeat::default() }, 1, 1, 1);
         }
         let view = view.with(topology(&["valkey://a", "valkey://b", "valkey://c"]), 2);
         let runs: Vec<u64> = view.members().iter().map(|member| member.heartbeat.run).collect();

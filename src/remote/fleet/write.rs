@@ -1,14 +1,14 @@
-//! ```text
-//!   start --Put--> every owner that is up, at once; those that are down are named: who takes the write keeps a hint for each
-//!            | taken by all that were asked: done                     | something newer is there: done, False
-//!            | taken by some, others did not answer
-//!            v
-//!         --Put again, with the names of those--> who took it        until all that miss it have a hint
-//! ```
-//! Puts and removes, many at once with one message a server.
+//! Replicated puts and removes with hinted handoff, batched into one message per server.
 //!
-//! Promise: when a write is acknowledged, each of its owners has it, or has something newer, or is named in a hint on those
-//! that have it. One that nobody took leaves no hint.
+//! ```text
+//!   Put to every owner that is up. It names the owners that are down, and each receiver stores a hint for them.
+//!     | all accepted: done                  | a newer version exists: done, the write lost
+//!     v some accepted, others did not respond
+//!   Put again to those that accepted, naming the silent ones, until every owner that missed it has a hint.
+//! ```
+//!
+//! Invariant: when a write is acknowledged, each owner has it, has a newer version, or is named in a hint on the owners
+//! that have it. A write that no owner accepted leaves no hint.
 
 use std::borrow::Cow;
 
@@ -25,54 +25,54 @@ use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response, Transport};
 
-/// Whom a write is sent to next.
+/// Where a write is sent next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// One owner, which decides whether the condition holds.
+    /// To one owner, which evaluates the condition.
     Decide,
-    /// All owners that do not have it.
+    /// To all owners that do not have it.
     Spread,
-    /// Those that took it, for others missed it.
+    /// To the owners that accepted it, to store hints for those that missed it.
     Hint,
 }
 
-/// A write on its way.
-struct Writing<'a> {
+/// The state of one write.
+struct PendingWrite<'a> {
     write: Write<'a>,
     now_ms: u64,
-    /// When it counts as written: after the last clear.
+    /// The time that the write is dated with, which is after the latest clear.
     written_ms: u64,
-    /// There was a clear that this process had not heard of.
-    is_behind: bool,
-    /// A clear is newer than the timestamp that a clock gave it.
-    is_late: bool,
+    /// A server reported a clear that this client did not know about.
+    missed_clear: bool,
+    /// A clear is newer than the write's clock timestamp.
+    is_cleared: bool,
     stage: Stage,
-    taken: NodeSet,
+    accepted: NodeSet,
     missed: NodeSet,
-    /// Those of them that are named in hints.
+    /// The owners in `missed` that a hint names.
     hinted: NodeSet,
-    /// The newest that was there before, and what is newer than the write.
+    /// The newest header that the write replaced, and the newest header that is newer than the write.
     before: Option<Header>,
     newer: Option<Header>,
     tries: u32,
-    /// Somebody may have taken it without saying so.
+    /// An owner did not respond, and may have applied the write.
     silent: bool,
     full: Option<NodeId>,
-    /// Its clock is far behind the write's timestamp.
+    /// An owner whose clock is far behind the write's timestamp.
     ahead: Option<NodeId>,
-    end: Option<Result<WriteOutcome, Error>>,
+    result: Option<Result<WriteOutcome, Error>>,
 }
 
-impl<'a> Writing<'a> {
+impl<'a> PendingWrite<'a> {
     fn new(write: Write<'a>, now_ms: u64) -> Self {
         Self {
             write,
             now_ms,
             written_ms: now_ms,
-            is_behind: false,
-            is_late: false,
+            missed_clear: false,
+            is_cleared: false,
             stage: if write.only.is_condition() { Stage::Decide } else { Stage::Spread },
-            taken: NodeSet::new(),
+            accepted: NodeSet::new(),
             missed: NodeSet::new(),
             hinted: NodeSet::new(),
             before: None,
@@ -81,7 +81,7 @@ impl<'a> Writing<'a> {
             silent: false,
             full: None,
             ahead: None,
-            end: None,
+            result: None,
         }
     }
 
@@ -89,28 +89,28 @@ impl<'a> Writing<'a> {
         writes::header_of(&self.write, self.written_ms)
     }
 
-    /// Asks whoever is next.
-    fn next(&mut self, about: usize, view: &View, options: &WriteOptions, fan_out: &mut FanOut<'a>) {
-        if self.end.is_some() {
+    /// Queues the requests of the next round, or finishes the write if none are needed.
+    fn queue_requests(&mut self, index: usize, view: &View, options: &WriteOptions, fan_out: &mut FanOut<'a>) {
+        if self.result.is_some() {
             return;
         }
         let owners: Vec<NodeId> = view.owners(self.write.key.hash()).collect();
         let is_up = |id: &NodeId| view.state(*id) > State::Down;
-        let to: Vec<NodeId> = match self.stage {
+        let targets: Vec<NodeId> = match self.stage {
             Stage::Decide => view.decider(owners.iter().copied()).into_iter().collect(),
-            Stage::Spread => owners.iter().copied().filter(|id| is_up(id) && !self.taken.contains(*id)).collect(),
-            Stage::Hint => self.taken.iter().collect(),
+            Stage::Spread => owners.iter().copied().filter(|id| is_up(id) && !self.accepted.contains(*id)).collect(),
+            Stage::Hint => self.accepted.iter().collect(),
         };
         if self.stage != Stage::Decide {
             self.missed = owners.iter().copied().filter(|id| !is_up(id)).chain(self.missed).collect();
             self.hinted = self.missed;
         }
-        // Nobody is left to be told: it is over, but for hints.
-        let to = match (to.is_empty(), self.taken.is_empty()) {
-            (true, true) => return self.end = Some(Err(Error::NoLiveNode)),
-            (true, false) if self.missed.is_empty() => return self.end = Some(Ok(self.acknowledged())),
-            (true, false) => self.taken.iter().collect(),
-            (false, _) => to,
+        // With no owner left to write to, only hints may remain.
+        let targets = match (targets.is_empty(), self.accepted.is_empty()) {
+            (true, true) => return self.result = Some(Err(Error::NoLiveNode)),
+            (true, false) if self.missed.is_empty() => return self.result = Some(Ok(self.acknowledged())),
+            (true, false) => self.accepted.iter().collect(),
+            (false, _) => targets,
         };
         self.written_ms = writes::written_ms(self.written_ms, view.cleared, options);
         let missed: Vec<MemberId> = self.hinted.iter().filter_map(|id| view.topology.member_id(id)).collect();
@@ -120,9 +120,9 @@ impl<'a> Writing<'a> {
             _ if options.as_copy || options.since_ms.is_some() => Condition::Copy,
             _ => Condition::Always,
         };
-        // What one owner took, all are to have.
-        let is_checked = self.write.by_clock && self.taken.is_empty();
-        for server in to {
+        // Once one owner has accepted the write, the others must not reject its timestamp.
+        let is_checked = self.write.by_clock && self.accepted.is_empty();
+        for server in targets {
             let put = PutRequest {
                 key: Cow::Borrowed(self.write.key.bytes()),
                 record: Record { header, value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())) },
@@ -132,17 +132,17 @@ impl<'a> Writing<'a> {
                 cleared: view.cleared,
                 missed: missed.clone(),
             };
-            fan_out.add(server, about, Request::Put(put));
+            fan_out.add(server, index, Request::Put(put));
         }
     }
 
-    /// What a server made of it.
-    fn hear(&mut self, told: ReplicaReply) {
+    /// Records one owner's response.
+    fn on_reply(&mut self, reply: ReplicaReply) {
         let version = self.write.version;
-        match told.answer {
+        match reply.response {
             Some(Response::Put(PutResult::Before(before))) => {
                 let newer = before.filter(|before| before.version > version);
-                // Whether a condition holds was decided by one owner: what is newer at the others was written since.
+                // One owner has evaluated the condition. A newer version on another owner was written after that.
                 let is_decided = self.write.only.is_condition() && self.stage != Stage::Decide;
                 if let Some(newer) = newer.filter(|_| !is_decided) {
                     self.newer = newest(self.newer, newer);
@@ -151,93 +151,94 @@ impl<'a> Writing<'a> {
                 if let Some(older) = before.filter(|before| before.version < version) {
                     self.before = newest(self.before, older);
                 }
-                self.taken.insert(told.from);
-                self.missed.remove(told.from);
+                self.accepted.insert(reply.from);
+                self.missed.remove(reply.from);
             }
             Some(Response::Put(PutResult::Unmet(held))) => self.refuse(held.is_some()),
             Some(Response::Put(PutResult::Cleared(cleared))) if self.written_ms <= cleared.written_ms => {
-                self.is_behind = true
+                self.missed_clear = true
             }
-            // A clock decided it before the clear.
+            // The write's timestamp is older than the clear.
             Some(Response::Put(PutResult::Cleared(cleared))) => {
                 self.newer = newest(self.newer, cleared);
-                self.is_late = true;
+                self.is_cleared = true;
             }
-            // It is brought the write when it has room, and is not believed until then.
+            // A hint delivers the write when the server has room. Until then the server is not trusted.
             Some(Response::Put(PutResult::NoRoom)) => {
-                self.taken.remove(told.from);
-                self.missed.insert(told.from);
-                self.full = Some(told.from);
+                self.accepted.remove(reply.from);
+                self.missed.insert(reply.from);
+                self.full = Some(reply.from);
             }
-            Some(Response::NotOurs) => self.end = Some(Err(foreign_key(told.from, self.write.key))),
-            Some(Response::Put(PutResult::Ahead)) => self.ahead = Some(told.from),
+            Some(Response::NotOurs) => self.result = Some(Err(foreign_key(reply.from, self.write.key))),
+            Some(Response::Put(PutResult::Ahead)) => self.ahead = Some(reply.from),
             _ => {
                 self.silent = true;
-                self.taken.remove(told.from);
-                self.missed.insert(told.from);
+                self.accepted.remove(reply.from);
+                self.missed.insert(reply.from);
             }
         }
     }
 
-    /// A round is over: has it ended, or what is next?
-    fn weigh(&mut self, options: &WriteOptions) {
-        if self.end.is_some() {
+    /// After a round: finishes the write, or chooses its next stage.
+    fn advance(&mut self, options: &WriteOptions) {
+        if self.result.is_some() {
             return;
         }
         let ahead = self.ahead.take();
-        if std::mem::take(&mut self.is_behind) {
-            // What follows from something that was read before the clear goes with that.
+        if std::mem::take(&mut self.missed_clear) {
+            // A write that depends on a read from before the clear is cancelled by the clear.
             if !writes::follows_read(&self.write, options) && self.tries < RETRIES_MAX {
-                (self.tries, self.taken) = (self.tries + 1, NodeSet::new());
+                (self.tries, self.accepted) = (self.tries + 1, NodeSet::new());
                 return;
             }
-            self.is_late = true;
+            self.is_cleared = true;
             return self.refuse(false);
         }
         if let Some(newer) = self.newer.take() {
-            if self.tries < RETRIES_MAX && self.outlives(newer, options) {
-                (self.tries, self.taken, self.is_late) = (self.tries + 1, NodeSet::new(), false);
+            if self.tries < RETRIES_MAX && self.outrank(newer, options) {
+                (self.tries, self.accepted, self.is_cleared) = (self.tries + 1, NodeSet::new(), false);
                 self.stage = if self.stage == Stage::Decide { Stage::Decide } else { Stage::Spread };
                 return;
             }
             self.newer = Some(newer);
             self.refuse(!newer.is_over(self.now_ms));
-        } else if self.taken.is_empty() {
-            self.end = Some(Err(self.why_not_taken(options, ahead)));
+        } else if self.accepted.is_empty() {
+            self.result = Some(Err(self.rejection_error(options, ahead)));
         } else if self.stage == Stage::Decide || ahead.is_some() {
             self.stage = Stage::Spread;
         } else if self.missed.difference(self.hinted).is_empty() {
-            self.end = Some(Ok(self.acknowledged()));
+            self.result = Some(Ok(self.acknowledged()));
         } else {
             self.stage = Stage::Hint;
         }
     }
 
     fn refuse(&mut self, was_live: bool) {
-        self.end = Some(Ok(WriteOutcome { version: self.write.version, newest: false, was_live, reached: 0 }));
+        self.result = Some(Ok(WriteOutcome { version: self.write.version, newest: false, was_live, reached: 0 }));
     }
 
     fn acknowledged(&self) -> WriteOutcome {
         let was_live = self.before.is_some_and(|before| !before.is_over(self.now_ms));
-        WriteOutcome { version: self.write.version, newest: true, was_live, reached: self.taken.len() as u8 }
+        WriteOutcome { version: self.write.version, newest: true, was_live, reached: self.accepted.len() as u8 }
     }
 
-    /// It was decided after what is there, which only counts as newer: then it is given a version that counts as newer still.
-    fn outlives(&mut self, newer: Header, options: &WriteOptions) -> bool {
-        // What one owner decided is not made to win over what others know: they may have decided since.
+    /// Raises the write's version above `newer` if the write was decided later and only sorts lower. Returns whether it
+    /// did.
+    fn outrank(&mut self, newer: Header, options: &WriteOptions) -> bool {
+        // A write that one owner approved must not override the others: they may have approved a later one.
         if self.write.only.is_condition() && self.stage != Stage::Decide {
             return false;
         }
         writes::outrank(&mut self.write, newer, options)
     }
 
-    fn why_not_taken(&self, options: &WriteOptions, ahead: Option<NodeId>) -> Error {
+    fn rejection_error(&self, options: &WriteOptions, ahead: Option<NodeId>) -> Error {
         if let Some(server) = self.full {
             return writes::no_room(server, self.write.key);
         }
         match ahead {
             Some(server) if !self.silent => writes::clock_behind(server),
-            // It may be there, and nobody says so.
+            // The write may have been applied, but no owner confirmed it.
             _ if self.silent => {
                 let required = options.quorum.and_then(|quorum| quorum.required(1)).unwrap_or(1);
                 Error::Quorum { required: required.into(), reached: 0 }
@@ -247,7 +248,7 @@ impl<'a> Writing<'a> {
     }
 }
 
-/// The newer of two.
+/// The header with the higher version.
 pub(super) fn newest(one: Option<Header>, other: Header) -> Option<Header> {
     Some(one.filter(|one| one.version >= other.version).unwrap_or(other))
 }
@@ -260,53 +261,56 @@ impl<T: Transport> Fleet<T> {
         options: &WriteOptions,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let now_ms = self.now_ms();
-        let mut all: Vec<_> = writes.iter().map(|write| Writing::new(*write, now_ms)).collect();
-        // The clock was wrong when it gave these their timestamps, and was set since: whoever asks why makes them again.
+        let mut batch: Vec<_> = writes.iter().map(|write| PendingWrite::new(*write, now_ms)).collect();
+        // These timestamps came from a wrong clock that has since been corrected. The caller detects that and retries.
         let is_ahead = |write: &Write<'_>| write.by_clock && self.is_ahead(write.version.timestamp);
-        all.iter_mut().filter(|writing| is_ahead(&writing.write)).for_each(|writing| writing.refuse(false));
+        batch.iter_mut().filter(|pending| is_ahead(&pending.write)).for_each(|pending| pending.refuse(false));
         loop {
             let (view, mut fan_out) = (self.view(), FanOut::default());
-            all.iter_mut().enumerate().for_each(|(about, writing)| writing.next(about, &view, options, &mut fan_out));
+            batch
+                .iter_mut()
+                .enumerate()
+                .for_each(|(index, pending)| pending.queue_requests(index, &view, options, &mut fan_out));
             if fan_out.is_empty() {
                 break;
             }
-            for told in self.execute(fan_out).await {
-                if let Some(Response::Put(PutResult::Cleared(cleared))) = told.answer {
+            for reply in self.execute(fan_out).await {
+                if let Some(Response::Put(PutResult::Cleared(cleared))) = reply.response {
                     self.note_clear(cleared);
                 }
-                all[told.about].hear(told);
+                batch[reply.index].on_reply(reply);
             }
-            all.iter_mut().for_each(|writing| writing.weigh(options));
+            batch.iter_mut().for_each(|pending| pending.advance(options));
         }
         self.shared
             .counts
-            .retried(all.iter().map(|writing| u64::from(writing.tries) + u64::from(writing.silent)).sum());
-        // Where one owner took what another knows to be older, all are given what is newest.
-        self.take_back(&all);
-        let is_split = |writing: &&Writing<'_>| writing.newer.is_some() && !writing.taken.is_empty();
-        let split = all.iter().filter(|writing| is_split(writing) && !writing.is_late);
-        let split: Vec<_> = split.map(|writing| (writing.write.key.bytes().to_vec(), writing.newer)).collect();
+            .retried(batch.iter().map(|pending| u64::from(pending.tries) + u64::from(pending.silent)).sum());
+        // If one owner accepted a write that another knows to be outdated, bring all of them to the newest version.
+        self.undo_cleared(&batch);
+        let is_split = |pending: &&PendingWrite<'_>| pending.newer.is_some() && !pending.accepted.is_empty();
+        let split = batch.iter().filter(|pending| is_split(pending) && !pending.is_cleared);
+        let split: Vec<_> = split.map(|pending| (pending.write.key.bytes().to_vec(), pending.newer)).collect();
         if !split.is_empty() {
             self.reconcile(split, None).await;
         }
         let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
         let required = quorum.required(self.view().topology.copies).unwrap_or(1);
         let too_few = |reached: u8| Error::Quorum { required: required.into(), reached: reached.into() };
-        let ended = all.into_iter().map(|writing| match writing.end {
+        let results = batch.into_iter().map(|pending| match pending.result {
             Some(Ok(outcome)) if outcome.newest && outcome.reached < required => Err(too_few(outcome.reached)),
-            Some(end) => end,
+            Some(result) => result,
             None => Err(too_few(0)),
         });
-        ended.collect()
+        results.collect()
     }
 
-    /// What some took who had not heard of a clear is forgotten there.
-    fn take_back(&self, all: &[Writing<'_>]) {
+    /// Deletes cleared writes from the owners that accepted them because they did not know about the clear.
+    fn undo_cleared(&self, batch: &[PendingWrite<'_>]) {
         let mut fan_out = FanOut::default();
-        for writing in all.iter().filter(|writing| writing.is_late) {
-            for server in writing.taken.iter() {
-                let key = Cow::Owned(writing.write.key.bytes().to_vec());
-                fan_out.add(server, 0, Request::Forget(key, writing.header()));
+        for pending in batch.iter().filter(|pending| pending.is_cleared) {
+            for server in pending.accepted.iter() {
+                let key = Cow::Owned(pending.write.key.bytes().to_vec());
+                fan_out.add(server, 0, Request::Forget(key, pending.header()));
             }
         }
         self.send_no_reply(fan_out);
