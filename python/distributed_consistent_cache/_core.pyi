@@ -114,8 +114,8 @@ class _Serializer(Protocol):
 _Path: TypeAlias = str | bytes | PathLike[str] | PathLike[bytes]
 
 def key_hash(key: str) -> int:
-    """The 64-bit hash that places a key: SipHash-1-3 of its UTF-8 bytes under
-    a fixed key, the same everywhere.
+    """Returns the 64-bit hash that places a key: SipHash-1-3 of its UTF-8
+    bytes with a fixed key. It is the same in every process.
     """
 
 class CacheError(Exception):
@@ -178,14 +178,13 @@ class TimestampWarning(UserWarning):
 
 @final
 class ManualClock:
-    """What an entry may not have to wait for: a clock that goes only when a
-    test moves it.
+    """A clock for tests that moves only when it is advanced.
 
     ManualClock()
 
-    `Cache(clock=ManualClock())` measures by it how long entries live and
-    were not used: `advance` has them end without waiting. It begins at the
-    present time. Timestamps are not taken from it.
+    `Cache(clock=ManualClock())` measures TTLs and idle times with it, so
+    `advance` expires entries without waiting. It starts at the current
+    time. Timestamps do not come from it.
 
     >>> from distributed_consistent_cache import ManualClock
     >>> clock = ManualClock()
@@ -197,15 +196,15 @@ class ManualClock:
     """
     def __new__(cls) -> Self: ...
     def advance(self, seconds: _Seconds) -> None:
-        """Lets time pass. seconds: a number of 0 or more, or a timedelta.
-        Raises TypeError or ValueError, and no time passed.
+        """Moves the clock forward. seconds: a number from 0, or a timedelta.
+        Raises TypeError or ValueError, and the clock is unchanged.
         """
     def now(self) -> float:
-        """What it says: seconds since 1970."""
+        """Returns the clock's time in seconds since 1970."""
 
 def _seconds(name: str, given: _Seconds) -> float:
-    """The seconds that an argument of this name says, as `put` takes its ttl;
-    math.inf for ever.
+    """Parses the duration argument `name` as `put` parses its ttl. Returns
+    seconds, or math.inf for no expiry.
     """
 
 def _break_down(detached: bool) -> None:
@@ -232,39 +231,42 @@ class _Feed:
 
 @final
 class _Answer(Generic[_Default]):
-    """What a call comes to."""
+    """The handle of an awaited call."""
     @property
     def number(self) -> int | None:
-        """A turn says this number once the answer is there; None if it is."""
+        """The number that `turn` reports when the call finishes, or None if it
+        finished at once.
+        """
     def take(self) -> _Default | _Answer[_Default]:
-        """The result of the call, or its error; of a call for many entries
-        perhaps another _Answer, for those that are left. To be taken once,
-        when it is there.
+        """Returns the call's result or raises its error. A bulk call may
+        return another _Answer for its remaining entries. Call it once,
+        after the call has finished.
         """
 
 @final
 class _Conversations:
-    """The conversations of an event loop's tasks with servers. Only the
-    thread of the loop uses them.
+    """Runs the server calls of one event loop. Only the loop's thread may use
+    it.
     """
     def __new__(cls) -> Self: ...
     @staticmethod
     def are_for(cache: Cache[Any]) -> bool:
-        """Whether the entries of a cache are on servers."""
+        """Whether a cache stores its entries on servers."""
     @property
     def are_here(self) -> bool:
         """False in a forked child."""
     def fileno(self) -> int:
-        """What the loop is to watch: a turn is due when it can be read."""
+        """The descriptor for the loop to watch. Call `turn` when it is
+        readable.
+        """
     def turn(self) -> tuple[list[int], float | None]:
-        """Goes on with what can go on. Returns the numbers of the answers that
-        are there, and in how many seconds the next turn is due at the
-        latest.
+        """Advances all calls that are ready. Returns the numbers of the
+        finished calls, and the most seconds until the next turn.
         """
     def leave(self, number: int) -> None:
-        """Nobody waits for this answer any more."""
+        """Cancels a call. A write still runs to completion."""
     def get(self, cache: Cache[Any], key: str, default: Any, read_quorum: _Quorum | None) -> _Answer[tuple[Any, int]]:
-        """See `Cache.get`. It is for what is not known in this process."""
+        """See `Cache.get`. Used when the near cache has no answer."""
     def contains(self, cache: Cache[Any], key: str) -> _Answer[bool]:
         """See `Cache.__contains__`."""
     def get_many(
@@ -330,72 +332,69 @@ class _Memoize(Protocol):
 
 @disjoint_base
 class Cache(Generic[_Value]):
-    """A cache of N nodes in this process that keeps every entry on R of them.
-    The newest timestamp wins. Any number of threads may share it.
+    """An in-process cache of N nodes that stores each entry on R of them. The
+    newest timestamp wins. It is thread-safe.
 
-    Cache(nodes=1, node_capacity="64MiB") is the plain case: one bounded
-    memory of which the least recently used goes first. `Cache[Report](..)`
-    tells a type checker what the values are.
+    Cache(nodes=1, node_capacity="64MiB") is a plain bounded LRU cache.
+    `Cache[Report](..)` tells a type checker the type of the values.
 
     nodes: 1 to 100.
 
-    replicas: copies of each entry, 1 to `nodes`; None for min(3, nodes).
+    replicas: replicas of each entry, 1 to `nodes`; None for min(3, nodes).
 
-    node_capacity: bytes of each node, or text such as "64KiB", "512m",
-    "2GB", in capital letters or small ones; from 16 KiB to 1 TiB, keys,
-    values and all bookkeeping included. KiB, MiB, GiB and TiB are of 1024,
-    and so are K, M, G and T alone, as container tools read them; kB, MB, GB
-    and TB are of 1000.
+    node_capacity: the capacity of each node, in bytes or as text such as
+    "64KiB", "512m" or "2GB" (case-insensitive). From 16 KiB to 1 TiB,
+    including keys, values and all overhead. KiB, MiB, GiB and TiB are
+    powers of 1024, and so are K, M, G and T, as in container tools. kB, MB,
+    GB and TB are powers of 1000.
 
-    write_quorum, read_quorum: how many owners must have a write, or are
+    write_quorum, read_quorum: how many owners must store a write, or are
     asked by a read: "one", "majority", "all", or an int from 1 to
     `replicas`.
 
-    gossip_interval: seconds between two rounds of gossip in the background,
-    0.001 to 3600, or None for none but those asked for by `gossip` and
-    `sync`.
+    gossip_interval: seconds between background gossip rounds, 0.001 to
+    3600. With None, only `gossip` and `sync` run rounds.
 
     serializer: "pickle", or an object with `dumps` (value to bytes,
     bytearray or str) and `loads`, such as the module `json`.
 
-    decode: "pickle", or "plain" for a cache whose `get` runs no pickle but
-    reads plain data only: None, bool, int, float, complex, str, bytes,
-    bytearray, memoryview, list, tuple, dict, set, frozenset, date, time,
-    datetime, timedelta, timezone, Decimal; of these types exactly. Anything
-    else is a SerializationError of `get`. It goes with the serializer
-    "pickle".
+    decode: "pickle", or "plain" to make `get` read only plain data and
+    never run pickle. Plain data is exactly these types: None, bool, int,
+    float, complex, str, bytes, bytearray, memoryview, list, tuple, dict,
+    set, frozenset, date, time, datetime, timedelta, timezone, Decimal. For
+    any other, `get` raises SerializationError. "plain" requires the
+    serializer "pickle".
 
-    compression: values are made smaller if that saves an eighth: "lz4" or
-    "zstd" (smaller and slower) those of 1 KiB and more; "zstd-dict" also
-    those of 100 bytes, with a dictionary that is trained from values in the
-    background (without a gossip_interval: in calls of `gossip` and `sync`;
-    see `value_stats`); or None. Each value says how it is packed, so
-    settings may change.
+    compression: None, or how to compress values; the result is kept if it
+    saves an eighth. "lz4" and "zstd" (smaller and slower) compress values
+    from 1 KiB. "zstd-dict" compresses values from 100 bytes, with a
+    dictionary that is trained in the background (without a gossip_interval,
+    in `gossip` and `sync`; see `value_stats`). Each value records its own
+    compression, so the setting may change.
 
     signing_key: a secret of 16 to 64 bytes, or a list or tuple of one or
-    two: values are signed under the first, and read when they are signed
-    under any. What is not signed so is refused by reads with
-    SerializationError before anything of it is decompressed or unpickled,
-    counted in `value_stats().refused`, and stays until it is overwritten;
-    without a key, what is signed is refused. A signature covers the key,
-    the timestamp, that it is a put, and the bytes. It does not cover how
-    long an entry lives, removes, or which of several signed values of a key
-    is given back.
+    two. Values are signed with the first and verified with either. Reading
+    any other value raises SerializationError before it is decompressed or
+    unpickled. It is counted in `value_stats().refused`, and stays until it
+    is overwritten. A cache without a key rejects signed values. A signature
+    covers the key, the timestamp, the kind of write and the bytes. It does
+    not cover the TTL or removes, and does not prevent the replay of an
+    older signed value of the key.
 
-    default_ttl: seconds that a value lives which is put without a ttl of
-    its own, above 0 and at most 3153600000 (100 years), or a timedelta;
-    None for ever.
+    default_ttl: the TTL of values that are put without one: seconds above 0
+    and at most 3153600000 (100 years), or a timedelta. None means no
+    expiry.
 
-    clock: a `ManualClock` that a test moves, so that values end without
-    waiting; None for one that nobody sets.
+    clock: a `ManualClock`, so that a test can expire values without
+    waiting; None for a monotonic clock.
 
-    What has __index__ is an int here and in every method, and what has
-    __float__ a float; a bool is neither.
+    Here and in every method, an object with __index__ counts as an int and
+    one with __float__ as a float. A bool is neither.
 
-    A forked child has its own copy of what was there, with a background of
-    its own from its first call on.
+    A forked child has its own copy of the entries. Its background threads
+    start with its first call.
 
-    Raises ValueError or TypeError for a bad argument.
+    Raises ValueError or TypeError for an invalid argument.
 
     >>> cache = Cache(nodes=5, replicas=3)
     >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
@@ -428,27 +427,31 @@ class Cache(Generic[_Value]):
         ttl: _Seconds | None = None,
         write_quorum: _Quorum | None = None,
     ) -> bool:
-        """Writes a value under a key, unless something newer is known.
+        """Writes a value, unless a newer write of the key is known.
 
         key: a str, at most 64 KiB in UTF-8. value: any picklable object.
-        timestamp: 0 to 2**63-1, higher is newer, in any unit; None takes
-        the cache's own clock, microseconds since 1970. ttl: seconds that
-        the value lives, above 0 and at most 3153600000 (100 years), rounded
-        up to milliseconds, or a timedelta, or math.inf for ever; None for
-        the cache's default_ttl. From its end on it is a miss on every node.
-        write_quorum: see the class; None for its own.
 
-        Returns True if this is now the newest write known (also if the very
-        same was in place), False if a newer one is known, and then nothing
-        changed. At equal timestamps a remove wins, then the put that ends
-        later, so that what has expired refuses none; between two that end
-        together the same one wins everywhere. The very same value put again
-        has its new ttl, or none.
+        timestamp: 0 to 2**63-1 in any unit; higher is newer. None uses the
+        cache's clock, in microseconds since 1970.
+
+        ttl: seconds above 0 and at most 3153600000 (100 years), rounded up
+        to milliseconds, or a timedelta, or math.inf for no expiry. None
+        uses the cache's default_ttl. An expired value is a miss on every
+        node.
+
+        write_quorum: see the class; None uses the cache's setting.
+
+        Returns True if this is now the newest known write, even if the
+        identical write was already there. Returns False, and changes
+        nothing, if a newer one is known. At equal timestamps a remove wins,
+        then the put that expires later, so an expired value rejects no put.
+        Remaining ties have the same winner everywhere. Putting the
+        identical value again gives it the new ttl, or none.
 
         Raises SerializationError, ValueTooLargeError, KeyTooLargeError,
         NoLiveNodeError, MemoryError, ValueError, TypeError or
-        OverflowError, and nothing was written; QuorumError when fewer
-        owners have the write than asked for.
+        OverflowError, and nothing was written. Raises QuorumError if too
+        few owners have the write.
 
         >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
         True
@@ -590,8 +593,8 @@ class Cache(Generic[_Value]):
     def _put_tagged(
         self, key: str, value: Any, timestamp: _Int, ttl: _Seconds | None, tags: list[tuple[str, int]]
     ) -> bool:
-        """Writes a value with tags: their names, and the timestamps of their
-        entries, which a clear of them replaces.
+        """Writes a value with tags. Each tag is a name and the timestamp of
+        its marker entry, which invalidating the tag replaces.
         """
     def compare_and_put(
         self,
@@ -602,18 +605,20 @@ class Cache(Generic[_Value]):
         ttl: _Seconds | None = None,
         write_quorum: _Quorum | None = None,
     ) -> bool:
-        """Writes a value if the key is still as it was read: compare-and-swap.
+        """Compare-and-swap: writes a value if the key is unchanged since it
+        was read.
 
-        expected: the timestamp that `get` returned with the value, or -1 for
-        a miss: then it writes where there is none. value, ttl, write_quorum:
-        as in `put`. The write has the clock's timestamp, or expected + 1 if
-        that is a number of the user's own.
+        expected: the timestamp that `get` returned, or -1 after a miss to
+        write only if there is no value. value, ttl, write_quorum: as in
+        `put`. The write gets the clock's timestamp, or expected + 1 if that
+        is a user's version number.
 
-        Returns True if it wrote, False if something newer is there, and
-        nothing changed. The first owner of the key decides, in one step:
-        of many who expect the same one is told True, unless owners are cut
-        off from each other. Two puts that were given one timestamp are not
-        told apart. It is False, too, if a `clear()` took what was read.
+        Returns True if it wrote. Returns False, and changes nothing, if a
+        newer write exists or a `clear()` removed the value that was read.
+        The key's first owner decides atomically: of several callers that
+        expect the same timestamp, one gets True, unless a network partition
+        separates the owners. Two puts with the same timestamp cannot be
+        told apart.
 
         Raises as `put` does.
 
@@ -624,13 +629,14 @@ class Cache(Generic[_Value]):
         False
         """
     def compare_and_remove(self, key: str, expected: _Int, *, write_quorum: _Quorum | None = None) -> bool:
-        """Removes a key if it is still as it was read.
+        """Removes a key if it is unchanged since it was read.
 
-        expected: the timestamp that `get` returned with the value. After a
-        miss, -1: if there is still no value, the remove is remembered.
+        expected: the timestamp that `get` returned. With -1, after a miss,
+        it leaves a tombstone if there is still no value.
 
-        Returns True if it removed the value: of many who expect the same one
-        is told so, as by `compare_and_put`. Raises as `put` does.
+        Returns True if it removed the value. Of several callers that expect
+        the same timestamp, one gets True, as with `compare_and_put`. Raises
+        as `put` does.
         """
     def add(self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None) -> bool:
         """Store a value only if the key has none.
@@ -684,30 +690,31 @@ class Cache(Generic[_Value]):
         ttl: as in `touch`. Raises the errors of `get` and `touch`.
         """
     def _cut_off(self, is_cut_off: bool) -> bool | None:
-        """Has this cache reach none of its servers, or all again. Whether it
-        was cut off before; None if it has no servers.
+        """Disconnects this cache from all its servers, or reconnects it.
+        Returns whether it was disconnected before, or None if it has no
+        servers.
         """
 
     def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
-        """Whether this holder may compute the value of a key that other
-        processes miss too, for so many milliseconds; 0 gives it back. And
-        what `ttl` says of the key.
+        """Takes the lease to compute a key's value for `ms` milliseconds; 0
+        releases it. Returns whether `holder` has the lease, and the key's
+        `ttl`.
         """
     def _count(self, key: str, name: str) -> None:
-        """Counts what became of a value that was missed: the name of a counter."""
+        """Increments the `get_or_compute` counter with this name."""
     def touch(self, key: str, ttl: _Seconds | None) -> bool:
-        """Has the value of a key live for another time, from now on; its value
-        and its timestamp stay as they are.
+        """Gives a key a new TTL that starts now. Its value and timestamp do
+        not change.
 
-        ttl: seconds, as in `put`; math.inf for ever; None for the cache's
-        default_ttl, or for ever if it has none.
+        ttl: seconds, as in `put`, or math.inf for no expiry. None uses the
+        cache's default_ttl, or no expiry if it has none.
 
-        Returns True if the key was found and has this ttl now, shorter or
-        longer than before, and False for a miss: what has expired does not
-        come back. It counts as a use.
+        Returns True if the key was found and now has this ttl, whether
+        shorter or longer. Returns False for a miss: an expired value does
+        not come back. Updates LRU order.
 
-        Raises as `get` and `put` do, ValueError or TypeError for a bad ttl,
-        and then nothing changed.
+        Raises as `get` and `put` do, and ValueError or TypeError for an
+        invalid ttl; nothing was changed.
 
         >>> cache.put("session:1", "Ada", timestamp=1, ttl=60)
         True
@@ -717,11 +724,11 @@ class Cache(Generic[_Value]):
         False
         """
     def ttl(self, key: str) -> float | None:
-        """How many seconds the value of a key goes on living: a float, None if
-        it does for ever, or -1.0 for a miss, which what has expired is. It
-        does not count as a use.
+        """Returns the key's remaining TTL in seconds as a float, None if it
+        never expires, or -1.0 for a miss, including an expired key. Does
+        not affect LRU order.
 
-        Raises as `get` does. The cache stays as it was.
+        Raises as `get` does. The cache is unchanged.
 
         >>> cache.put("session:2", "Ada", timestamp=1, ttl=60)
         True
@@ -733,17 +740,16 @@ class Cache(Generic[_Value]):
     # Whether it is a hit is what the timestamp says. `| Any`: after a hit nobody has to say that the value is no None.
     @overload
     def get(self, key: str, default: None = None, *, read_quorum: _Quorum | None = None) -> tuple[_Value | Any, int]:
-        """Returns `(value, timestamp)` of the newest write known of a key, or
-        `(default, -1)` for a miss. A use: the entry becomes its node's most
-        recently used.
+        """Returns `(value, timestamp)` of the key's newest known write, or
+        `(default, -1)` for a miss. The entry becomes the most recently used
+        on its node.
 
-        read_quorum: so many owners are asked, and the newest answer counts;
-        None for the cache's own.
+        read_quorum: how many owners to ask; the newest answer wins. None
+        uses the cache's setting.
 
-        Raises SerializationError when the value cannot be unpickled,
-        QuorumError when fewer owners answered than asked for, TypeError,
-        ValueError or KeyTooLargeError for a bad key. The cache stays as it
-        was.
+        Raises SerializationError if the value cannot be unpickled,
+        QuorumError if too few owners responded, and TypeError, ValueError
+        or KeyTooLargeError for an invalid key. The cache is unchanged.
 
         >>> cache.get("user:1")
         ({'name': 'Ada'}, 1)
@@ -757,20 +763,20 @@ class Cache(Generic[_Value]):
         self, key: str, default: _Default, *, read_quorum: _Quorum | None = None
     ) -> tuple[_Value | _Default, int]: ...
     def _get_here(self, key: str, default: Any, read_quorum: _Quorum | None) -> tuple[Any, int] | Any:
-        """What `get` returns if it is known in this process, and None if
-        servers are to be asked.
+        """Returns the result of `get` if this process has it, or None if the
+        servers must be asked.
         """
     def remove(self, key: str, timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None) -> bool:
-        """Removes a key if its timestamp is not newer than this one, and
-        remembers it: an older put that arrives late stays refused for as
-        long as memory allows.
+        """Removes a key unless its timestamp is newer than this one. It leaves
+        a tombstone, which rejects older puts that arrive late for as long
+        as memory allows.
 
-        timestamp: as in `put`. None removes what is there, whatever its
-        timestamp is: the remove has the clock's, or that of the entry if it
-        is of another unit (a version number, say), so that the next version
-        is not shut out.
+        timestamp: as in `put`. None removes the current value, whatever its
+        timestamp. The tombstone then has the clock's timestamp, or the
+        entry's if that is in another unit (a version number, say), so that
+        the next version is not rejected.
 
-        Returns True if it removed a value, False if there was none or a
+        Returns True if it removed a value, and False if there was none or a
         newer write is known.
 
         Raises as `put` does.
@@ -786,47 +792,48 @@ class Cache(Generic[_Value]):
         ttl: _Seconds | None = None,
         write_quorum: _Quorum | None = None,
     ) -> list[str]:
-        """Writes many: see `put`. items: a mapping of keys to values, or pairs
-        (key, value), or triples (key, value, timestamp). A mapping of more
-        than 20,000 keys is read while it is written, and is not to change
-        its keys meanwhile. timestamp: for every item without its own; None
-        takes the cache's clock for each. ttl: for every item.
+        """Writes many entries; see `put`.
 
-        Returns the keys that were refused because something newer is known:
-        an empty list when all are the newest.
+        items: a mapping of keys to values, (key, value) pairs, or (key,
+        value, timestamp) triples. A mapping of more than 20,000 keys is
+        read during the call, so its keys must not change. timestamp: for
+        each item without its own; None reads the cache's clock for each.
+        ttl: for every item.
 
-        Raises as `put`, or what the iterable raises; Ctrl-C is heard. Those
-        before the item that it stopped at are written: the error says how
-        many, which item that was, and what became of the rest, in its text
-        and in a note. A TimestampWarning that is an error ends the call
-        once all that was taken is written.
+        Returns the keys that were rejected because a newer version is
+        known, or an empty list.
 
-        What the iterable or a value raises, and KeyboardInterrupt, stay the
-        objects that they are, with their `errno`, `filename`, `name` or
-        key. Their text goes on if it is their only argument, a str, or if
-        they have none; an OSError with an errno has it in `strerror`, an
-        ImportError and a SyntaxError in `msg`, a UnicodeError in `reason`.
-        Only the note says it for other arguments, as those of
+        Raises as `put` does, or what the iterable raises; Ctrl-C interrupts
+        it. The items before the failing one are written. The error's
+        message and a note say how many, which item failed, and what
+        happened to the rest. A TimestampWarning that is an error stops the
+        call after all items taken so far are written.
+
+        An exception from the iterable or a value, and KeyboardInterrupt,
+        stay the same object, with their `errno`, `filename`, `name` or key.
+        The message is extended if it is the only argument and a str, or if
+        there is no argument. An OSError with an errno gets the text in
+        `strerror`, ImportError and SyntaxError in `msg`, and UnicodeError
+        in `reason`. Only the note is added for other arguments, as in
         `ValueError("a", 2)`, for SystemExit, ExceptionGroup and
-        `KeyError()`, and for a class with a `__str__` of its own, or with
-        an `__init__` or `__new__` and no `__reduce__`. An error that is
-        raised again tells of the later call alone.
+        `KeyError()`, and for a class with its own `__str__`, or with an
+        `__init__` or `__new__` but no `__reduce__`. An exception that is
+        raised again describes only the later call.
         """
     @overload
     def get_many(
         self, keys: Iterable[str], *, on_error: Literal["raise", "skip"] = "raise", read_quorum: _Quorum | None = None
     ) -> dict[str, tuple[_Value, int]]:
-        """Reads many: a dict of those found, key to `(value, timestamp)`. See
-        `get`.
+        """Reads many keys; see `get`. Returns a dict from each key that was
+        found to `(value, timestamp)`.
 
-        on_error: what becomes of a value that cannot be read, for which
-        `get` raises SerializationError. "raise" ends the call with that
-        error; "skip" leaves the key out, as one that is not found; "return"
-        has the error in the place of the value, `(error, timestamp)`.
+        on_error: what to do with a value for which `get` would raise
+        SerializationError. "raise" stops the call with that error, "skip"
+        treats the key as a miss, and "return" gives `(error, timestamp)`.
 
-        Raises as `get`, ValueError or TypeError for a bad on_error; the
-        error says which key it stopped at, as in `put_many`, and those
-        before it were read and used.
+        Raises as `get` does, and ValueError or TypeError for an invalid
+        on_error. The error names the key at which the call stopped, as in
+        `put_many`. The keys before it were read and count as used.
         """
     @overload
     def get_many(
@@ -835,9 +842,11 @@ class Cache(Generic[_Value]):
     def remove_many(
         self, keys: Iterable[str], timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None
     ) -> int:
-        """Removes many: see `remove`. Returns how many values were removed.
-        Raises as `remove`; the error says which key it stopped at, as in
-        `put_many`, and those before it are removed.
+        """Removes many keys; see `remove`. Returns the number of values
+        removed.
+
+        Raises as `remove` does. The error names the key at which the call
+        stopped, as in `put_many`. The keys before it are removed.
         """
     @overload
     def clear(self, timestamp: None = None) -> int | None:
@@ -870,10 +879,10 @@ class Cache(Generic[_Value]):
         owners) says how many values were removed, as in `put_many`.
         """
     def now(self) -> int:
-        """The timestamp that a write without one would get now: microseconds
-        since 1970 by a clock that never goes back in this process, never
-        twice the same. Taken before a value is computed, and given to
-        `put`, it has whatever was written or removed meanwhile win.
+        """Returns the timestamp that a write without one would get now:
+        microseconds since 1970, strictly increasing within this process.
+        Take it before computing a value and pass it to `put`, so that any
+        write or remove in between wins.
 
         >>> as_of = cache.now()
         >>> cache.remove("report")
@@ -886,93 +895,100 @@ class Cache(Generic[_Value]):
     def __len__(self) -> int: ...
     def __iter__(self) -> Iterator[str]: ...
     def fail_node(self, node: _Int, lose_memory: bool = True) -> None:
-        """Takes a node down: it crashes and its memory is lost or, with
-        lose_memory=False, is cut off and keeps it. The next live nodes on
-        the ring stand in. Raises ValueError if there is no such node.
+        """Takes a node down. It crashes and loses its data or, with
+        lose_memory=False, becomes unreachable and keeps it. The next live
+        nodes on the ring stand in. Raises ValueError if there is no such
+        node.
         """
     def recover_node(self, node: _Int) -> None:
-        """Brings a node back. When it returns, the node has pulled what it
+        """Brings a node back. On return, it has pulled the writes that it
         missed from every node it can reach. Raises ValueError if there is
         no such node.
         """
     def add_node(self, capacity: _Int | str | None = None) -> int:
-        """Adds a node and returns its number, the lowest that is free.
-        capacity: its bytes, as node_capacity; None for the cache's own.
-        When it returns, the node has pulled its share. Raises ValueError
-        above 100 nodes. Ctrl-C ends the wait: the node is there, and gossip
-        has it pull the rest; a note says so.
+        """Adds a node and returns its id, the lowest free one. On return, the
+        node has pulled its share of the keys.
 
-        On servers it takes a URL, and is `add_server`.
+        capacity: its size, as for node_capacity; None uses the cache's
+        setting.
+
+        Raises ValueError above 100 nodes. Ctrl-C stops the wait: the node
+        stays and gets the rest through gossip, and a note says so.
+
+        On servers it takes a URL and calls `add_server`.
         """
     def remove_node(self, node: _Int) -> None:
-        """Takes a node out for good. A live one hands over first what the
-        others lack. Raises ValueError if there is no such node or it is the
-        last. On servers it is `remove_server`.
+        """Removes a node permanently. A live node first transfers the entries
+        that the others lack. Raises ValueError if there is no such node or
+        it is the last. On servers it calls `remove_server`.
         """
     def cut(self, side_a: Iterable[_Int], side_b: Iterable[_Int]) -> None:
-        """Cuts the nodes of one side from those of the other, as a broken
-        network would; callers reach both. Raises ValueError for a node that
-        is not there or on both sides.
+        """Simulates a network partition between two groups of nodes. Callers
+        still reach both. Raises ValueError for a node that does not exist
+        or is in both groups.
         """
     def heal(self) -> None:
-        """Undoes every cut. What the sides missed of each other travels with
-        the next rounds of gossip.
+        """Ends every network partition. The next gossip rounds deliver the
+        writes that each side missed.
         """
     def owners(self, key: str) -> list[int]:
-        """The live nodes that own a key, in the order in which they are asked."""
+        """Returns the live nodes that own a key, in read order."""
     def nodes(self) -> list[NodeStatus | Any]:
-        """Each node as it is now. On servers it is `servers`."""
+        """Returns the current status of each node. On servers it calls
+        `servers`.
+        """
     def servers(self) -> list[ServerStatus]:
-        """Each server of a cache on servers, as this process knows it.
+        """Returns the status of each server, as this process sees it.
 
-        Raises CacheError for a cache of nodes in this process, ClosedError.
+        Raises CacheError for an in-process cache, and ClosedError.
         """
     def add_server(self, url: str) -> int:
-        """Has a server join. Its share of the keys is handed to it in the
-        background, or by `sync`; until then reads ask those who have them.
-        Returns its number.
+        """Adds a server and returns its id. Its share of the keys moves to it
+        in the background, or with `sync`. Until then, reads use the
+        previous owners.
 
-        url: as for `connect`. All processes hear of it within two seconds;
-        they log in there as at the first server that they were given.
+        url: as for `connect`. All clients learn of the server within two
+        seconds. They log in with the credentials of the first server that
+        they were given.
 
-        Raises ValueError for a bad URL or above 100 servers, NoLiveNodeError
-        when it cannot be reached or is of no use, QuorumError when too few
-        servers could be told (it may happen yet), CacheError for a cache of
-        nodes in this process, ClosedError.
+        Raises ValueError for an invalid URL or above 100 servers,
+        NoLiveNodeError if the server is unreachable or unusable,
+        QuorumError if too few servers stored the change (it may still take
+        effect), CacheError for an in-process cache, and ClosedError.
         """
     def remove_server(self, server: _Int) -> None:
-        """Has a server leave, also one that is gone. What it has is handed over
-        in the background, or by `sync`.
+        """Removes a server, even one that is down. Its keys are rebalanced in
+        the background, or with `sync`.
 
-        server: its number in `servers()`.
+        server: its id in `servers()`.
 
-        Raises ValueError if there is no such server or it is the last, else
-        as `add_server`.
+        Raises ValueError if there is no such server or it is the last, and
+        otherwise as `add_server` does.
         """
     def node(self, node: _Int) -> Node[_Value]:
-        """One node, to talk to as if connected to it. Raises ValueError if
-        there is no such node.
+        """Returns a handle that acts like a client connected to one node.
+        Raises ValueError if there is no such node.
         """
     def gossip(self) -> SyncReport:
-        """One round of gossip now: every live node compares notes with one
+        """Runs one gossip round now: every live node reconciles with one
         other.
         """
     def sync(self) -> SyncReport:
-        """Rounds of gossip until all live owners have seen the same. Returns
-        what it took. Ctrl-C ends it between two messages; what was pulled
-        until then stays.
+        """Runs gossip rounds until all live owners have seen the same writes,
+        and returns a report. Ctrl-C stops it between two messages, and the
+        progress so far is kept.
         """
     def gauges(self) -> Gauges:
-        """How well the cache keeps its promises now: copies that are really
-        there, markers that must be kept, writes that not every owner has
-        seen; on servers, writes that one missed. It costs what `len` does.
-        The GIL is released.
+        """Returns the current replication health: the replicas that exist, the
+        tombstones that must be kept, and the writes that some owner has not
+        seen (on servers: has missed). It costs as much as `len`. The GIL is
+        released.
         """
     def stats(self) -> Stats:
-        """What the cache has done since it was made, and what it holds now:
-        hits, misses by reason, writes, evictions, bytes by kind, gossip,
-        latencies; in all and for each node. Print it to see tables. To
-        count copies costs what `len` does. The GIL is released.
+        """Returns the counters since the cache was created and its current
+        contents: hits, misses by reason, writes, evictions, bytes by kind,
+        gossip and latencies, in total and per node. Print it to see tables.
+        Counting replicas costs as much as `len`. The GIL is released.
 
         >>> cache.get("nobody")
         (None, -1)
@@ -980,65 +996,67 @@ class Cache(Generic[_Value]):
         True
         """
     def explain(self, key: str) -> Explanation:
-        """Why a key is found or not: what each of its owners knows of it, what
-        a `get` would answer now, and for which reason. Nothing changes, and
-        it does not count as a use. Print it to see a table.
+        """Explains why a key is found or not: what each owner holds, what
+        `get` would return now, and the reason. It changes nothing and does
+        not affect LRU order. Print it to see a table.
 
-        Raises TypeError, ValueError or KeyTooLargeError for a bad key.
+        Raises TypeError, ValueError or KeyTooLargeError for an invalid key.
 
         >>> cache.explain("nobody").reason
         'never_seen'
         """
     def advise(self) -> Advice:
-        """Predicts the hit rate at 0.25, 0.5, 1, 2 and 4 times the present
+        """Predicts the hit rate at 0.25, 0.5, 1, 2 and 4 times the current
         capacity, from a bounded sample of the reads and writes since the
-        cache was made. Print it to see a table. To count keys costs what
-        `len` does. The GIL is released.
+        cache was created. Print it to see a table. Counting keys costs as
+        much as `len`. The GIL is released.
 
         >>> [size.times for size in cache.advise().sizes]
         [0.25, 0.5, 1.0, 2.0, 4.0]
         """
     def on_event(self, callback: _Callback) -> _Callback:
-        """Has `callback(event)` called when something happens: a node failed,
+        """Registers `callback(event)` for these events: a node failed,
         recovered, joined or left, a sync finished, entries were evicted
-        (told in batches, four times a second at most), a value was too
-        large; on servers, within about a second: one is down or up, cold
-        (it lost its memory) or filled, behind (it missed writes) or caught
-        up, the ring changed. See `Event`.
+        (batched, at most four times a second), or a value was too large. On
+        servers, within about a second: a server is down or up, cold (it
+        lost its data) or filled, behind (it missed writes) or caught up, or
+        the ring changed. See `Event`.
 
-        It is called from a thread of its own, one event after the other,
-        without any lock: it may call the cache. Events that wait for slow
-        callbacks are kept up to 1,024 in number; later ones are dropped,
-        and the next that is kept says how many. What a callback raises is
-        logged with its traceback, and changes nothing.
+        Callbacks run on a dedicated thread, one event at a time and without
+        any lock, so they may call the cache. Up to 1,024 events queue for
+        slow callbacks. Later ones are dropped, and the next queued event
+        says how many. An exception from a callback is logged with its
+        traceback and has no other effect.
 
         details by kind: node_failed `memory_lost`; node_recovered and
         node_joined `items` (pulled); sync_finished `items`, `converged`;
         evicted `entries`, `bytes`; value_too_large `key`, `bytes`,
-        `bytes_max`; all of servers `address`, and server_down `trouble`:
-        why, and what to do; ring_changed `servers`, `moving`: whether keys
-        are still being handed over.
+        `bytes_max`; every server event `address`, and server_down `trouble`
+        (the cause and what to do); ring_changed `servers`, `moving`
+        (whether a rebalance is in progress).
 
-        Returns the callback, so that it can be used as a decorator. Raises
-        TypeError for what cannot be called, ClosedError, or OSError when
-        there can be no more threads; then nothing is called.
+        Returns the callback, so it works as a decorator. Raises TypeError
+        if it is not callable, ClosedError, or OSError if no thread can be
+        started; the callback is then not registered.
 
         >>> heard = []
         >>> cache.on_event(heard.append) is not None
         True
         """
     def off_event(self, callback: Callable[[Event], object]) -> bool:
-        """Has a callback of `on_event` not called any more. Returns False if
-        it was none.
+        """Unregisters a callback of `on_event`. Returns False if it was not
+        registered.
         """
     def metrics(self) -> str:
-        """Everything that is counted, as OpenMetrics text for Prometheus:
-        names begin with `dcc_`, units are seconds and bytes. Keys, copies
-        and unseen writes, which can take a look at every key (see `len`),
-        are counted at most once a second and at most 5 % of the time; in
-        between they are those of before, and dcc_counted_ago_seconds says
-        how old they are. On servers some thousand keys are looked at, and
-        the rest is guessed within a few percent. The GIL is released.
+        """Returns all metrics as OpenMetrics text for Prometheus. Names start
+        with `dcc_`, and units are seconds and bytes.
+
+        Counting keys, replicas and unseen writes can visit every key (see
+        `len`), so it runs at most once a second and at most 5 % of the
+        time. In between the previous values are reported, and
+        dcc_counted_ago_seconds gives their age. On servers, a few thousand
+        keys are sampled, and the estimate is within a few percent. The GIL
+        is released.
 
         Raises ClosedError.
 
@@ -1046,60 +1064,62 @@ class Cache(Generic[_Value]):
         True
         """
     def serve(self, host: str = "127.0.0.1", port: _Int | range = 0, *, allow_remote: bool = False) -> Server:
-        """Serves the dashboard at `/`, `/metrics` for Prometheus, `/healthz`,
-        `/api/stats.json`, `/api/ring.json` and `/api/explain.json?key=..`,
-        from a thread of its own that never needs the GIL. Nothing can be
-        changed there. It ends with `Server.close`, and with the cache, also
-        when the cache is dropped.
+        """Starts a read-only HTTP server with the dashboard at `/`, `/metrics`
+        for Prometheus, `/healthz`, `/api/stats.json`, `/api/ring.json` and
+        `/api/explain.json?key=..`. Its thread never needs the GIL. It stops
+        with `Server.close`, or when the cache is closed or dropped.
 
-        host: a name or an address of this machine; anything but a loopback
-        address is refused without allow_remote. port: 0 to 65535; 0 takes
-        one that is free, see `Server.port`; a range takes its first that is
-        free, so that each of several processes has one:
-        `serve(port=range(9100, 9120))`. A forked child may serve its own.
-        allow_remote: other machines may read everything, keys included, and
-        any Host header is answered to; False answers only to the machine's
-        own names.
+        host: a name or an address of this machine. Only a loopback address
+        is accepted without allow_remote.
+
+        port: 0 to 65535; 0 picks a free one, see `Server.port`. A range
+        picks its first free port, so that each of several processes gets
+        one: `serve(port=range(9100, 9120))`. A forked child may start its
+        own server.
+
+        allow_remote: lets other machines read everything, including keys,
+        and accepts any Host header. With False, only this machine's own
+        names are accepted.
 
         Returns the server. Raises ValueError for a host that other machines
-        can reach, OSError when the port is taken or the host is none,
-        ClosedError, TypeError: nothing was started.
+        can reach, OSError if the port is in use or the host is unknown,
+        ClosedError or TypeError; nothing was started.
 
         >>> with cache.serve() as server:
         ...     server.url
         'http://127.0.0.1:...'
         """
     def value_stats(self) -> ValueStats:
-        """What became of values on their way to the nodes and back, since the
-        cache was made: how many became smaller, how far it is with a
-        dictionary, how many could not be unpacked or were not signed as
-        they should be. It may be asked at any time, also once the cache is
-        closed.
+        """Returns the compression and signing counters since the cache was
+        created: how many values were compressed, the state of dictionary
+        training, and how many values failed to decompress or to verify. It
+        also works after the cache is closed.
 
         >>> cache.value_stats().corrupt
         0
         """
     def save(self, path: _Path) -> SaveReport:
-        """Writes what the live nodes know to a file, from which `restore` or
-        `Cache.load` make a warm cache: every key at its newest version,
-        removed keys too, in the order of their use. The file is there as a
-        whole or not at all, also when the process is killed; other threads
-        go on.
+        """Writes a snapshot of the live nodes, from which `restore` or
+        `Cache.load` can warm a cache. It holds the newest version of every
+        key, including tombstones, in LRU order. The file is replaced
+        atomically, even if the process is killed. Other threads keep
+        running.
 
-        On servers it is what all that answer know, in no order.
+        On servers, it holds the entries of all servers that respond,
+        unordered.
 
-        path: a str, bytes or os.PathLike; a file there is replaced, and
+        path: a str, bytes or os.PathLike. An existing file is replaced and
         keeps its permissions and, where the system allows it, its owner and
-        group. Only its owner may read a new one. It holds pickles: load
-        only files that you trust.
+        group. A new file is readable only by its owner. It contains
+        pickles: load only files that you trust.
 
         Returns a SaveReport. Raises OSError (FileNotFoundError,
-        PermissionError, ..), ClosedError, TypeError or ValueError for a bad
-        path, CacheError when servers that do not answer may have what no
-        other has: no file was written, and one that was there is as it was.
-        If the disk fails after the file was put in its place, the OSError
-        says so in a note. A folder that cannot be synced at all is no error;
-        a warning is logged.
+        PermissionError, ..), ClosedError, TypeError or ValueError for an
+        invalid path, or CacheError if unreachable servers may hold the only
+        replica of a key. No file was then written, and an existing one is
+        unchanged. If the disk fails after the file is in place, a note on
+        the OSError says so. A directory that does not support fsync only
+        causes a logged warning.
 
         >>> import os, tempfile
         >>> path = os.path.join(tempfile.mkdtemp(), "cache.snapshot")
@@ -1110,22 +1130,21 @@ class Cache(Generic[_Value]):
         ({'name': 'Ada'}, 1)
         """
     def restore(self, path: _Path) -> RestoreReport:
-        """Writes everything in a snapshot into this cache, each entry and
-        remove with the timestamp it had: what is newer here stays. Like any
-        other write it evicts what was used least recently when a node is
-        full; what is restored counts as used more recently than what was
-        here.
+        """Writes every entry and tombstone of a snapshot to this cache with
+        its original timestamp, so newer entries stay. Like any write, it
+        evicts the least recently used entries from a full node. Restored
+        entries count as more recently used than existing ones.
 
-        path: a str, bytes or os.PathLike, of a file that `save` wrote and
-        that you trust: it holds pickles.
+        path: a str, bytes or os.PathLike naming a file that `save` wrote.
+        It contains pickles, so you must trust it.
 
-        Returns a RestoreReport. A TimestampWarning tells of what is ahead
-        of this machine's clock; if it is an error, all is restored. Raises
-        SnapshotError for a file that is none, is damaged, cut short or of
-        another format, OSError, ClosedError, TypeError or ValueError:
-        nothing was written. The whole file is verified before the first
-        entry is written; what ends it after that (Ctrl-C, close) says in
-        its message or in a note how much was.
+        Returns a RestoreReport. A TimestampWarning reports entries that are
+        ahead of this machine's clock; even if it is an error, everything is
+        restored. Raises SnapshotError if the file is not a snapshot, is
+        damaged or truncated, or has another format, and OSError,
+        ClosedError, TypeError or ValueError; nothing was written. The whole
+        file is verified before the first write. An error after that
+        (Ctrl-C, close) says in its message or a note how much was restored.
         """
     @staticmethod
     def connect(
@@ -1215,38 +1234,39 @@ class Cache(Generic[_Value]):
     # The overrides are arguments of Cache, by keyword.
     @classmethod
     def load(cls, path: _Path, **overrides: Any) -> Self:
-        """A cache as it was saved: made with the arguments of the saved one,
-        and restored.
+        """Creates a cache with the arguments saved in a snapshot, and restores
+        the snapshot into it.
 
-        path: as for `restore`. overrides: arguments of Cache, by keyword,
-        that take the place of the saved ones. With fewer nodes than the
-        saved replicas, or fewer replicas than a saved quorum, these become
-        as many as there are.
+        path: as for `restore`. overrides: keyword arguments of Cache that
+        replace the saved ones. The saved replicas are capped at the number
+        of nodes, and a saved quorum at the number of replicas.
 
         Returns the cache; its `restored` says what was applied. Raises as
         Cache and `restore` do.
         """
     @property
     def restored(self) -> RestoreReport | None:
-        """What the last restore into this cache did, or None: also that of
-        `Cache.load`.
+        """The report of the last restore into this cache, including that of
+        `Cache.load`, or None.
         """
     def close(self) -> None:
-        """Ends it: gossip stops, the memory of the nodes is given back, and
-        later calls raise ClosedError. A second time does nothing.
+        """Closes the cache: gossip stops, the nodes' memory is freed, and
+        later calls raise ClosedError. Closing it again does nothing.
         """
     @property
     def closed(self) -> bool:
-        """True once it is closed. In a forked child also until it is used for
-        the first time: any call opens the child's own copy of what was
-        there. It never raises.
+        """True once the cache is closed. In a forked child it is also True
+        until the first call, which opens the child's own copy. It never
+        raises.
         """
     @property
     def replicas(self) -> int:
-        """Copies of each entry."""
+        """The number of replicas of each entry."""
     @property
     def partitions(self) -> int:
-        """Slices of the hash space: the unit of placement."""
+        """The number of slices of the hash space. A partition is the unit of
+        placement.
+        """
     def __enter__(self) -> Self: ...
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None, /
@@ -2170,30 +2190,32 @@ def verify_snapshot(path: _Path, *, progress: Callable[[int], object] | None = N
 
 # What the command `fleet` needs.
 def look_at_servers(urls: str | Iterable[str], *, prefix: str) -> Cache[Any]:
-    """A cache on servers for whoever only looks: where there is none it begins
-    none, and it repairs nothing in the background.
+    """Connects read-only: it creates no cache where none exists, and runs no
+    background repair.
 
-    urls, prefix: as for `Cache.connect`. Raises as that, and NoLiveNodeError
-    when no cache has this prefix.
+    urls, prefix: as for `Cache.connect`. Raises as that does, and
+    NoLiveNodeError if no cache has this prefix.
     """
 
 def check_servers(cache: Cache[Any], *, progress: Callable[[int], object] | None = None) -> dict[str, Any]:
-    """Compares what all owners of all keys hold, and changes nothing.
+    """Compares the replicas of all keys without changing them.
 
-    progress: called from time to time with how many more hundredths are
-    done; what it raises ends it.
+    progress: called periodically with the percentage points completed since
+    its last call. An exception from it stops the check.
 
-    Returns a dict: how many keys `agree`, are `missing` on an owner, are
-    `older` on one, or are `unknown`, as an owner did not say; and `named`,
-    at most ten that do not agree: key, which of these, and the servers.
-    Raises CacheError for nodes in this process, ClosedError.
+    Returns a dict that counts the keys that `agree`, are `missing` on an
+    owner, are `older` on one, or are `unknown` because an owner did not
+    respond. `named` lists up to ten keys that do not agree, each with its
+    category and servers.
+
+    Raises CacheError for an in-process cache, and ClosedError.
     """
 
 def repair_servers(cache: Cache[Any], *, progress: Callable[[int], object] | None = None) -> SyncReport:
-    """Has all servers agree, as `Cache.sync` does.
+    """Reconciles all servers, as `Cache.sync` does.
 
-    progress: as for `check_servers`. Returns and raises as `Cache.sync`, and
-    CacheError for nodes in this process.
+    progress: as for `check_servers`. Returns and raises as `Cache.sync`
+    does, and raises CacheError for an in-process cache.
     """
 
 # Runs seeds of the simulator, which must keep every promise. `distributed_consistent_cache.simulation` re-exports it.

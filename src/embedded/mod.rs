@@ -7,8 +7,12 @@
 //! ```
 //! The engine of nodes in this process: N bounded memories as one cache.
 
+// `cluster` and `runtime` stay in the docs because `Cache` dereferences to `Cluster<Embedded>`.
 pub mod cluster;
+#[doc(hidden)]
 pub mod gossip;
+#[doc(hidden)]
 pub mod node;
+#[doc(hidden)]
 pub mod protocol;
 pub mod runtime;

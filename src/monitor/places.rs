@@ -28,14 +28,14 @@ enum Stage {
 }
 
 /// One connection.
-pub(super) struct Place {
+pub(super) struct ConnectionSlot {
     /// When it came, or asked last.
     asked: Cell<Instant>,
     stage: Cell<Stage>,
     gives_way: Notify,
 }
 
-impl Place {
+impl ConnectionSlot {
     /// It asks for something.
     pub(super) fn asks(&self) {
         self.asked.set(Instant::now());
@@ -70,7 +70,7 @@ impl Place {
 /// How many at most, in the order in which they came.
 pub(super) struct Places {
     most: usize,
-    taken: RefCell<Vec<Rc<Place>>>,
+    taken: RefCell<Vec<Rc<ConnectionSlot>>>,
 }
 
 impl Places {
@@ -79,11 +79,11 @@ impl Places {
     }
 
     /// A place for one that comes. It has to be given back by [`Places::leave`].
-    pub(super) fn enter(&self) -> Rc<Place> {
+    pub(super) fn enter(&self) -> Rc<ConnectionSlot> {
         if self.taken.borrow().len() >= self.most {
             self.have_one_give_way();
         }
-        let place = Rc::new(Place {
+        let place = Rc::new(ConnectionSlot {
             asked: Cell::new(Instant::now()),
             stage: Cell::new(Stage::HasCome),
             gives_way: Notify::new(),
@@ -102,7 +102,7 @@ impl Places {
     }
 
     /// Gives a place back.
-    pub(super) fn leave(&self, place: &Rc<Place>) {
+    pub(super) fn leave(&self, place: &Rc<ConnectionSlot>) {
         self.taken.borrow_mut().retain(|taken| !Rc::ptr_eq(taken, place));
     }
 }
@@ -111,7 +111,7 @@ impl Places {
 mod tests {
     use super::*;
 
-    fn has_place(places: &Places, wanted: &Rc<Place>) -> bool {
+    fn has_place(places: &Places, wanted: &Rc<ConnectionSlot>) -> bool {
         places.taken.borrow().iter().any(|place| Rc::ptr_eq(place, wanted))
     }
 

@@ -35,7 +35,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::places::{Place, Places};
+use super::places::{ConnectionSlot, Places};
 use super::{Values, hosts, in_memory, inherited, metrics, report};
 use crate::model::error::Error;
 use crate::observe::Observe;
@@ -193,7 +193,7 @@ async fn accept(listening: inherited::Listening, site: Rc<Site>, ended: watch::R
 }
 
 /// One connection, to its end.
-async fn talk(stream: TcpStream, site: Rc<Site>, place: Rc<Place>, mut ended: watch::Receiver<()>) {
+async fn talk(stream: TcpStream, site: Rc<Site>, place: Rc<ConnectionSlot>, mut ended: watch::Receiver<()>) {
     let of_request = Rc::clone(&place);
     let service = service_fn(move |request| {
         let (site, place) = (Rc::clone(&site), Rc::clone(&of_request));
@@ -253,10 +253,10 @@ pub fn say(
     Ok(said)
 }
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
 impl Site {
-    async fn answer(&self, request: &Request<Incoming>) -> Answer {
+    async fn answer(&self, request: &Request<Incoming>) -> HttpResponse {
         if !self.is_ours(request) {
             let why = "This server answers to the names of its own machine only, and the Host header names another.\n";
             return text(StatusCode::FORBIDDEN, why);
@@ -363,7 +363,7 @@ const HEADERS: [(header::HeaderName, &str); 5] = [
     (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
 ];
 
-fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Answer {
+fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> HttpResponse {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = status;
     for (name, value) in HEADERS {
@@ -375,11 +375,11 @@ fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Ans
     answer
 }
 
-fn text(status: StatusCode, text: &'static str) -> Answer {
+fn text(status: StatusCode, text: &'static str) -> HttpResponse {
     answer(status, "text/plain; charset=utf-8", text)
 }
 
-fn json(status: StatusCode, report: &impl Serialize) -> Answer {
+fn json(status: StatusCode, report: &impl Serialize) -> HttpResponse {
     match serde_json::to_vec(report) {
         Ok(body) => answer(status, "application/json", body),
         // Plain numbers and names can be written.
@@ -392,15 +392,15 @@ struct Wrong {
     error: String,
 }
 
-fn wrong(error: String) -> Answer {
+fn wrong(error: String) -> HttpResponse {
     json(StatusCode::BAD_REQUEST, &Wrong { error })
 }
 
-fn gone() -> Answer {
+fn gone() -> HttpResponse {
     text(StatusCode::SERVICE_UNAVAILABLE, "The cache is closed.\n")
 }
 
-fn page() -> Answer {
+fn page() -> HttpResponse {
     use std::hash::BuildHasher;
     // Hashers have random keys.
     let nonce = std::hash::RandomState::new();

@@ -1,7 +1,5 @@
-//! ```text
-//!   one hit in 256  ->  (key, version, when)  ->  later, off the path: what do its owners have?  ->  how stale was it?
-//! ```
-//! How old answers of the near cache were, measured while it works: a promise is shown to hold by those who run it.
+//! Measures the staleness of near-cache hits in production, so that operators can check the guarantee. One hit in 256
+//! is sampled and later compared, in the background, with what the key's owners hold.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,21 +8,21 @@ use crate::model::version::Version;
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::telemetry::near::{STALE_BOUNDS_MS, Staleness};
 
-/// So many hits wait to be compared at most. Others are not.
+/// The most samples that wait for comparison. Further ones are dropped.
 const WAITING_MAX: usize = 32;
 
-/// A hit that is to be compared with what the owners of its key have.
+/// A sampled hit.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// Which key.
+    /// The key that was read.
     pub key: Box<[u8]>,
-    /// What was the answer.
+    /// The version that was returned.
     pub version: Version,
-    /// When, by the clock that is given with each read.
+    /// The time of the read, by the caller's clock.
     pub at_us: u64,
 }
 
-/// What was measured.
+/// Pending samples and a histogram of the measured staleness.
 #[derive(Default)]
 pub struct Meter {
     waiting: Mutex<Vec<Sample>>,
@@ -35,7 +33,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Keeps a hit for later, unless many wait.
+    /// Queues a sample, unless the queue is full or locked.
     #[cold]
     pub(super) fn sample(&self, key: Key<'_>, version: Version, at_us: u64) {
         if let Some(mut waiting) = self.waiting.try_lock()
@@ -45,12 +43,12 @@ impl Meter {
         }
     }
 
-    /// The hits that are to be compared now.
+    /// Takes the pending samples.
     pub fn take(&self) -> Vec<Sample> {
         std::mem::take(&mut *self.waiting.lock())
     }
 
-    /// An answer was so much older than the newest write there was: 0 for none.
+    /// Records how stale a hit was: 0 if no newer write existed.
     pub fn note(&self, stale_ms: u64) {
         self.compared.fetch_add(1, Ordering::Relaxed);
         self.sum_ms.fetch_add(stale_ms, Ordering::Relaxed);

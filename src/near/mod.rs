@@ -1,17 +1,15 @@
+//! The near cache: a client-side LRU cache of the values and misses that this process has read from servers. It does no
+//! I/O and has no clock: `remote/` supplies the time, the invalidations, and the time up to which they are complete.
+//!
 //! ```text
-//!   a get       ->  is it here, and do the servers' changes reach us?   ->  the answer
-//!                          |
-//!                          +-> Begun: as it was before anybody was asked  -> servers ->  kept, unless it was changed since
-//!   a change    ->  forgotten here, and what is on its way counts as read before it
-//!   no word from a server for `staleness`  ->  nothing here is an answer
+//!   get           cached, and invalidations are arriving?  ->  hit
+//!                 otherwise: take a FillToken  ->  read the servers  ->  insert, unless invalidated since the token
+//!   invalidation  deletes the entry and voids the tokens of reads in flight
+//!   a server is silent for `staleness`  ->  no more hits
 //! ```
-//! The near cache: what a process has read from servers, and that there is nothing, in a node of ours with its exact order of
-//! use.
 //!
-//! Promise: no answer is older than `staleness`, whatever the process, its threads and its connections do: what proves that
-//! entries are right is looked at by each read, not by a thread that may sleep as well.
-//!
-//! It asks nobody and has no clock: `fleet/` tells it the time, what was changed, and up to when it has heard of changes.
+//! Invariant: no hit is staler than `staleness`, whatever happens to the process, its threads or its connections. Each
+//! read checks the deadline itself, because a background thread could be stalled too.
 
 mod meter;
 
@@ -37,20 +35,20 @@ use meter::Meter;
 
 pub use meter::Sample;
 
-/// Changes of keys are counted in so many places: two keys in one place cost a fetch now and then.
-const PLACES: usize = 4096;
+/// The number of invalidation counters. Keys that share one cause an occasional extra fetch.
+const CHANGE_COUNTERS: usize = 4096;
 
-/// One hit in so many is compared with what servers have.
-const COMPARED_EVERY: u64 = 256;
+/// One hit in this many is sampled by the staleness meter.
+const SAMPLE_EVERY: u64 = 256;
 
-/// How a near cache is made.
+/// The configuration of a near cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Bytes it may take.
+    /// The capacity in bytes.
     pub bytes: u64,
-    /// So long an entry is kept at most, if that is said.
+    /// The longest time that an entry is kept, if limited.
     pub ttl: Option<Duration>,
-    /// No answer is older.
+    /// The upper bound on the staleness of a hit.
     pub staleness: Duration,
 }
 
@@ -60,38 +58,39 @@ impl Default for Settings {
     }
 }
 
-/// Entries of servers in this process.
+/// A client-side cache of server entries.
 pub struct Near {
     settings: Settings,
     node: Mutex<Node>,
-    /// How often keys were changed, by their hash.
+    /// Invalidation counters, indexed by key hash.
     changes: Box<[AtomicU32]>,
-    /// How often all was forgotten.
+    /// How often the cache was flushed.
     emptied: AtomicU32,
-    /// Until then, by the clock that is given with each read, what is here is an answer.
+    /// Hits are valid until this time, by the caller's clock.
     trusted_until_us: AtomicU64,
-    /// The servers that are up, as a number, if all their changes are heard of. Else what is here is young.
-    heard: Mutex<Option<u64>>,
+    /// A fingerprint of the servers that are up, if all their invalidations arrive. If `None`, frequent flushes keep
+    /// entries fresh.
+    tracked_servers: Mutex<Option<u64>>,
     hits: AtomicU64,
     misses: AtomicU64,
     invalidated: AtomicU64,
     meter: Meter,
 }
 
-/// What is known here of a key.
+/// The result of a near-cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Here {
-    /// Its value, which was lent.
+    /// A hit. The value was passed to the visitor.
     Value(Timestamp),
-    /// That there is none, and why.
+    /// A cached miss, with its reason.
     Nothing(Miss),
-    /// The servers are to be asked.
+    /// The servers must be asked.
     Unknown,
-    /// Another thread is at it, and there was to be no waiting.
+    /// Another thread holds the lock, and the caller chose not to wait.
     Busy,
 }
 
-/// When it was that servers began to be asked for a key.
+/// The invalidation counters at the start of a server read. The result is cached only if they have not changed since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FillToken {
     emptied: u32,
@@ -99,15 +98,15 @@ pub struct FillToken {
 }
 
 impl Near {
-    /// One that has nothing, and trusts nothing yet.
+    /// Creates an empty cache, which serves no hits until [`Near::trust`] is called.
     pub fn new(settings: Settings) -> Self {
         Self {
             settings,
             node: Mutex::new(empty_node(settings.bytes)),
-            changes: (0..PLACES).map(|_| AtomicU32::new(0)).collect(),
+            changes: (0..CHANGE_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
             emptied: AtomicU32::new(0),
             trusted_until_us: AtomicU64::new(0),
-            heard: Mutex::new(None),
+            tracked_servers: Mutex::new(None),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
             invalidated: AtomicU64::new(0),
@@ -115,25 +114,25 @@ impl Near {
         }
     }
 
-    /// What it was made with.
+    /// The configuration.
     pub const fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Whether what is here is an answer at this time.
+    /// Whether hits are valid at this time.
     #[inline]
     pub fn is_trusted(&self, now_us: u64) -> bool {
         now_us < self.trusted_until_us.load(Ordering::Acquire)
     }
 
-    /// No answer is older at this time: since then all changes were heard of.
+    /// The largest possible staleness at this time: every earlier invalidation has arrived.
     pub fn age_max(&self, now_us: u64) -> Duration {
         let left_us = self.trusted_until_us.load(Ordering::Acquire).saturating_sub(now_us);
         self.settings.staleness.saturating_sub(Duration::from_micros(left_us))
     }
 
-    /// What is known of a key at this time. `now_ms` is asked for the time by which values end; with `waits`, another thread
-    /// that is at it is waited for. `promote` counts it as a use.
+    /// Looks up a key. `promote` updates LRU order and the counters. `waits` blocks if another thread holds the lock.
+    /// `now_ms` supplies the time for TTLs.
     #[inline]
     pub fn read(
         &self,
@@ -152,12 +151,12 @@ impl Near {
         drop(node);
         match read.known {
             Known::Live(version) if !version.lifetime.expires() || !version.lifetime.is_expired(now_ms()) => {
-                if promote && self.hits.fetch_add(1, Ordering::Relaxed).is_multiple_of(COMPARED_EVERY) {
+                if promote && self.hits.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
                     self.meter.sample(key, version, now_us);
                 }
                 Here::Value(version.timestamp)
             }
-            Known::Marker(version) => match why(version) {
+            Known::Marker(version) => match decode_miss(version) {
                 Some(why) => {
                     if promote {
                         self.misses.fetch_add(1, Ordering::Relaxed);
@@ -170,15 +169,15 @@ impl Near {
         }
     }
 
-    /// To be called before servers are asked for a key.
+    /// Takes the token for a fill. Call this before reading the key from the servers.
     pub fn begin(&self, key: Key<'_>) -> FillToken {
         FillToken {
             emptied: self.emptied.load(Ordering::SeqCst),
-            changed: self.place(key.hash()).load(Ordering::SeqCst),
+            changed: self.change_counter(key.hash()).load(Ordering::SeqCst),
         }
     }
 
-    /// Keeps the value that servers gave, unless the key was changed since they began to be asked.
+    /// Caches a value from the servers, unless the key was invalidated since `token` was taken.
     pub fn insert(&self, token: FillToken, key: Key<'_>, version: Version, value: Value<'_>, now_ms: u64) {
         let mut version = version;
         if let Some(ttl) = self.settings.ttl {
@@ -189,61 +188,64 @@ impl Near {
         self.write(token, Write::new(key, version, Some(value)), now_ms);
     }
 
-    /// Keeps that there is no value, and why.
+    /// Caches a miss and its reason.
     pub fn insert_miss(&self, token: FillToken, key: Key<'_>, why: Miss, now_ms: u64) {
-        // What is known for a while cannot be said of a tombstone.
+        // A miss is stored as a tombstone, which cannot expire.
         if self.settings.ttl.is_none() {
-            self.write(token, Write::new(key, nothing(why), None), now_ms);
+            self.write(token, Write::new(key, encode_miss(why), None), now_ms);
         }
     }
 
     fn write(&self, token: FillToken, write: Write<'_>, now_ms: u64) {
         let mut node = self.node.lock();
-        // Under the lock: whoever changes it from now on finds it here.
+        // Check under the lock, so that any later invalidation finds the entry.
         if self.begin(write.key) != token {
             return;
         }
         node.tell_time(now_ms);
-        // What is too large is not kept.
+        // A value that is too large is not cached.
         let _ = node.answer(&Request::Write { write, force: true });
     }
 
-    /// A key was changed, or may have been.
+    /// Invalidates a key that has changed, or may have.
     pub fn invalidate(&self, key: Key<'_>) {
-        self.place(key.hash()).fetch_add(1, Ordering::SeqCst);
+        self.change_counter(key.hash()).fetch_add(1, Ordering::SeqCst);
         let was_here = self.node.lock().let_go(key);
         if was_here {
             self.invalidated.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Anything may have been changed.
+    /// Flushes the cache.
     pub fn invalidate_all(&self) {
         self.emptied.fetch_add(1, Ordering::SeqCst);
         let fresh = empty_node(self.settings.bytes);
-        // Its memory is given back after the lock: it may be large.
+        // Free the old node outside the lock, because it may be large.
         let old = std::mem::replace(&mut *self.node.lock(), fresh);
         drop(old);
     }
 
-    /// Says of which servers, as a number, all changes were heard, and up to when, by the clock that is given with each read;
-    /// nothing if some are not heard of. Then what is here is younger than half of `staleness`: all is forgotten again and
-    /// again. When it is other servers than before all is forgotten, too: one that went may have missed something just before,
-    /// and nobody could tell.
-    pub fn trust(&self, heard: Option<(u64, u64)>, now_us: u64) {
+    /// Sets how long the near cache may serve hits.
+    ///
+    /// `Some((servers, at))`: every invalidation up to `at` has arrived from the servers with this fingerprint, so hits
+    /// are valid until `at + staleness`. A new fingerprint flushes the cache: a server that left may have missed a
+    /// write unnoticed.
+    ///
+    /// `None`: invalidations may be missing, so the cache is flushed every `staleness / 2`.
+    pub fn trust(&self, tracked: Option<(u64, u64)>, now_us: u64) {
         let staleness_us = u64::try_from(self.settings.staleness.as_micros()).unwrap_or(u64::MAX / 2);
-        let mut known = self.heard.lock();
-        let servers = heard.map(|(servers, _)| servers);
-        let is_news = std::mem::replace(&mut *known, servers) != servers;
-        match heard {
-            Some((_, heard_us)) => {
-                // What came before may have been changed without a word.
-                if is_news {
+        let mut known = self.tracked_servers.lock();
+        let servers = tracked.map(|(servers, _)| servers);
+        let is_changed = std::mem::replace(&mut *known, servers) != servers;
+        match tracked {
+            Some((_, tracked_us)) => {
+                // Older entries may have changed without an invalidation.
+                if is_changed {
                     self.invalidate_all();
                 }
-                self.trusted_until_us.store(heard_us.saturating_add(staleness_us), Ordering::Release);
+                self.trusted_until_us.store(tracked_us.saturating_add(staleness_us), Ordering::Release);
             }
-            None if is_news || !self.is_trusted(now_us) => {
+            None if is_changed || !self.is_trusted(now_us) => {
                 self.trusted_until_us.store(0, Ordering::Release);
                 self.invalidate_all();
                 self.trusted_until_us.store(now_us.saturating_add(staleness_us / 2), Ordering::Release);
@@ -252,7 +254,7 @@ impl Near {
         }
     }
 
-    /// What it holds and has done.
+    /// The cache's size and counters.
     pub fn report(&self, now_us: u64) -> NearReport {
         let held = self.node.lock().stats();
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -265,52 +267,52 @@ impl Near {
             bytes_used: held.bytes_used,
             bytes_max: self.settings.bytes,
             trusted: self.is_trusted(now_us),
-            hears_all: self.heard.lock().is_some(),
+            hears_all: self.tracked_servers.lock().is_some(),
             staleness: self.meter.report(),
         }
     }
 
-    /// How stale its answers are.
+    /// The staleness meter.
     pub const fn meter(&self) -> &Meter {
         &self.meter
     }
 
-    /// Its locks, in the order in which [`Near::trust`] takes two of them.
+    /// Visits the cache's locks, in the order in which [`Near::trust`] takes two of them.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        each(raw(&self.heard));
+        each(raw(&self.tracked_servers));
         each(raw(&self.node));
         each(self.meter.lock());
     }
 
-    /// In a forked child, which hears of no change yet.
+    /// Stops hits in a forked child, which receives no invalidations yet.
     pub fn in_child(&self) {
         self.trusted_until_us.store(0, Ordering::SeqCst);
-        *self.heard.lock() = None;
+        *self.tracked_servers.lock() = None;
     }
 
-    fn place(&self, hash: KeyHash) -> &AtomicU32 {
-        &self.changes[usize::from(hash.partition(PLACES as u16))]
+    fn change_counter(&self, hash: KeyHash) -> &AtomicU32 {
+        &self.changes[usize::from(hash.partition(CHANGE_COUNTERS as u16))]
     }
 }
 
-/// A node that holds everything alone.
+/// A standalone node that owns every partition.
 fn empty_node(bytes: u64) -> Node {
     let peer = Peer { node: 0, incarnation: Incarnation::new(1, 0) };
     let partitions = partition_count(1, 1, bytes);
     let mut node = Node::new(peer, bytes, partitions);
     for partition in 0..partitions {
-        // It has no one to ask, and cannot fail.
+        // This cannot fail, because the node has no peers.
         let _ = node.answer(&Request::Hold { partition, peers: &[], maybe_stale: false, serves: true });
     }
     node
 }
 
-/// A tombstone that says why there is nothing.
-fn nothing(why: Miss) -> Version {
+/// Encodes the reason for a miss as a tombstone.
+fn encode_miss(why: Miss) -> Version {
     Version::remove(Timestamp::new(why as u64).unwrap_or_default())
 }
 
-fn why(version: Version) -> Option<Miss> {
+fn decode_miss(version: Version) -> Option<Miss> {
     let number = usize::try_from(version.timestamp.get()).ok().filter(|_| version.kind() == Kind::Remove)?;
     Miss::ALL.get(number).copied()
 }

@@ -1,8 +1,6 @@
-//! ```text
-//!   a value  ->  its bytes (Format)  ->  packed, if long or signed (ValueCodec)  ->  the engine: nodes with the GIL, unless busy
-//!   refused by a clock that is ahead?  ->  once more, with this clock's next timestamp
-//! ```
-//! One write of one entry, of a whole cache or through one node.
+//! A single put or remove, on a whole cache or through one node. The value is serialized (`Format`), compressed or
+//! signed (`ValueCodec`), and written by the engine. A put that loses to a clock that is ahead is retried with a new
+//! timestamp.
 
 use pyo3::prelude::*;
 
@@ -26,7 +24,7 @@ use crate::store::retry::Attempt;
 use crate::store::{Outcome, RejectReason, Store};
 use crate::values::tags;
 
-/// Who writes: the whole cache with this quorum, or one of its nodes.
+/// How a write is routed: its quorum, and the node that it goes through, if any.
 #[derive(Clone, Copy, Default)]
 pub(super) struct By {
     pub(super) quorum: Option<Quorum>,
@@ -48,7 +46,7 @@ pub(super) fn put(
     let ttl = convert::ttl(ttl)?;
     let encoded = cache.format.encode(value)?;
     let value = encoded.value()?;
-    // It lives from when it is written, not from before it was encoded.
+    // The TTL starts now, after serialization.
     let lifetime = cache.store().lifetime(ttl);
     let put = |timestamp| put_at(py, cache, by, (key, value), (timestamp, by_clock, lifetime));
     let outcome = put(timestamp)?;
@@ -56,7 +54,7 @@ pub(super) fn put(
         return Ok(true);
     }
     let warned = |warning: PyResult<()>, reason| match reason {
-        // The other warnings say by themselves that nothing changed.
+        // The other warnings already say that nothing changed.
         RejectReason::ByClockAhead(_) => warning.map_err(|error| saying(py, error, "nothing was written")),
         _ => warning,
     };
@@ -64,7 +62,7 @@ pub(super) fn put(
     timestamps::retry_put((py, cache.store()), key, first, warned, put).map(|outcome| outcome.newest)
 }
 
-/// Encodes a value and writes it with these tags: their names, and the timestamps of their entries.
+/// Serializes a value and writes it with tags. Each tag is a name and the timestamp of its marker entry.
 pub(super) fn put_tagged(
     py: Python<'_>,
     cache: Handle<'_>,
@@ -143,7 +141,7 @@ fn write(py: Python<'_>, engine: &Engine, by: By, write: Write<'_>) -> PyResult<
     }
 }
 
-/// Writes with the GIL held, and lets go of it when a node is busy.
+/// Writes with the GIL held, and releases it if a node is busy.
 #[inline]
 fn write_on_nodes(py: Python<'_>, cluster: &Cluster<Embedded>, by: By, write: Write<'_>) -> PyResult<Outcome> {
     let mut writing = match cluster.begin(write, by.quorum, by.via) {

@@ -1,8 +1,5 @@
-//! ```text
-//!   what `get` said: a timestamp, or -1  ->  Only: nothing newer since, or no value  ->  a write with the next timestamp
-//! ```
-//! Writes that only follow what their caller has seen: compare-and-swap, by timestamps. The owner that decides looks and writes in
-//! one step.
+//! Compare-and-swap by timestamp. The timestamp that `get` returned, or -1 for a miss, becomes a [`Condition`]: no
+//! newer write, or no value. One owner checks the condition and writes atomically.
 
 use std::future::ready;
 
@@ -20,8 +17,8 @@ use crate::store::Store;
 use crate::store::retry::{Attempt, retry_after_skew};
 use crate::system::block_on::block_on;
 
-/// The timestamp of a put on this condition: the clock's, or the next of the user's own versions. Both are above what was seen.
-/// Before it: whether it is the clock's.
+/// Chooses the timestamp of a conditional put: the clock's, or the user's version plus one. Either is above the
+/// expected one. The flag says whether it is the clock's.
 pub(super) fn of_put(store: &dyn Store, only: Condition) -> (bool, Timestamp) {
     let Condition::IfNothingSince(seen) = only else { return (true, store.now()) };
     let next = Timestamp::new(seen.get() + 1).unwrap_or(Timestamp::MAX);
@@ -29,13 +26,14 @@ pub(super) fn of_put(store: &dyn Store, only: Condition) -> (bool, Timestamp) {
     (now.is_some(), now.unwrap_or(next))
 }
 
-/// That of a remove: the clock's, or that of the entry, so that the next of the user's own versions is not shut out.
+/// Chooses the timestamp of a conditional remove: the clock's, or the entry's own so that the user's next version is
+/// not rejected. The flag says whether it is the clock's.
 pub(super) fn of_remove(store: &dyn Store, seen: Option<Timestamp>) -> (bool, Timestamp) {
     let now = store.now();
     seen.filter(|&seen| !is_of_clock(seen) || seen > now).map_or((true, now), |seen| (false, seen))
 }
 
-/// Encodes a value and writes it, if the key is as it was seen.
+/// Serializes a value and writes it if the key is unchanged since it was read.
 pub(super) fn compare_and_put(
     py: Python<'_>,
     cache: Handle<'_>,
@@ -62,7 +60,7 @@ pub(super) fn compare_and_put(
     Ok(tried.outcome.newest)
 }
 
-/// Removes a key, if it is as it was seen.
+/// Removes a key if it is unchanged since it was read.
 pub(super) fn compare_and_remove(
     py: Python<'_>,
     cache: Handle<'_>,

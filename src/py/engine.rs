@@ -1,7 +1,5 @@
-//! ```text
-//!   Engine  =  nodes in this process  |  servers          both are a Store
-//! ```
-//! Which engine keeps the entries of a cache: one match at the door, so that a get of nodes asks nobody else.
+//! The engine behind a `Cache`: nodes in this process, or servers. Both are a [`Store`]. It is an enum so that an
+//! in-process get needs one match and no dynamic dispatch.
 
 use std::sync::Arc;
 
@@ -12,17 +10,17 @@ use crate::remote::engine::Servers;
 use crate::store::Store;
 use crate::telemetry::counters::Counters;
 
-/// What keeps the entries.
+/// Where a cache stores its entries.
 #[derive(Clone)]
 pub(super) enum Engine {
-    /// Nodes in this process. They are asked with the GIL held, because most answers take less than letting go of it.
+    /// Nodes in this process. They are called with the GIL held, because most calls take less time than releasing it.
     Nodes(Arc<Cluster<Embedded>>),
-    /// Valkey or Redis servers: never waited for with the GIL.
+    /// Valkey or Redis servers. The GIL is always released while waiting for them.
     Servers(Arc<Servers>),
 }
 
 impl Engine {
-    /// As what every engine is.
+    /// The engine as a [`Store`].
     #[inline]
     pub(super) fn store(&self) -> &dyn Store {
         match self {
@@ -31,7 +29,7 @@ impl Engine {
         }
     }
 
-    /// As what can be looked at.
+    /// The engine's monitoring interface.
     pub(super) fn observed(&self) -> Arc<dyn Observe> {
         match self {
             Self::Nodes(cluster) => Arc::<Cluster<Embedded>>::clone(cluster),
@@ -39,7 +37,7 @@ impl Engine {
         }
     }
 
-    /// What is counted of calls.
+    /// The call counters.
     #[inline]
     pub(super) fn counters(&self) -> &Counters {
         match self {

@@ -1,9 +1,8 @@
-//! ```text
-//!   Cache  =  an engine + how values become bytes (format, codec) + what goes on beside it (living)
-//!      |                                                     dropped: it is closed, and nobody is waited for with the GIL
-//!      +--> Handle: the same, for one call       used after a fork: its background begins anew
-//! ```
-//! What a `Cache` is made of, for its methods (`cache`), its nodes (`node`) and its iterators (`keys`).
+//! The `Cache` class: an engine, a serializer (`format`), a codec and its background work. Its methods are in `cache/`;
+//! `node` and `keys` use it too. A [`Handle`] borrows these parts for one call.
+//!
+//! The first use after a fork restarts the background work. Dropping a cache closes it, and never waits with the GIL
+//! held.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -27,72 +26,69 @@ use crate::remote::engine::Servers;
 use crate::store::Store;
 use crate::values::ValueCodec;
 
-/// A cache of N nodes in this process that keeps every entry on R of them.
-/// The newest timestamp wins. Any number of threads may share it.
+/// An in-process cache of N nodes that stores each entry on R of them. The
+/// newest timestamp wins. It is thread-safe.
 ///
-/// Cache(nodes=1, node_capacity="64MiB") is the plain case: one bounded
-/// memory of which the least recently used goes first. `Cache[Report](..)`
-/// tells a type checker what the values are.
+/// Cache(nodes=1, node_capacity="64MiB") is a plain bounded LRU cache.
+/// `Cache[Report](..)` tells a type checker the type of the values.
 ///
 /// nodes: 1 to 100.
 ///
-/// replicas: copies of each entry, 1 to `nodes`; None for min(3, nodes).
+/// replicas: replicas of each entry, 1 to `nodes`; None for min(3, nodes).
 ///
-/// node_capacity: bytes of each node, or text such as "64KiB", "512m",
-/// "2GB", in capital letters or small ones; from 16 KiB to 1 TiB, keys,
-/// values and all bookkeeping included. KiB, MiB, GiB and TiB are of 1024,
-/// and so are K, M, G and T alone, as container tools read them; kB, MB, GB
-/// and TB are of 1000.
+/// node_capacity: the capacity of each node, in bytes or as text such as
+/// "64KiB", "512m" or "2GB" (case-insensitive). From 16 KiB to 1 TiB,
+/// including keys, values and all overhead. KiB, MiB, GiB and TiB are
+/// powers of 1024, and so are K, M, G and T, as in container tools. kB, MB,
+/// GB and TB are powers of 1000.
 ///
-/// write_quorum, read_quorum: how many owners must have a write, or are
+/// write_quorum, read_quorum: how many owners must store a write, or are
 /// asked by a read: "one", "majority", "all", or an int from 1 to
 /// `replicas`.
 ///
-/// gossip_interval: seconds between two rounds of gossip in the background,
-/// 0.001 to 3600, or None for none but those asked for by `gossip` and
-/// `sync`.
+/// gossip_interval: seconds between background gossip rounds, 0.001 to
+/// 3600. With None, only `gossip` and `sync` run rounds.
 ///
 /// serializer: "pickle", or an object with `dumps` (value to bytes,
 /// bytearray or str) and `loads`, such as the module `json`.
 ///
-/// decode: "pickle", or "plain" for a cache whose `get` runs no pickle but
-/// reads plain data only: None, bool, int, float, complex, str, bytes,
-/// bytearray, memoryview, list, tuple, dict, set, frozenset, date, time,
-/// datetime, timedelta, timezone, Decimal; of these types exactly. Anything
-/// else is a SerializationError of `get`. It goes with the serializer
-/// "pickle".
+/// decode: "pickle", or "plain" to make `get` read only plain data and
+/// never run pickle. Plain data is exactly these types: None, bool, int,
+/// float, complex, str, bytes, bytearray, memoryview, list, tuple, dict,
+/// set, frozenset, date, time, datetime, timedelta, timezone, Decimal. For
+/// any other, `get` raises SerializationError. "plain" requires the
+/// serializer "pickle".
 ///
-/// compression: values are made smaller if that saves an eighth: "lz4" or
-/// "zstd" (smaller and slower) those of 1 KiB and more; "zstd-dict" also
-/// those of 100 bytes, with a dictionary that is trained from values in the
-/// background (without a gossip_interval: in calls of `gossip` and `sync`;
-/// see `value_stats`); or None. Each value says how it is packed, so
-/// settings may change.
+/// compression: None, or how to compress values; the result is kept if it
+/// saves an eighth. "lz4" and "zstd" (smaller and slower) compress values
+/// from 1 KiB. "zstd-dict" compresses values from 100 bytes, with a
+/// dictionary that is trained in the background (without a gossip_interval,
+/// in `gossip` and `sync`; see `value_stats`). Each value records its own
+/// compression, so the setting may change.
 ///
 /// signing_key: a secret of 16 to 64 bytes, or a list or tuple of one or
-/// two: values are signed under the first, and read when they are signed
-/// under any. What is not signed so is refused by reads with
-/// SerializationError before anything of it is decompressed or unpickled,
-/// counted in `value_stats().refused`, and stays until it is overwritten;
-/// without a key, what is signed is refused. A signature covers the key,
-/// the timestamp, that it is a put, and the bytes. It does not cover how
-/// long an entry lives, removes, or which of several signed values of a key
-/// is given back.
+/// two. Values are signed with the first and verified with either. Reading
+/// any other value raises SerializationError before it is decompressed or
+/// unpickled. It is counted in `value_stats().refused`, and stays until it
+/// is overwritten. A cache without a key rejects signed values. A signature
+/// covers the key, the timestamp, the kind of write and the bytes. It does
+/// not cover the TTL or removes, and does not prevent the replay of an
+/// older signed value of the key.
 ///
-/// default_ttl: seconds that a value lives which is put without a ttl of
-/// its own, above 0 and at most 3153600000 (100 years), or a timedelta;
-/// None for ever.
+/// default_ttl: the TTL of values that are put without one: seconds above 0
+/// and at most 3153600000 (100 years), or a timedelta. None means no
+/// expiry.
 ///
-/// clock: a `ManualClock` that a test moves, so that values end without
-/// waiting; None for one that nobody sets.
+/// clock: a `ManualClock`, so that a test can expire values without
+/// waiting; None for a monotonic clock.
 ///
-/// What has __index__ is an int here and in every method, and what has
-/// __float__ a float; a bool is neither.
+/// Here and in every method, an object with __index__ counts as an int and
+/// one with __float__ as a float. A bool is neither.
 ///
-/// A forked child has its own copy of what was there, with a background of
-/// its own from its first call on.
+/// A forked child has its own copy of the entries. Its background threads
+/// start with its first call.
 ///
-/// Raises ValueError or TypeError for a bad argument.
+/// Raises ValueError or TypeError for an invalid argument.
 ///
 /// >>> cache = Cache(nodes=5, replicas=3)
 /// >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
@@ -104,14 +100,14 @@ pub(super) struct Cache {
     pub(super) engine: Option<Engine>,
     pub(super) format: Format,
     pub(super) codec: Arc<ValueCodec>,
-    /// The answer to most misses: `(None, -1)`.
+    /// The preallocated result of most misses: `(None, -1)`.
     pub(super) miss: Py<PyTuple>,
-    /// The process that it was used in last.
+    /// The fork generation in which it was last used.
     pub(super) generation: AtomicU32,
     pub(super) background: Option<Arc<Background>>,
 }
 
-/// A cache for one call: open in this process, and all that the call needs of it.
+/// The parts of a cache that one call needs, checked to be usable in this process.
 #[derive(Clone, Copy)]
 pub(super) struct Handle<'c> {
     pub(super) engine: &'c Engine,
@@ -120,19 +116,19 @@ pub(super) struct Handle<'c> {
 }
 
 impl<'c> Handle<'c> {
-    /// What every engine is.
+    /// The engine as a [`Store`].
     #[inline]
     pub(super) fn store(self) -> &'c dyn Store {
         self.engine.store()
     }
 
-    /// What unpacks its values.
+    /// Decompresses and verifies the cache's values.
     #[inline]
     pub(super) fn unpacker(self) -> Unpacker<'c> {
         Unpacker { codec: self.codec, library: self.store() }
     }
 
-    /// The timestamp of a write: that of its caller, or the next of the clock.
+    /// The timestamp of a write: the caller's, or else the clock's next.
     #[inline]
     pub(super) fn timestamp(self, given: Option<&Bound<'_, PyAny>>) -> PyResult<Timestamp> {
         given.map_or_else(|| Ok(self.store().now()), convert::timestamp)
@@ -140,7 +136,7 @@ impl<'c> Handle<'c> {
 }
 
 impl Cache {
-    /// One of this engine. What goes on in its background begins.
+    /// Creates a cache on this engine and starts its background work.
     pub(super) fn of(py: Python<'_>, engine: Engine, format: Format, codec: Arc<ValueCodec>) -> PyResult<Self> {
         let miss = miss(py, py.None().bind(py))?.unbind();
         let background = Some(Background::new(engine.clone(), Arc::clone(&codec)));
@@ -148,7 +144,7 @@ impl Cache {
         Ok(Self { engine: Some(engine), format, codec, miss, generation, background })
     }
 
-    /// The engine. The first time after a fork, what goes on in its background begins anew.
+    /// The engine. The first call after a fork restarts the background work.
     #[inline]
     pub(super) fn engine(&self) -> PyResult<&Engine> {
         match &self.engine {
@@ -169,13 +165,13 @@ impl Cache {
         }
     }
 
-    /// All that a call needs.
+    /// Borrows the parts that a call needs.
     #[inline]
     pub(super) fn handle(&self) -> PyResult<Handle<'_>> {
         Ok(Handle { engine: self.engine()?, format: &self.format, codec: &self.codec })
     }
 
-    /// The nodes in this process.
+    /// The in-process cluster, or an error for a cache on servers.
     #[inline]
     pub(super) fn cluster(&self) -> PyResult<&Arc<Cluster<Embedded>>> {
         match self.engine()? {
@@ -187,7 +183,7 @@ impl Cache {
         }
     }
 
-    /// The servers that keep its entries.
+    /// The servers, or an error for an in-process cache.
     pub(super) fn on_servers(&self) -> PyResult<&Arc<Servers>> {
         match self.engine()? {
             Engine::Servers(servers) => servers.check_open().map(|()| servers).map_err(raise),
@@ -195,49 +191,49 @@ impl Cache {
         }
     }
 
-    /// What lives on beside this object.
+    /// The cache's background state.
     pub(super) fn background(&self) -> PyResult<&Arc<Background>> {
         self.engine()?;
         self.background.as_ref().ok_or_else(forked)
     }
 
-    /// What `get` returns, once it is known what there is: a value that was taken, or a miss.
+    /// Builds the result of `get` from a finished read. A value with an invalidated tag is a miss.
     #[inline]
     pub(super) fn answer<'py>(
         &self,
         py: Python<'py>,
         store: &dyn Store,
         key: Key<'_>,
-        (found, taken): (Option<Timestamp>, FetchedValue),
+        (found, fetched): (Option<Timestamp>, FetchedValue),
         default: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         let is_current =
-            |seen: &Timestamp| taken.tagged().is_none_or(|value| py.detach(|| store.keep_current(key, *seen, value)));
+            |seen: &Timestamp| fetched.tagged().is_none_or(|value| py.detach(|| store.keep_current(key, *seen, value)));
         let found = found.filter(is_current);
-        self.answer_current(py, store, key, (found, taken), default)
+        self.answer_current(py, store, key, (found, fetched), default)
     }
 
-    /// The same of a value whose tags were not cleared.
+    /// Builds the result of `get` from a read whose tags have been checked.
     #[inline]
     pub(super) fn answer_current<'py>(
         &self,
         py: Python<'py>,
         store: &dyn Store,
         key: Key<'_>,
-        (found, taken): (Option<Timestamp>, FetchedValue),
+        (found, fetched): (Option<Timestamp>, FetchedValue),
         default: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         match found {
             Some(timestamp) => {
                 let unpacker = Unpacker { codec: &self.codec, library: store };
-                hit(py, self.format.decode(py, unpacker, taken, key)?, timestamp)
+                hit(py, self.format.decode(py, unpacker, fetched, key)?, timestamp)
             }
             None if default.is_none() => Ok(self.miss.bind(py).clone()),
             None => miss(py, default.unwrap_or(py.None().bind(py))),
         }
     }
 
-    /// A quorum for one call, if one is given.
+    /// Parses a call's quorum argument, if given.
     #[inline]
     pub(super) fn quorum(&self, argument: &'static str, quorum: Option<&Bound<'_, PyAny>>) -> PyResult<Option<Quorum>> {
         let Some(given) = quorum else { return Ok(None) };
@@ -249,12 +245,12 @@ impl Drop for Cache {
     fn drop(&mut self) {
         let (Some(engine), Some(background)) = (self.engine.take(), self.background.take()) else { return };
         if background.is_lost() {
-            // What other threads of another process had in their hands cannot be taken apart here.
+            // The parent's threads may have been changing this state during the fork, so it cannot be dropped safely.
             std::mem::forget((engine, background));
             return;
         }
-        // Callbacks are Python objects, to be dropped with the GIL; the threads in the background are waited for without. When
-        // the interpreter ends they are not: another that waits for it for ever may have what they wait for.
+        // Callbacks are Python objects, so they are dropped with the GIL. Background threads are joined without it.
+        // During shutdown they are not joined: a thread that waits for the GIL for ever may hold a lock that they need.
         background.listeners.clear();
         let end = || {
             match &engine {
@@ -267,7 +263,7 @@ impl Drop for Cache {
     }
 }
 
-/// The answer to a miss: `(default, -1)`.
+/// The result of a miss: `(default, -1)`.
 pub(super) fn miss<'py>(py: Python<'py>, default: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
     (default, -1).into_pyobject(py)
 }

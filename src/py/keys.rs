@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use super::bulk::stopped::{CLEAR, Call};
 use super::errors::raise;
 use super::handle::Cache;
-use super::runtime::interrupts::{heard, interruptible};
+use super::runtime::interrupts::{interruptible, with_signals};
 use super::timestamps;
 use crate::model::error::Error;
 use crate::model::key::Key;
@@ -32,7 +32,7 @@ pub(super) fn len(py: Python<'_>, store: &dyn Store) -> PyResult<usize> {
 pub(super) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestamp) -> PyResult<usize> {
     store.check_open().map_err(raise)?;
     let call = Call::begin(&CLEAR);
-    let (cleared, raised) = heard(py, |go_on| store.clear_older(timestamp, go_on));
+    let (cleared, raised) = with_signals(py, |go_on| store.clear_older(timestamp, go_on));
     let Cleared { removed, error, of_other_unit, .. } = cleared;
     let told = || match &of_other_unit {
         Some(key) => timestamps::explain_rejection(py, store, Key::new(key).map_err(raise)?, timestamp, false).1,
@@ -49,11 +49,11 @@ pub(super) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
 pub(super) struct KeyIterator {
     /// Nothing once it is at its end.
     cache: Mutex<Option<Py<Cache>>>,
-    place: Mutex<Place>,
+    place: Mutex<IterState>,
 }
 
-/// How far it is.
-struct Place {
+/// The iterator's position.
+struct IterState {
     /// Where nobody has looked yet.
     next: u64,
     /// Keys that were found and not handed out, and how many of the first were.
@@ -66,12 +66,12 @@ struct Place {
 impl KeyIterator {
     pub(super) fn of(cache: Bound<'_, Cache>) -> PyResult<Self> {
         cache.get().engine()?.store().check_open().map_err(raise)?;
-        let place = Place { next: 0, found: VecDeque::new(), handed_out: 0, since_turn: 0 };
+        let place = IterState { next: 0, found: VecDeque::new(), handed_out: 0, since_turn: 0 };
         Ok(Self { cache: Mutex::new(Some(cache.unbind())), place: Mutex::new(place) })
     }
 }
 
-impl Place {
+impl IterState {
     /// The next key that was found.
     fn key<'py>(&mut self, py: Python<'py>) -> Option<PyResult<Bound<'py, PyString>>> {
         loop {

@@ -25,18 +25,18 @@ pub(super) struct Memo {
     hits: AtomicU64,
 }
 
-/// What was found of a call.
-enum Found<'py> {
+/// The result of looking up a memoized call.
+enum MemoLookup<'py> {
     Result(Bound<'py, PyAny>),
     Nothing,
     Raised(PyErr),
-    /// Nobody has looked.
+    /// The cache has not been asked yet.
     Unknown,
 }
 
 impl Memo {
     #[inline]
-    fn find<'py>(&self, given: &Bound<'py, PyTuple>, named: Option<&Bound<'py, PyDict>>) -> Option<Found<'py>> {
+    fn find<'py>(&self, given: &Bound<'py, PyTuple>, named: Option<&Bound<'py, PyDict>>) -> Option<MemoLookup<'py>> {
         let (py, (ending, chars_max)) = (given.py(), self.ending.as_ref()?);
         if given.len() != 1 || named.is_some_and(|named| !named.is_empty()) {
             return None;
@@ -57,13 +57,13 @@ impl Memo {
         let found = match cache.read_here(py, cache.engine().ok()?, Key::new(key.as_bytes()).ok()?, None, None) {
             Ok(found) => found?,
             // Whoever looks again meets the same error of the cache. But Ctrl-C, or a time limit, comes only once.
-            Err(error) => return (!is_cache_error(py, &error)).then_some(Found::Raised(error)),
+            Err(error) => return (!is_cache_error(py, &error)).then_some(MemoLookup::Raised(error)),
         };
         if found.is(&cache.miss) {
-            return Some(Found::Nothing);
+            return Some(MemoLookup::Nothing);
         }
         self.hits.fetch_add(1, Ordering::Relaxed);
-        Some(Found::Result(found.get_item(0).ok()?))
+        Some(MemoLookup::Result(found.get_item(0).ok()?))
     }
 }
 
@@ -89,11 +89,11 @@ impl Memo {
         given: &Bound<'py, PyTuple>,
         named: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        match slf.get().find(given, named).unwrap_or(Found::Unknown) {
-            Found::Result(result) => Ok(result),
-            Found::Raised(error) => Err(error),
-            Found::Nothing => slf.getattr(intern!(slf.py(), "_missed"))?.run_with(given, named),
-            Found::Unknown => slf.getattr(intern!(slf.py(), "_call"))?.run_with(given, named),
+        match slf.get().find(given, named).unwrap_or(MemoLookup::Unknown) {
+            MemoLookup::Result(result) => Ok(result),
+            MemoLookup::Raised(error) => Err(error),
+            MemoLookup::Nothing => slf.getattr(intern!(slf.py(), "_missed"))?.run_with(given, named),
+            MemoLookup::Unknown => slf.getattr(intern!(slf.py(), "_call"))?.run_with(given, named),
         }
     }
 

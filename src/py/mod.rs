@@ -1,11 +1,9 @@
-//! ```text
-//!   Python call -> convert: arguments in -> core -> decode: value out -> return, or errors: raise
-//! ```
-//! The Python face. It converts, opens the door to the core, and converts back; nothing is decided here.
+//! The Python binding. It converts arguments, calls the core, and converts the result or error. It holds no cache
+//! logic.
 //!
-//! The GIL: a call hashes and tries the node's lock with the GIL held, because letting go of it costs more than the whole
-//! call and hands the turn to whoever computes. It lets go when a node is busy, and for what takes long: large values,
-//! bulk calls, sync, changes of the membership, close. No Python code runs while a node is held.
+//! The GIL: a call hashes the key and tries the node's lock with the GIL held, because releasing it costs more than the
+//! whole call and lets a CPU-bound thread take over. The GIL is released when a node is busy, and for slow work: large
+//! values, bulk calls, sync, membership changes and close. No Python code runs while a node is locked.
 
 mod asyncio;
 mod bulk;
@@ -35,20 +33,22 @@ use pyo3::prelude::*;
 use pyo3::type_object::PyTypeInfo;
 use pyo3::types::PyMapping;
 
-/// The native module. Everything public is re-exported by `distributed_consistent_cache`.
+/// The native module. `distributed_consistent_cache` re-exports everything
+/// public.
 ///
-/// It says that it needs the GIL: a build of Python without one switches it on. Several proofs rest on it: of two threads, one
-/// at a time runs Python's own C code on a value (`encode.rs`, `buffers.rs`, `decode.rs`), and a fork finds no thread
-/// inside `key_strings.rs`.
+/// It declares that it needs the GIL, so a free-threaded Python enables it.
+/// Several safety arguments rely on that: only one thread at a time runs
+/// CPython's C code on a value (`encode.rs`, `buffers.rs`, `decode.rs`),
+/// and no thread is inside `key_strings.rs` during a fork.
 #[pymodule(gil_used = true)]
 fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    // Before anything that is kept is made.
+    // This must come before any process-wide object is created.
     runtime::process::claim(module.py())?;
     crate::system::shortage::prepare();
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     errors::add_to(module)?;
-    module.add_class::<asyncio::answer::Answer>()?;
-    module.add_class::<asyncio::awaited::OfLoop>()?;
+    module.add_class::<asyncio::answer::PendingCall>()?;
+    module.add_class::<asyncio::awaited::LoopExecutor>()?;
     module.add_class::<handle::Cache>()?;
     module.add_class::<keys::KeyIterator>()?;
     module.add_class::<memo::Memo>()?;
@@ -90,15 +90,15 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;
     module.add_function(wrap_pyfunction!(timestamps::seconds, module)?)?;
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
-    // Looked up at its first use it might not be found: when the interpreter ends nothing can be imported.
+    // Look it up now: its first use may be during shutdown, when imports fail.
     PyMapping::type_object(module.py());
     runtime::process::watch(module.py())?;
     runtime::logging::start(module.py());
     Ok(())
 }
 
-/// The 64-bit hash that places a key: SipHash-1-3 of its UTF-8 bytes under
-/// a fixed key, the same everywhere.
+/// Returns the 64-bit hash that places a key: SipHash-1-3 of its UTF-8
+/// bytes with a fixed key. It is the same in every process.
 #[pyfunction]
 fn key_hash(key: &Bound<'_, PyAny>) -> PyResult<u64> {
     Ok(convert::key(key)?.hash().0)

@@ -1,7 +1,5 @@
-//! ```text
-//!   dccache fleet status  ->  look_at_servers      check  ->  check_servers      repair, add, remove  ->  repair_servers
-//! ```
-//! What the command line needs of a cache on servers beside the methods of `Cache`.
+//! Functions for `dccache fleet` that `Cache` has no method for. `status` uses `look_at_servers`, `check` uses
+//! `check_servers`, and `repair`, `add` and `remove` use `repair_servers`.
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -17,11 +15,11 @@ use crate::remote::client::check::Copies;
 use crate::remote::engine::Servers;
 use crate::store::{ShouldContinue, Store};
 
-/// A cache on servers for whoever only looks: where there is none it begins
-/// none, and it repairs nothing in the background.
+/// Connects read-only: it creates no cache where none exists, and runs no
+/// background repair.
 ///
-/// urls, prefix: as for `Cache.connect`. Raises as that, and NoLiveNodeError
-/// when no cache has this prefix.
+/// urls, prefix: as for `Cache.connect`. Raises as that does, and
+/// NoLiveNodeError if no cache has this prefix.
 #[pyfunction]
 #[pyo3(signature = (urls, *, prefix))]
 pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &Bound<'_, PyAny>) -> PyResult<Cache> {
@@ -49,7 +47,7 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
     connect(py, urls, arguments)
 }
 
-/// Runs what compares all keys. `progress` is called with how many more hundredths of it are done.
+/// Runs an operation that compares all keys. `progress` receives each increase in percentage points.
 fn with_progress<T: Send>(
     py: Python<'_>,
     cache: &Bound<'_, Cache>,
@@ -60,33 +58,37 @@ fn with_progress<T: Send>(
     if let Some(progress) = progress.filter(|progress| !progress.is_callable()) {
         return Err(convert::wrong_type("progress", "a callable or None", progress));
     }
-    let (progress, mut told) = (progress.map(|progress| progress.clone().unbind()), 0);
-    let mut tell = |py: Python<'_>, done: u32| match &progress {
-        Some(progress) if done > told => progress.bind(py).run((done - std::mem::replace(&mut told, done),)).map(drop),
+    let (progress, mut reported) = (progress.map(|progress| progress.clone().unbind()), 0);
+    let mut report_progress = |py: Python<'_>, done: u32| match &progress {
+        Some(progress) if done > reported => {
+            progress.bind(py).run((done - std::mem::replace(&mut reported, done),)).map(drop)
+        }
         _ => Ok(()),
     };
-    let share = || (servers.progress() * 100.0) as u32;
-    // Until it begins, the share is that of one before.
+    let percent = || (servers.progress() * 100.0) as u32;
+    // Until the operation starts, the progress is that of the previous one.
     let mut has_begun = false;
     let watch = |py: Python<'_>| {
-        has_begun |= share() < 100;
-        if has_begun { tell(py, share()) } else { Ok(()) }
+        has_begun |= percent() < 100;
+        if has_begun { report_progress(py, percent()) } else { Ok(()) }
     };
     match watched(py, watch, |go_on| run(servers, go_on)) {
         (_, Some(raised)) => Err(raised),
-        (done, None) => tell(py, 100).map(|()| done),
+        (done, None) => report_progress(py, 100).map(|()| done),
     }
 }
 
-/// Compares what all owners of all keys hold, and changes nothing.
+/// Compares the replicas of all keys without changing them.
 ///
-/// progress: called from time to time with how many more hundredths are
-/// done; what it raises ends it.
+/// progress: called periodically with the percentage points completed since
+/// its last call. An exception from it stops the check.
 ///
-/// Returns a dict: how many keys `agree`, are `missing` on an owner, are
-/// `older` on one, or are `unknown`, as an owner did not say; and `named`,
-/// at most ten that do not agree: key, which of these, and the servers.
-/// Raises CacheError for nodes in this process, ClosedError.
+/// Returns a dict that counts the keys that `agree`, are `missing` on an
+/// owner, are `older` on one, or are `unknown` because an owner did not
+/// respond. `named` lists up to ten keys that do not agree, each with its
+/// category and servers.
+///
+/// Raises CacheError for an in-process cache, and ClosedError.
 #[pyfunction]
 #[pyo3(signature = (cache, *, progress=None))]
 pub(super) fn check_servers<'py>(
@@ -114,10 +116,10 @@ pub(super) fn check_servers<'py>(
     Ok(report)
 }
 
-/// Has all servers agree, as `Cache.sync` does.
+/// Reconciles all servers, as `Cache.sync` does.
 ///
-/// progress: as for `check_servers`. Returns and raises as `Cache.sync`, and
-/// CacheError for nodes in this process.
+/// progress: as for `check_servers`. Returns and raises as `Cache.sync`
+/// does, and raises CacheError for an in-process cache.
 #[pyfunction]
 #[pyo3(signature = (cache, *, progress=None))]
 pub(super) fn repair_servers(

@@ -1,8 +1,6 @@
-//! ```text
-//!   a write was refused  ->  why?  ->  a clock that is ahead: written again  |  timestamps of two units: a warning, once
-//! ```
-//! What Python hears of timestamps: the class `ManualClock`, and warnings where writes vanish for a reason that is hard to
-//! see. All of it is off the hot path: only a refused write is looked at.
+//! The class `ManualClock`, and the handling of rejected writes: a retry after clock skew, and a one-time warning when
+//! a write is lost for a reason that is hard to see, such as timestamps in two units. Only rejected writes get here, so
+//! none of it is on the hot path.
 
 use std::ffi::CString;
 use std::future::ready;
@@ -23,17 +21,16 @@ use crate::store::retry::{Attempt, retry_after_skew};
 use crate::store::{Outcome, RejectReason, Store};
 use crate::system::block_on::block_on;
 
-/// A clock that ahead is told of.
+/// A clock that is further ahead than this causes a warning.
 const AHEAD_MIN: Duration = Duration::from_secs(60);
 
-/// What an entry may not have to wait for: a clock that goes only when a
-/// test moves it.
+/// A clock for tests that moves only when it is advanced.
 ///
 /// ManualClock()
 ///
-/// `Cache(clock=ManualClock())` measures by it how long entries live and
-/// were not used: `advance` has them end without waiting. It begins at the
-/// present time. Timestamps are not taken from it.
+/// `Cache(clock=ManualClock())` measures TTLs and idle times with it, so
+/// `advance` expires entries without waiting. It starts at the current
+/// time. Timestamps do not come from it.
 ///
 /// >>> from distributed_consistent_cache import ManualClock
 /// >>> clock = ManualClock()
@@ -53,14 +50,14 @@ impl ManualClock {
         Self::default()
     }
 
-    /// Lets time pass. seconds: a number of 0 or more, or a timedelta.
-    /// Raises TypeError or ValueError, and no time passed.
+    /// Moves the clock forward. seconds: a number from 0, or a timedelta.
+    /// Raises TypeError or ValueError, and the clock is unchanged.
     fn advance(&self, seconds: &Bound<'_, PyAny>) -> PyResult<()> {
         self.0.advance(convert::duration("seconds", seconds)?);
         Ok(())
     }
 
-    /// What it says: seconds since 1970.
+    /// Returns the clock's time in seconds since 1970.
     fn now(&self) -> f64 {
         self.0.now_ms() as f64 / 1000.0
     }
@@ -70,26 +67,26 @@ impl ManualClock {
     }
 }
 
-/// Arguments of `get_or_compute` that are lengths of time.
-const LENGTHS: [&str; 4] = ["ttl", "stale", "timeout", "negative_ttl"];
+/// The arguments of `get_or_compute` that are durations.
+const DURATION_ARGUMENTS: [&str; 4] = ["ttl", "stale", "timeout", "negative_ttl"];
 
-/// The seconds that an argument of this name says, as `put` takes its ttl;
-/// math.inf for ever.
+/// Parses the duration argument `name` as `put` parses its ttl. Returns
+/// seconds, or math.inf for no expiry.
 #[pyfunction(name = "_seconds")]
 pub(super) fn seconds(name: &str, given: &Bound<'_, PyAny>) -> PyResult<f64> {
-    let name = LENGTHS.into_iter().find(|known| *known == name).unwrap_or("seconds");
+    let name = DURATION_ARGUMENTS.into_iter().find(|known| *known == name).unwrap_or("seconds");
     match convert::given_ttl(name, given)? {
         Ttl::For(time) => Ok(time.as_secs_f64()),
         Ttl::Forever | Ttl::OfCache => Ok(f64::INFINITY),
     }
 }
 
-/// How long a value goes on living, as Python hears it: seconds, None for ever, -1.0 for a miss.
+/// A remaining TTL for Python: seconds, `None` for no expiry, or -1.0 for a miss.
 pub(super) fn seconds_left(left: Option<Option<Duration>>) -> Option<f64> {
     left.map_or(Some(-1.0), |left| left.map(|left| left.as_secs_f64()))
 }
 
-/// The clock of a cache, if one is given.
+/// Parses the `clock` argument.
 pub(super) fn given_clock(clock: Option<&Bound<'_, PyAny>>) -> PyResult<Option<hybrid_clock::ManualClock>> {
     let Some(given) = clock else { return Ok(None) };
     match given.cast::<ManualClock>() {
@@ -135,7 +132,7 @@ pub(super) fn retry_put<E>(
     block_on(retry_after_skew(first, Condition::Always, why, again)).map(|(last, _)| last.outcome)
 }
 
-/// Tells why a write was refused, if it is worth a word and was not told: an error if warnings are errors.
+/// Warns about a rejected write, once per reason, if the reason deserves it. Fails if warnings are errors.
 #[cold]
 pub(super) fn tell(
     py: Python<'_>,
@@ -150,7 +147,7 @@ pub(super) fn tell(
     let what = match refused {
         RejectReason::ByClockAhead(by) if by_clock && by > AHEAD_MIN => format!(
             "the entry of {name} has a timestamp {} ahead of this machine's clock; writes without a timestamp go on from it",
-            told(by)
+            format_duration(by)
         ),
         RejectReason::Older | RejectReason::ByClockAhead(_) => return Ok(()),
         RejectReason::ByOtherUnit(known) => format!(
@@ -171,15 +168,15 @@ pub(super) fn tell(
              of the clock here; it changed nothing. Set the clock that is wrong, or give every write of a key a timestamp",
             what_is_there(known.kind()),
             known.timestamp,
-            told(by)
+            format_duration(by)
         ),
     };
     if store.told().is_first(refused) { warn(py, &what) } else { Ok(()) }
 }
 
-/// A snapshot came from a machine whose clock was ahead.
+/// Warns that a snapshot came from a machine whose clock was ahead.
 pub(super) fn tell_ahead(py: Python<'_>, ahead: &Ahead) -> PyResult<()> {
-    let (key, by) = (Quoted(&ahead.key), told(ahead.by));
+    let (key, by) = (Quoted(&ahead.key), format_duration(ahead.by));
     let what = format!(
         "the snapshot is of a clock that was ahead: {key} was written {by} from now by this machine's clock, which goes on \
          from there; all of it is restored"
@@ -194,8 +191,8 @@ const fn what_is_there(kind: Kind) -> &'static str {
     }
 }
 
-/// A length of time for people.
-fn told(by: Duration) -> String {
+/// Formats a duration for a message.
+fn format_duration(by: Duration) -> String {
     match by.as_secs() {
         seconds @ ..120 => format!("{seconds} seconds"),
         seconds @ ..7200 => format!("{} minutes", seconds / 60),
@@ -205,7 +202,7 @@ fn told(by: Duration) -> String {
 }
 
 fn warn(py: Python<'_>, what: &str) -> PyResult<()> {
-    // What is shown has no zero bytes: they are escaped.
+    // The message has no NUL bytes, because keys are escaped.
     let what = CString::new(what).unwrap_or_default();
     super::runtime::unwinding::warn(timestamp_warning(py)?, &what)
 }

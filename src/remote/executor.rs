@@ -1,12 +1,8 @@
-//! ```text
-//!   a task begins one  ->  first look: over at once?  no: it sleeps until its answers are there
-//!   a turn of the loop ->  what has arrived wakes some  ->  each is looked at again  ->  those that are over, by their numbers
-//! ```
-//! The conversations of an event loop's tasks with servers. There is no other runtime than the loop, which is somebody else's: it
-//! watches one descriptor, and calls `turn` when there is something to read, when a task has begun one, and when time is up.
+//! A minimal executor for the server calls of an asyncio event loop. The loop is the only runtime: it watches one
+//! descriptor, and calls `turn` when that is readable, when a task has started, and when a timeout is due.
 //!
-//! Promise: `begin` and `turn` wait for nothing. A conversation that nobody waits for any more goes on to its end if it
-//! changes something, so that all copies agree.
+//! Invariants: `begin` and `turn` never block. A cancelled task that writes still runs to completion, so that all
+//! replicas agree.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,107 +17,107 @@ use std::time::Duration;
 use crate::system::lock::Mutex;
 use crate::wire::EventLoop;
 
-/// What a task waits for.
+/// One call to the servers.
 pub type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The conversations of one event loop.
-pub struct LocalExecutor(Arc<Own>);
+/// The tasks of one event loop.
+pub struct LocalExecutor(Arc<Inner>);
 
-struct Own {
+struct Inner {
     connections: Arc<EventLoop>,
-    /// Those that were woken.
+    /// The ids of the tasks that are ready to be polled.
     woken: Arc<Mutex<Vec<u64>>>,
-    sleeping: Mutex<HashMap<u64, Sleeping>>,
-    last: AtomicU64,
+    pending: Mutex<HashMap<u64, PendingTask>>,
+    next_id: AtomicU64,
 }
 
-struct Sleeping {
-    conversation: Task,
+struct PendingTask {
+    future: Task,
     waker: Waker,
-    changes: bool,
+    is_write: bool,
 }
 
-/// Wakes one of them.
-struct Number {
-    number: u64,
+/// The waker of one task.
+struct TaskWaker {
+    id: u64,
     woken: Arc<Mutex<Vec<u64>>>,
 }
 
-impl Wake for Number {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        self.woken.lock().push(self.number);
+        self.woken.lock().push(self.id);
     }
 }
 
 impl LocalExecutor {
-    /// None yet.
+    /// Creates an executor without tasks.
     ///
     /// # Errors
-    /// When the system has no descriptors left.
+    /// If the system is out of file descriptors.
     pub fn new() -> io::Result<Self> {
         let connections = EventLoop::new()?;
-        let (woken, sleeping) = (Arc::default(), Mutex::default());
-        Ok(Self(Arc::new(Own { connections, woken, sleeping, last: AtomicU64::new(0) })))
+        let (woken, pending) = (Arc::default(), Mutex::default());
+        Ok(Self(Arc::new(Inner { connections, woken, pending, next_id: AtomicU64::new(0) })))
     }
 
-    /// What the loop is to watch: when there is something to read, it is time for a [`LocalExecutor::turn`].
+    /// The descriptor for the loop to watch. When it is readable, call [`LocalExecutor::turn`].
     #[cfg(unix)]
     pub fn descriptor(&self) -> RawFd {
         self.0.connections.descriptor()
     }
 
-    /// Whether they are of this process, and not of its parent.
+    /// Whether this process created the executor. False in a forked child.
     pub fn are_here(&self) -> bool {
         self.0.connections.is_here()
     }
 
-    /// Begins one, which may change something. Its number, if it is not over at once: then a turn is due.
-    pub fn begin(&self, conversation: Task, changes: bool) -> Option<u64> {
-        let number = self.0.last.fetch_add(1, Ordering::Relaxed);
-        let waker = Waker::from(Arc::new(Number { number, woken: Arc::clone(&self.0.woken) }));
-        self.poll(number, Sleeping { conversation, waker, changes })
+    /// Starts a task and polls it once. Returns its id if it is still pending; a turn is then due.
+    pub fn begin(&self, future: Task, is_write: bool) -> Option<u64> {
+        let id = self.0.next_id.fetch_add(1, Ordering::Relaxed);
+        let waker = Waker::from(Arc::new(TaskWaker { id, woken: Arc::clone(&self.0.woken) }));
+        self.poll(id, PendingTask { future, waker, is_write })
     }
 
-    /// Nobody waits for this one any more.
-    pub fn leave(&self, number: u64) {
-        let mut sleeping = self.0.sleeping.lock();
-        let left = if sleeping.get(&number).is_some_and(|one| !one.changes) { sleeping.remove(&number) } else { None };
-        drop(sleeping);
-        drop(left);
+    /// Cancels a task, unless it writes.
+    pub fn leave(&self, id: u64) {
+        let mut pending = self.0.pending.lock();
+        let cancelled = if pending.get(&id).is_some_and(|task| !task.is_write) { pending.remove(&id) } else { None };
+        drop(pending);
+        drop(cancelled);
     }
 
-    /// Goes on with all for which something has arrived. The numbers of those that are over, and when the next turn is due at
-    /// the latest.
+    /// Polls every task whose responses have arrived. Returns the ids of the finished tasks, and the longest time until
+    /// the next turn.
     pub fn turn(&self) -> (Vec<u64>, Option<Duration>) {
-        let mut over = Vec::new();
+        let mut finished = Vec::new();
         self.0.connections.read();
         let mut due = self.0.connections.write();
         loop {
             let woken = std::mem::take(&mut *self.0.woken.lock());
             if woken.is_empty() {
-                return (over, due);
+                return (finished, due);
             }
-            for number in woken {
-                let one = self.0.sleeping.lock().remove(&number);
-                if let Some(one) = one
-                    && self.poll(number, one).is_none()
+            for id in woken {
+                let task = self.0.pending.lock().remove(&id);
+                if let Some(task) = task
+                    && self.poll(id, task).is_none()
                 {
-                    over.push(number);
+                    finished.push(id);
                 }
             }
-            // What they have sent.
+            // Flush the requests that the tasks queued.
             due = self.0.connections.write();
         }
     }
 
-    /// Has it go on as far as it can. Its number, if it is not over.
-    fn poll(&self, number: u64, mut one: Sleeping) -> Option<u64> {
-        let looked = self.0.connections.during(|| one.conversation.as_mut().poll(&mut Context::from_waker(&one.waker)));
-        match looked {
+    /// Polls a task. Returns its id if it is still pending.
+    fn poll(&self, id: u64, mut task: PendingTask) -> Option<u64> {
+        let polled = self.0.connections.during(|| task.future.as_mut().poll(&mut Context::from_waker(&task.waker)));
+        match polled {
             Poll::Ready(()) => None,
             Poll::Pending => {
-                self.0.sleeping.lock().insert(number, one);
-                Some(number)
+                self.0.pending.lock().insert(id, task);
+                Some(id)
             }
         }
     }
@@ -130,7 +126,7 @@ impl LocalExecutor {
 impl Drop for LocalExecutor {
     fn drop(&mut self) {
         if !self.are_here() {
-            // Another thread of the parent may have been in the middle of changing them.
+            // Another thread of the parent may have been changing this state during the fork.
             std::mem::forget(Arc::clone(&self.0));
         }
     }

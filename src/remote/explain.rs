@@ -1,9 +1,6 @@
-//! ```text
-//!   key  ->  its owners: what does each have, and what is its word worth?  ->  what a get answers, and why
-//! ```
-//! Why a key on servers is found, or not.
+//! `explain` for a cache on servers: what each replica of a key holds, what a get would return, and why.
 //!
-//! Promise: nothing changes, and nothing counts as a use.
+//! Invariant: it changes nothing and does not affect LRU order.
 
 use super::backend::{Backend, Lookup, Replica};
 use super::engine::Servers;
@@ -17,7 +14,7 @@ use crate::system::block_on::block_on;
 use crate::telemetry::counters::Miss;
 
 impl Servers {
-    /// What each owner has of a key, and what a read would answer.
+    /// Reports what each owner holds for a key, and what a read would return.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -29,14 +26,14 @@ impl Servers {
                 let timestamp = record.header.version.timestamp;
                 (Ok(Some(timestamp)), None, format!("a get finds the value of timestamp {}", timestamp.get()))
             }
-            Ok(Lookup::Miss(why)) => (Ok(None), Some(why.name()), format!("a get misses: {}", in_words(why))),
+            Ok(Lookup::Miss(why)) => (Ok(None), Some(why.name()), format!("a get misses: {}", describe_miss(why))),
             Err(Error::Closed) => return Err(Error::Closed),
             Err(error) => {
                 let sentence = format!("a get fails: {error}");
                 (Err(error), Some("quorum"), sentence)
             }
         };
-        let owners = owners.iter().map(|replica| of_owner(replica, now_ms)).collect();
+        let owners = owners.iter().map(|replica| owner_report(replica, now_ms)).collect();
         let near = self.client.near().map(|near| self.explain_near(near, key));
         Ok(Explanation { partition, owners, answer, reason, sentence, near })
     }
@@ -53,8 +50,8 @@ impl Servers {
     }
 }
 
-/// What a server has of a key.
-fn of_owner(replica: &Replica, now_ms: u64) -> OwnerReport {
+/// The report for one replica.
+fn owner_report(replica: &Replica, now_ms: u64) -> OwnerReport {
     let held = replica.held.flatten();
     let is_over = held.is_some_and(|held| held.is_over(now_ms));
     let left = held.filter(|_| !is_over).and_then(|held| held.version.lifetime.left(now_ms));
@@ -76,8 +73,8 @@ fn of_owner(replica: &Replica, now_ms: u64) -> OwnerReport {
     }
 }
 
-/// Why servers have no answer.
-const fn in_words(miss: Miss) -> &'static str {
+/// The reason for a miss, as a sentence.
+const fn describe_miss(miss: Miss) -> &'static str {
     match miss {
         Miss::Removed => "the key was removed",
         Miss::Expired => "its ttl is over",

@@ -1,5 +1,5 @@
-//! Servers as what can be looked at: see [`Observe`]. What it shows is what this process knows; only gauges and explanations
-//! ask the servers for something.
+//! [`Observe`] for a cache on servers. It reports this process's own state; only gauges and explanations query the
+//! servers.
 
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ use crate::telemetry::counters::Call;
 use crate::telemetry::servers::ServerReport;
 use crate::telemetry::stats::{Gauges, NodeReport, NodeStats, Statistics};
 
-/// For those who ask often so many steps are walked on each server: it costs the same however many keys there are, and is exact
-/// for the first two thousand.
-const STEPS_A_LOOK: usize = 2;
+/// Scan steps per server for frequent callers such as `/metrics`. The cost does not depend on the number of keys, and
+/// the count is exact up to two thousand keys.
+const SAMPLE_SCAN_STEPS: usize = 2;
 
 impl Servers {
     fn count(&self, steps_max: usize, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
@@ -44,7 +44,7 @@ impl Servers {
             breaker_open: health.is_some_and(|health| health.down.is_some()),
             connections: health.map_or(0, |health| health.connections),
         };
-        // One that is down says nothing of its memory.
+        // The memory figures of a server that is down are out of date.
         let holds = memory.filter(|_| is_live).map_or_else(NodeStats::default, |memory| NodeStats {
             bytes_used: memory.bytes_used,
             bytes_max: memory.bytes_max,
@@ -60,7 +60,7 @@ impl Observe for Servers {
         self.backend().roster().up().next().is_some()
     }
 
-    /// What calls of this process did, by the server that was asked first.
+    /// Counts this process's calls, each under the server that was asked first.
     fn statistics(&self) -> Statistics {
         let nodes: Vec<_> = self.status().into_iter().map(|status| self.report(status)).collect();
         let mut report = Statistics {
@@ -74,7 +74,7 @@ impl Observe for Servers {
             report.holds.hold(&node.holds);
         }
         report.near = self.client.near().map(|near| near.report(self.backend().now_us()));
-        // No server was asked for these.
+        // Near-cache hits belong to no server.
         report.total.hits += report.near.map_or(0, |near| near.hits);
         Statistics { nodes, ..report }
     }
@@ -93,7 +93,7 @@ impl Observe for Servers {
         let (epoch, partitions, replicas) = (roster.epoch.into(), roster.partitions, roster.replicas);
         let mut ring = RingReport { epoch, partitions, replicas, nodes: on_ring.collect() };
         for partition in 0..partitions {
-            // No other server takes over for one that is down.
+            // No server stands in for one that is down.
             let owners = self.backend().owners_of(partition);
             ring.count(owners.iter().copied(), &owners);
         }
@@ -114,7 +114,7 @@ impl Observe for Servers {
 
     fn recent_gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<(Gauges, Duration)>, Error> {
         self.check_open()?;
-        self.recent.or_count(|| self.count(STEPS_A_LOOK, go_on))
+        self.recent.or_count(|| self.count(SAMPLE_SCAN_STEPS, go_on))
     }
 
     fn services(&self) -> &Services {

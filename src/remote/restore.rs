@@ -1,7 +1,5 @@
-//! ```text
-//!   snapshot/restore.rs  --records-->  free of dictionaries  --write_many-->  all owners
-//! ```
-//! Servers as what a snapshot is restored into.
+//! Restores a snapshot into servers. `snapshot/restore.rs` supplies the records. They are recompressed without
+//! dictionaries and written to all owners.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,24 +17,24 @@ use crate::system::block_on::block_on;
 use crate::telemetry::stats::RestoreReport;
 use crate::values::{ValueCodec, layout};
 
-/// Servers that are being filled.
+/// Servers as the target of a restore.
 pub struct IntoServers<'s> {
     servers: &'s Servers,
     codec: &'s ValueCodec,
 }
 
 impl Servers {
-    /// Writes everything in a snapshot into this cache, each record like a user's write with its own version, so that what is
-    /// newer here stays. Values that need a dictionary are packed anew by this codec.
+    /// Writes every record of a snapshot to this cache with its original version, so newer entries stay. `codec`
+    /// recompresses the values that need a dictionary.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::Snapshot`] and [`Error::Closed`]: nothing was written. [`Error::BrokenOff`]: it ended
-    /// early, and says how much was written.
+    /// [`Error::File`], [`Error::Snapshot`] and [`Error::Closed`]: nothing was written. [`Error::BrokenOff`]: the
+    /// restore stopped early; the error says how much was written.
     pub fn restore(&self, path: impl AsRef<Path>, codec: &ValueCodec) -> Result<RestoreReport, Error> {
         self.begin_restore(path, codec)?.finish()
     }
 
-    /// Begins a restore, to be driven by [`Restoring::step`].
+    /// Starts a restore. Drive it with [`Restoring::step`].
     ///
     /// # Errors
     /// Those of [`Servers::restore`].
@@ -50,8 +48,9 @@ impl Servers {
 }
 
 impl IntoServers<'_> {
-    /// The value of a write that needs a dictionary, without one: servers keep none. Nothing when it cannot be unpacked.
-    fn packed_anew(&self, write: &Write<'_>) -> Option<(Vec<u8>, Form)> {
+    /// Recompresses a value without its dictionary, because servers store none. Returns `None` if it cannot be
+    /// unpacked.
+    fn repack(&self, write: &Write<'_>) -> Option<(Vec<u8>, Form)> {
         let (bytes, form) = self.codec.unpack(write.key, write.version, write.value?, self.servers).ok()?;
         let packed = self.codec.pack(Write { value: Some(Value::stored(&bytes, form)), ..*write }).ok()?;
         let value = packed.write().value?;
@@ -60,10 +59,10 @@ impl IntoServers<'_> {
 
     fn write_all(&self, writes: &[Write<'_>], each: &mut dyn FnMut(Fate)) -> Result<(), Error> {
         let options = WriteOptions { as_copy: true, ..WriteOptions::default() };
-        for (write, ended) in writes.iter().zip(block_on(self.servers.client.write_many(writes, &options))?) {
-            let is_over = write.version.lifetime.is_expired(self.servers.backend().now_ms());
-            each(match self.servers.count_write(write, ended)?.newest {
-                true if write.value.is_some() && is_over => Fate::Expired,
+        for (write, result) in writes.iter().zip(block_on(self.servers.client.write_many(writes, &options))?) {
+            let is_expired = write.version.lifetime.is_expired(self.servers.backend().now_ms());
+            each(match self.servers.count_write(write, result)?.newest {
+                true if write.value.is_some() && is_expired => Fate::Expired,
                 true => Fate::Applied,
                 false => Fate::Superseded,
             });
@@ -82,7 +81,7 @@ impl Target for IntoServers<'_> {
     }
 
     fn observe(&self, timestamp: Timestamp) -> Option<Duration> {
-        // One that is far ahead is not followed, so that there is nothing to tell.
+        // The clock ignores timestamps that are far ahead, so there is nothing to warn about.
         self.servers.backend().follows(timestamp);
         None
     }
@@ -94,11 +93,10 @@ impl Target for IntoServers<'_> {
     fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(Fate)) -> Result<(), Error> {
         let writes = writes.collect::<Result<Vec<_>, _>>()?;
         let needs_dictionary = |write: &Write<'_>| write.value.and_then(layout::dictionary_of).is_some();
-        let anew: Vec<_> =
-            writes.iter().map(|write| needs_dictionary(write).then(|| self.packed_anew(write))).collect();
+        let repacked: Vec<_> = writes.iter().map(|write| needs_dictionary(write).then(|| self.repack(write))).collect();
         let mut ready = Vec::with_capacity(writes.len());
-        for (write, anew) in writes.iter().zip(&anew) {
-            match anew {
+        for (write, repacked) in writes.iter().zip(&repacked) {
+            match repacked {
                 None => ready.push(*write),
                 Some(Some((bytes, form))) => ready.push(Write { value: Some(Value::stored(bytes, *form)), ..*write }),
                 Some(None) => each(Fate::TooLarge),

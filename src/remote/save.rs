@@ -1,10 +1,9 @@
-//! ```text
-//!   walk all servers  ->  some keys, each once  --Read-->  the newest record of each  ->  blocks  ->  file
-//! ```
-//! Writes down what the servers know, in the format of all engines. Done in steps, so that whoever drives it can stop in between.
+//! Saves a snapshot of the servers, in the format that all engines share. It scans all servers and writes the newest
+//! record of each key. The work is done in steps, so the caller can stop between them.
 //!
-//! Promise: what was there when it began, and is neither written nor evicted and does not end until it is done, is in the file;
-//! if servers that do not answer may have more, there is no file. The order is none: servers do not tell what was used last.
+//! Invariant: the file holds every entry that existed at the start and was not overwritten, evicted or expired before
+//! the end. If unreachable servers may hold more, no file is written. Entries are unordered, because servers do not
+//! report LRU order.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -25,36 +24,36 @@ use crate::store::Store;
 use crate::system::block_on::block_on;
 use crate::telemetry::stats::SaveReport;
 
-/// So many keys are read by one message, if their values are short.
-const KEYS_A_STEP: usize = 500;
+/// The most keys that one message reads.
+const STEP_KEYS_MAX: usize = 500;
 
-/// What a node in this process is made with when nobody knows what servers use.
+/// The node capacity recorded in the snapshot if the servers' memory use is unknown.
 const NODE_BYTES: u64 = 1 << 30;
 
-/// The most that one can be made with.
+/// The largest capacity that a node accepts.
 const NODE_BYTES_MAX: u64 = 1 << 40;
 
-/// A save that is under way. Dropping it leaves no file, and the old one as it was.
+/// A save in progress. Dropping it writes no file and leaves an existing one unchanged.
 pub struct Saving<'s> {
     servers: &'s Servers,
     /// `None` once it is finished.
     output: Option<Output>,
     scan: Scan,
     seen: HashSet<KeyPrint>,
-    /// Keys that were found and are to be read.
+    /// Keys that the scan found and that have not been read yet.
     found: Vec<Vec<u8>>,
-    /// What an entry took lately.
+    /// The average entry size in the last step.
     entry_bytes: usize,
     builder: Builder,
 }
 
 impl Servers {
-    /// Writes what the servers know to a file, which is there as a whole or not at all.
+    /// Writes the servers' entries to a file, atomically.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::Closed`], and [`Error::Server`] for one that does not answer and may have what no other has: no
-    /// file was written, and one that was there is as it was. [`Error::FileReplaced`]: the file is there, but a loss of power
-    /// may undo that.
+    /// [`Error::File`], [`Error::Closed`], and [`Error::Server`] if an unreachable server may hold the only replica of
+    /// a key: no file was written, and an existing one is unchanged. [`Error::FileReplaced`]: the file is in place, but
+    /// a power loss may undo that.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<SaveReport, Error> {
         let mut saving = self.begin_save(path)?;
         loop {
@@ -64,13 +63,13 @@ impl Servers {
         }
     }
 
-    /// Begins a save, to be driven by [`Saving::step`].
+    /// Starts a save. Drive it with [`Saving::step`].
     ///
     /// # Errors
     /// Those of [`Servers::save`].
     pub fn begin_save(&self, path: impl AsRef<Path>) -> Result<Saving<'_>, Error> {
         self.check_open()?;
-        // Also for how much memory is used now.
+        // This also refreshes the memory figures.
         block_on(self.backend().heartbeat());
         let saved_at_us = self.backend().now_ms().saturating_mul(1000);
         let output = Output::new(path.as_ref(), &Header { config: self.as_config()?, saved_at_us })?;
@@ -85,7 +84,8 @@ impl Servers {
         })
     }
 
-    /// What a cache of nodes in this process is made with that takes all of it: a node for each server, with twice the room.
+    /// The configuration of an in-process cache that can hold everything: one node per server, with twice the memory in
+    /// use.
     fn as_config(&self) -> Result<Config, Error> {
         let (roster, settings) = (self.backend().roster(), &self.backend().shared().settings);
         let (nodes, copies) = (roster.servers.len(), usize::from(roster.replicas));
@@ -93,34 +93,34 @@ impl Servers {
         let bytes = used.map_or(NODE_BYTES, |used| used.saturating_mul(2).min(NODE_BYTES_MAX));
         let config = Config::new(nodes, Some(copies.min(nodes)))?.node_bytes(bytes)?.default_ttl(self.default_ttl)?;
         let quorums = |config: Config| config.write_quorum(settings.write_quorum)?.read_quorum(settings.read_quorum);
-        // There may be fewer servers than copies.
+        // There may be fewer servers than a quorum needs.
         Ok(quorums(config.clone()).unwrap_or(config))
     }
 }
 
 impl Saving<'_> {
-    /// Goes on for some milliseconds. A report when it is done.
+    /// Works for a few milliseconds. Returns the report when the save is complete.
     ///
     /// # Errors
-    /// Those of [`Servers::save`]; it is to be dropped then.
+    /// Those of [`Servers::save`]. Drop the save after an error.
     pub fn step(&mut self) -> Result<Option<SaveReport>, Error> {
         self.servers.check_open()?;
         if !self.found.is_empty() {
-            self.write_some()?;
+            self.write_batch()?;
         } else if let Some((_, mut keys)) = block_on(self.scan.scan_next(self.servers.backend())) {
             keys.retain(|key| std::str::from_utf8(key).is_ok() && self.seen.insert(KeyPrint::of(key)));
             self.found = keys;
         } else {
-            self.check_whole()?;
+            self.check_complete()?;
             self.seal()?;
             return self.output.take().map(Output::finish).transpose();
         }
         Ok(None)
     }
 
-    /// Reads some keys and writes them down: fewer when values are long.
-    fn write_some(&mut self) -> Result<(), Error> {
-        let count = (4 * BLOCK_BYTES / self.entry_bytes.max(1)).clamp(1, KEYS_A_STEP).min(self.found.len());
+    /// Reads a batch of keys and appends their records. Large values make the batch smaller.
+    fn write_batch(&mut self) -> Result<(), Error> {
+        let count = (4 * BLOCK_BYTES / self.entry_bytes.max(1)).clamp(1, STEP_KEYS_MAX).min(self.found.len());
         let names = self.found.split_off(self.found.len() - count);
         let keys: Vec<Key<'_>> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
         let mut bytes_all = 0;
@@ -142,7 +142,7 @@ impl Saving<'_> {
         Ok(())
     }
 
-    /// Writes the block that was gathered.
+    /// Writes the current block.
     fn seal(&mut self) -> Result<(), Error> {
         let builder = std::mem::take(&mut self.builder);
         match &mut self.output {
@@ -151,8 +151,8 @@ impl Saving<'_> {
         }
     }
 
-    /// Each key is on one of those that were walked, at least.
-    fn check_whole(&self) -> Result<(), Error> {
+    /// Checks that every key has a replica on a server that was scanned.
+    fn check_complete(&self) -> Result<(), Error> {
         let why = "it does not answer, and may have what no other server has: no file was written";
         self.servers.backend().roster().check_covered(self.scan.scanned, why)
     }

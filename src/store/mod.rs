@@ -1,13 +1,7 @@
-//! ```text
-//!   py/   api/   monitor/                what they ask of a cache, whatever keeps its entries
-//!            |
-//!         Store: read, write, many at once, touch, all keys, clear, sync, close
-//!            |
-//!   embedded/: nodes in this process          (their own verbs, such as `fail_node`, are theirs)
-//! ```
-//! What every engine is to those who use it.
+//! [`Store`], the interface that every engine implements: `embedded/` for nodes in this process and `remote/` for
+//! servers. `py/`, `api/` and `monitor/` use it. Engine-specific methods, such as `fail_node`, are not part of it.
 //!
-//! Promise: a call behaves the same whatever the engine: what it returns, which errors it has, and what it did to the cache.
+//! Invariant: a call has the same result, errors and effect on every engine.
 
 pub mod retry;
 pub mod tags;
@@ -33,28 +27,29 @@ use crate::telemetry::events::{Events, What};
 use crate::telemetry::stats::SyncReport;
 use crate::values::lent::BorrowedValue;
 
-/// Lent the value that a read found, with its version, while whoever keeps it waits. It must not wait for anything.
+/// Borrows the value that a read found, with its version. It runs while the value's owner is locked, so it must not
+/// block.
 pub type Visit<'t> = &'t mut dyn FnMut(Read, BorrowedValue<'_>);
 
-/// The timestamp of the value that was lent, nothing for a miss, or why nobody can say.
+/// The timestamp of the value that was passed to [`Visit`], or `None` for a miss.
 pub type Found = Result<Option<Timestamp>, Error>;
 
-/// The same for many keys: which of them it is, comes first.
+/// [`Visit`] for many keys. The first argument is the key's index.
 pub type VisitMany<'t> = &'t mut dyn FnMut(usize, Read, BorrowedValue<'_>);
 
-/// An engine that keeps entries. Every call may come from any thread, and may wait for a node or a server, but never for the
-/// GIL.
+/// An engine that stores entries. Any thread may call any method. A call may wait for a node or a server, but never for
+/// the GIL.
 pub trait Store: Library + Send + Sync {
-    /// Reads a key. A use of it, if `promote` says so. On a hit `visit` has been lent the value, the last time it was called.
+    /// Reads a key, and updates LRU order if `promote` is set. On a hit, the last call of `visit` received the value.
     ///
     /// # Errors
     /// [`Error::Quorum`] and [`Error::Closed`].
     fn read(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>, visit: Visit<'_>) -> Found;
 
-    /// Reads many keys, each as [`Store::read`] does. Each is a use.
+    /// Reads many keys, each as [`Store::read`] does. Updates LRU order.
     fn read_many(&self, keys: &[Key<'_>], quorum: Option<Quorum>, visit: VisitMany<'_>) -> Vec<Found>;
 
-    /// Whether a read would find a key, and its value counts. Not a use.
+    /// Whether a read would find a key whose tags are still valid. Does not affect LRU order.
     ///
     /// # Errors
     /// Those of [`Store::read`].
@@ -64,96 +59,97 @@ pub trait Store: Library + Send + Sync {
         Ok(found.is_some_and(|seen| tagged.is_none_or(|value| self.keep_current(key, seen, value.value()))))
     }
 
-    /// Whether a value counts that was read with this timestamp: none of its tags was cleared since it was begun. If it does not,
-    /// it is removed, so that every verb finds nothing.
+    /// Whether a value that was read with timestamp `seen` still has valid tags. If not, it is removed, so that every
+    /// method misses.
     fn keep_current(&self, key: Key<'_>, seen: Timestamp, stored: Value<'_>) -> bool {
         let is_current = self.is_current(stored);
         if !is_current {
-            // Who cannot be reached has it still, and it is as good as gone.
+            // An unreachable replica keeps the value, but its tags are invalid there too.
             let _ = self.write(Write::remove(key, seen), None);
         }
         is_current
     }
 
-    /// Whether none of the tags of a value was cleared since it was begun.
+    /// Whether no tag of a value was invalidated since its computation began.
     fn is_current(&self, stored: Value<'_>) -> bool {
         let read = |marker: &[u8]| self.read(Key::new(marker).ok()?, true, None, &mut |_, _| {}).ok().flatten();
         block_on(tags::tags_are_current(stored, |marker| ready(read(&marker))))
     }
 
-    /// Writes a key, unless something newer is known.
+    /// Writes a key, unless a newer version is known.
     ///
     /// # Errors
-    /// [`Error::ValueTooLarge`], [`Error::OutOfMemory`], [`Error::NoLiveNode`] and [`Error::Closed`]: nothing was written.
-    /// [`Error::Quorum`]: fewer have it than asked for, and it spreads.
+    /// [`Error::ValueTooLarge`], [`Error::OutOfMemory`], [`Error::NoLiveNode`] and [`Error::Closed`]: nothing was
+    /// written. [`Error::Quorum`]: too few replicas have the write, and it still spreads to the others.
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error>;
 
-    /// Writes many, each as [`Store::write`] does.
+    /// Writes many keys, each as [`Store::write`] does.
     fn write_many(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
         writes.iter().map(|write| self.write(*write, quorum)).collect()
     }
 
-    /// Removes what is there. `stamp` is what the clock said when the call began: see [`Store::now`].
+    /// Removes the current value, whatever its timestamp. `stamp` is [`Store::now`] at the start of the call.
     ///
     /// # Errors
     /// Those of [`Store::write`].
     fn remove_by_clock(&self, key: Key<'_>, stamp: Timestamp, quorum: Option<Quorum>) -> Result<Outcome, Error>;
 
-    /// The newest timestamp that is known of a key, also of one that is removed or has ended.
+    /// The newest known timestamp of a key, even if it was removed or has expired.
     fn newest_timestamp(&self, key: Key<'_>) -> Option<Timestamp>;
 
-    /// Why a write with this timestamp, which the clock gave or the user did, was refused.
+    /// Why a write with timestamp `tried` was rejected. `by_clock` says whether the clock or the user chose the
+    /// timestamp.
     fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason;
 
-    /// What was told of refused writes.
+    /// The warnings already given about rejected writes.
     fn told(&self) -> &WarnOnce;
 
-    /// Gives the value of a key another lifetime that begins now. False for a miss.
+    /// Gives a key's value a new TTL that starts now. Returns false for a miss.
     ///
     /// # Errors
     /// Those of a read and of a write.
     fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error>;
 
-    /// How long the value of a key goes on living; `Some(None)` for ever, and `None` for a miss. Not a use.
+    /// The remaining TTL of a key: `Some(None)` if it never expires, `None` for a miss. Does not affect LRU order.
     ///
     /// # Errors
     /// Those of a read.
     fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error>;
 
-    /// Live keys from this place on, until they are many, and the place where to go on; `None` at the end. The first is 0.
+    /// The next page of live keys and the cursor after it, or `None` at the end. The first cursor is 0.
     ///
     /// # Errors
     /// [`Error::Closed`].
     fn some_keys(&self, from: u64) -> Result<Option<(Vec<Keys>, u64)>, Error>;
 
-    /// How many live keys there are; `None` when it was told not to go on.
+    /// The number of live keys, or `None` if `go_on` stopped the count.
     ///
     /// # Errors
     /// [`Error::Closed`].
     fn count_keys(&self, go_on: ShouldContinue<'_>) -> Result<Option<usize>, Error>;
 
-    /// Forgets everything that was written until now, however much that is.
+    /// Deletes everything written so far, in a time that does not depend on the amount.
     ///
     /// # Errors
-    /// [`Error::Closed`]; nothing was done.
+    /// [`Error::Closed`]; nothing was deleted.
     fn clear(&self) -> Result<(), Error>;
 
     /// Removes every key whose timestamp is not newer than this one, one by one.
     fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared;
 
-    /// Has all who keep copies agree.
+    /// Reconciles all replicas.
     ///
     /// # Errors
     /// [`Error::Closed`].
     fn sync(&self, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error>;
 
-    /// What a put needs, if it can be kept: an error before anything is written.
+    /// Checks that a put can fit before anything is written. Returns the bytes that it needs.
     ///
     /// # Errors
     /// [`Error::ValueTooLarge`].
     fn check_fits(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error>;
 
-    /// Tells whoever listens that a write was refused, if it is too large.
+    /// Emits an event if `error` says that a value is too large.
     #[cold]
     fn tell_refused(&self, key: Key<'_>, error: &Error) {
         if let &(Error::ValueTooLarge { bytes, bytes_max, .. } | Error::UnpacksTooLarge { bytes, bytes_max, .. }) =
@@ -164,31 +160,31 @@ pub trait Store: Library + Send + Sync {
         }
     }
 
-    /// The lifetime of a write that is made now.
+    /// The expiry of a write that is made now.
     fn lifetime(&self, ttl: Ttl) -> Lifetime;
 
-    /// The timestamp of a write that comes without one: newer than any that this process has seen of a clock.
+    /// The timestamp for a write that has none. It is newer than every clock timestamp that this process has seen.
     fn now(&self) -> Timestamp;
 
-    /// How many copies of each entry are wanted.
+    /// The configured number of replicas of each entry.
     fn replicas(&self) -> u8;
 
-    /// What is counted of calls.
+    /// The call counters.
     fn counters(&self) -> &Counters;
 
-    /// Who is asked first for a key: what is counted of it, is counted there.
+    /// The owner that is asked first for a key. The key's calls are counted under it.
     fn first_owner(&self, key: Key<'_>) -> NodeId;
 
-    /// What happens, for whoever listens.
+    /// The event queue.
     fn events(&self) -> &Arc<Events>;
 
-    /// Ends it. Later calls are [`Error::Closed`].
+    /// Closes the engine. Later calls fail with [`Error::Closed`].
     fn close(&self);
 
     /// Whether it was closed.
     fn is_closed(&self) -> bool;
 
-    /// An error once it is closed.
+    /// Fails if the engine is closed.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -197,35 +193,35 @@ pub trait Store: Library + Send + Sync {
     }
 }
 
-/// How a write ended.
+/// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// The write is the newest known; false when something newer is.
+    /// Whether the write is the newest known version.
     pub newest: bool,
-    /// It replaced or removed a value.
+    /// Whether it replaced or removed a value.
     pub was_live: bool,
-    /// So many owners hold it.
+    /// The number of owners that hold it.
     pub reached: u8,
 }
 
-/// How a clear ended.
+/// The result of [`Store::clear_older`].
 #[derive(Debug)]
 pub struct Cleared {
-    /// So many values were removed.
+    /// The number of values removed.
     pub removed: usize,
-    /// False when it was told not to go on.
+    /// False if the caller stopped it.
     pub is_over: bool,
-    /// What ended it early.
+    /// The error that stopped it early.
     pub error: Option<Error>,
-    /// A key that it left, as its timestamp is of another unit than that of the clear.
+    /// A key that was kept because its timestamp is in a different unit from the clear's.
     pub of_other_unit: Option<Box<[u8]>>,
 }
 
 impl Cleared {
-    /// Nothing was there.
+    /// The result for an empty cache.
     pub const NOTHING: Self = Self { removed: 0, is_over: true, error: None, of_other_unit: None };
 
-    /// This, and then another.
+    /// Combines this result with a later one.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -237,37 +233,36 @@ impl Cleared {
     }
 }
 
-/// A write by the clock that meets later and later timestamps is made again so often before it gives up.
+/// How often a clock-stamped write is retried when it keeps meeting later timestamps.
 pub const TRIES_MAX: u32 = 3;
 
-/// What became of a write that was refused.
+/// Why a write was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectReason {
-    /// Something newer is known: nothing is wrong.
+    /// A newer version is known. This is normal.
     Older,
-    /// By a timestamp of a clock that is ahead of this one by so much. This clock has gone on from it: a write by the clock
-    /// that is made now is newer.
+    /// It lost to a clock that is this far ahead. The local clock has caught up, so a retry will be newer.
     ByClockAhead(Duration),
-    /// A write by the clock, by a timestamp that is no clock's and above any.
+    /// A clock-stamped write lost to a timestamp that is above any clock reading.
     ByOtherUnit(Version),
-    /// A write with a timestamp that is no clock's, by one of the clock.
+    /// A write whose timestamp is not a clock reading lost to a clock-stamped one.
     ByClock(Version),
-    /// A write by the clock, by a timestamp that is so much ahead of it that one of the two is wrong.
+    /// A clock-stamped write lost to a timestamp so far ahead that one of the two clocks is wrong.
     ByLater(Version, Duration),
 }
 
-/// What was told of refused writes: each once for a cache.
+/// Limits warnings about rejected writes to one per reason and cache.
 #[derive(Debug, Default)]
 pub struct WarnOnce(AtomicU8);
 
 impl WarnOnce {
-    /// Whether this kind of refusal was not told before; from now on it was.
+    /// Whether this reason has not been reported yet. Marks it as reported.
     pub fn is_first(&self, refused: RejectReason) -> bool {
         let bit = Self::bit(refused);
         bit != 0 && self.0.fetch_or(bit, Ordering::Relaxed) & bit == 0
     }
 
-    /// Whether this kind of refusal was told.
+    /// Whether this reason has been reported.
     pub fn was(&self, refused: RejectReason) -> bool {
         let bit = Self::bit(refused);
         self.0.load(Ordering::Relaxed) & bit == bit
@@ -275,7 +270,7 @@ impl WarnOnce {
 
     const fn bit(refused: RejectReason) -> u8 {
         match refused {
-            // Not worth a word.
+            // Never reported.
             RejectReason::Older => 0,
             RejectReason::ByClockAhead(_) => 1,
             RejectReason::ByOtherUnit(_) => 2,
@@ -285,14 +280,14 @@ impl WarnOnce {
     }
 }
 
-/// Asked now and then by what takes long: whether to go on.
+/// Polled by long operations, which stop when it returns false.
 pub type ShouldContinue<'a> = &'a mut (dyn FnMut() -> bool + Send);
 
 // Released names.
 #[doc(hidden)]
 pub use {RejectReason as Refused, ShouldContinue as GoOn, WarnOnce as Told};
 
-/// Asks at most every 50 milliseconds whether to go on: to ask may mean to wait for the GIL, for longer than a message takes.
+/// Calls `go_on` at most every 50 ms, because it may wait for the GIL for longer than a round trip takes.
 pub fn throttled(go_on: ShouldContinue<'_>) -> impl FnMut() -> bool {
     let mut asked = Instant::now();
     move || {
@@ -304,39 +299,39 @@ pub fn throttled(go_on: ShouldContinue<'_>) -> impl FnMut() -> bool {
     }
 }
 
-/// Many keys in one buffer, one after the other.
+/// Many keys, concatenated in one buffer.
 #[derive(Default)]
 pub struct Keys {
     bytes: Vec<u8>,
-    /// Where each ends.
+    /// The end offset of each key.
     ends: Vec<usize>,
 }
 
 impl Keys {
-    /// Adds one at the end.
+    /// Appends a key.
     pub fn push(&mut self, key: &[u8]) {
         self.bytes.extend_from_slice(key);
         self.ends.push(self.bytes.len());
     }
 
-    /// How many there are.
+    /// The number of keys.
     pub const fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// True when there are none.
+    /// Whether there are no keys.
     pub const fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// The key with this number.
+    /// The key at this index.
     pub fn get(&self, number: usize) -> Option<&[u8]> {
         let end = *self.ends.get(number)?;
         let start = number.checked_sub(1).map_or(0, |before| self.ends[before]);
         Some(&self.bytes[start..end])
     }
 
-    /// All of them.
+    /// Iterates over the keys.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         (0..self.len()).filter_map(|number| self.get(number))
     }

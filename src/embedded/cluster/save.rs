@@ -201,14 +201,14 @@ impl Row {
 
 /// What was found of the keys of some hashes so far: of each hash one key, and those that share its hash at the end.
 struct Gathered {
-    found: Vec<Found>,
+    found: Vec<NewestRecord>,
     /// Keys and records.
     spool: Vec<u8>,
 }
 
-/// The newest that was found of a key so far.
+/// The newest record of a key found so far.
 #[derive(Default)]
-struct Found {
+struct NewestRecord {
     rank: (Option<Version>, bool),
     /// Where the key is in the spool, and the record; of a large value there is no record.
     key: std::ops::Range<usize>,
@@ -221,7 +221,7 @@ struct Found {
 impl Gathered {
     fn of(rows: &[Row]) -> Self {
         let bytes = rows.iter().map(|row| row.bytes()).sum::<usize>().min(BLOCK_BYTES);
-        Self { found: rows.iter().map(|_| Found::default()).collect(), spool: Vec::with_capacity(bytes) }
+        Self { found: rows.iter().map(|_| NewestRecord::default()).collect(), spool: Vec::with_capacity(bytes) }
     }
 
     /// Keeps what a node knows of a key, if it is newer than what was found of it. `at` is the number of the key's
@@ -235,7 +235,7 @@ impl Gathered {
             let end = self.found.len();
             let next = *self.found[at].next.get_or_insert(end);
             if next == end {
-                self.found.push(Found::default());
+                self.found.push(NewestRecord::default());
             }
             at = next;
         }
@@ -261,7 +261,7 @@ impl Gathered {
     }
 
     /// The keys in the order of their hashes' numbers.
-    fn iter(&self, rows: usize) -> impl Iterator<Item = &Found> {
+    fn iter(&self, rows: usize) -> impl Iterator<Item = &NewestRecord> {
         let chain = |at: usize| std::iter::successors(Some(&self.found[at]), |found| Some(&self.found[found.next?]));
         (0..rows).flat_map(chain)
     }

@@ -10,17 +10,17 @@ use std::collections::BTreeSet;
 use super::slot::At;
 
 /// Upper and lower half of when it ends, and its slot: 12 bytes where a pair of words would take 16.
-type Place = [u32; 3];
+type ExpiryEntry = [u32; 3];
 
 /// The standard library's tree keeps 5 to 11 places in a node, and 6 to 12 nodes below an inner one. A node takes 160 bytes
 /// with its allocation, an inner one 96 more: together at most 35.2 a place.
-const PLACE_BYTES: usize = 36;
+const ENTRY_BYTES: usize = 36;
 /// The root may keep one alone.
 const ROOT_BYTES: usize = 192;
 
 /// The entries that end.
 #[derive(Default)]
-pub(super) struct Expiry(BTreeSet<Place>);
+pub(super) struct Expiry(BTreeSet<ExpiryEntry>);
 
 impl Expiry {
     pub(super) const fn new() -> Self {
@@ -78,10 +78,10 @@ impl Expiry {
 
 /// What this many places take.
 pub(super) const fn bytes_for(places: usize) -> usize {
-    if places == 0 { 0 } else { ROOT_BYTES + PLACE_BYTES * places }
+    if places == 0 { 0 } else { ROOT_BYTES + ENTRY_BYTES * places }
 }
 
-const fn place(expires_at_ms: u64, at: At) -> Place {
+const fn place(expires_at_ms: u64, at: At) -> ExpiryEntry {
     [(expires_at_ms >> 32) as u32, expires_at_ms as u32, at]
 }
 

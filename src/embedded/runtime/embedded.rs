@@ -21,7 +21,7 @@ use crate::model::known::Read;
 /// Nodes in this process.
 pub struct Embedded {
     /// A place is made when its node first starts, and stays; a node that is stopped leaves it empty.
-    places: [OnceLock<Box<Place>>; NODES_MAX as usize],
+    places: [OnceLock<Box<NodeCell>>; NODES_MAX as usize],
     incarnations: AtomicU64,
     /// What nodes are told of the time; 0 while nothing ends.
     told_ms: AtomicU64,
@@ -40,9 +40,9 @@ enum TimeSource {
     Manual(ManualClock),
 }
 
-/// One node's place, on cache lines of its own: neighbours' locks must not share one.
+/// One node and its lock, aligned so that neighbouring locks do not share a cache line.
 #[repr(C, align(128))]
-struct Place {
+struct NodeCell {
     node: Mutex<Option<Node>>,
     /// How many messages waited for it.
     waits: AtomicU64,
@@ -71,7 +71,7 @@ impl Embedded {
 }
 
 #[cold]
-fn wait_for(place: &Place) -> MutexGuard<'_, Option<Node>> {
+fn wait_for(place: &NodeCell) -> MutexGuard<'_, Option<Node>> {
     place.waits.fetch_add(1, Ordering::Relaxed);
     place.node.lock()
 }
@@ -149,7 +149,7 @@ impl Runtime for Embedded {
         let incarnation = Incarnation::new(self.incarnations.fetch_add(1, Ordering::Relaxed) + 1, node);
         let mut fresh = Node::new(Peer { node, incarnation }, bytes_max, partitions);
         fresh.tell_time(self.told_ms.load(Ordering::Relaxed));
-        let place = || Box::new(Place { node: Mutex::new(None), waits: AtomicU64::new(0) });
+        let place = || Box::new(NodeCell { node: Mutex::new(None), waits: AtomicU64::new(0) });
         let place = self.places[usize::from(node)].get_or_init(place);
         // The old incarnation's memory is freed after the lock is let go: it may be large.
         let old = place.node.lock().replace(fresh);

@@ -1,7 +1,5 @@
-//! ```text
-//!   begun  ->  over at once, or it has a number  ->  a turn of the loop says this number  ->  `take`: a result, or an error
-//! ```
-//! What a call that is awaited comes to.
+//! The handle of an awaited call. A call either finishes at once or gets a number, which a later turn of the executor
+//! reports. `take` then returns its result or raises its error.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,30 +14,31 @@ use crate::store::Store;
 use crate::system::lock::Mutex;
 use crate::telemetry::counters::Call;
 
-/// What a conversation came to, as Python sees it.
-type End = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
+/// Converts a call's outcome to a Python object.
+type Finish = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
-/// What a call comes to.
+/// The handle of an awaited call.
 #[pyclass(frozen, name = "_Answer", module = "distributed_consistent_cache")]
-pub(in crate::py) struct Answer {
-    /// A turn says this number once the answer is there; None if it is.
+pub(in crate::py) struct PendingCall {
+    /// The number that `turn` reports when the call finishes, or None if it
+    /// finished at once.
     #[pyo3(get)]
     number: Option<u64>,
-    end: Mutex<Option<End>>,
+    finish: Mutex<Option<Finish>>,
 }
 
 #[pymethods]
-impl Answer {
-    /// The result of the call, or its error; of a call for many entries
-    /// perhaps another _Answer, for those that are left. To be taken once,
-    /// when it is there.
+impl PendingCall {
+    /// Returns the call's result or raises its error. A bulk call may
+    /// return another _Answer for its remaining entries. Call it once,
+    /// after the call has finished.
     fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let end = self.end.lock().take();
-        end.map_or_else(|| Err(raise(Error::Closed)), |end| end(py))
+        let finish = self.finish.lock().take();
+        finish.map_or_else(|| Err(raise(Error::Closed)), |finish| finish(py))
     }
 }
 
-/// Notes the time of a call when it is over, or given up.
+/// Records a call's latency when it finishes or is cancelled.
 pub(in crate::py) struct Timed {
     servers: Arc<Servers>,
     call: Call,
@@ -59,25 +58,25 @@ impl Drop for Timed {
     }
 }
 
-/// Begins a conversation. `end` makes a result of its outcome, where the coroutine goes on.
+/// Starts a call. `finish` converts its outcome when the coroutine resumes.
 pub(in crate::py) fn begin<T: Send + 'static>(
     executor: &LocalExecutor,
     timed: Option<Timed>,
-    conversation: impl Future<Output = Result<T, Error>> + Send + 'static,
-    changes: bool,
-    end: impl FnOnce(Python<'_>, Result<T, Error>) -> PyResult<Py<PyAny>> + Send + 'static,
-) -> Answer {
-    let told = Arc::new(Mutex::new(None));
-    let tell = Arc::clone(&told);
-    let conversation = async move {
-        let outcome = conversation.await;
+    future: impl Future<Output = Result<T, Error>> + Send + 'static,
+    is_write: bool,
+    finish: impl FnOnce(Python<'_>, Result<T, Error>) -> PyResult<Py<PyAny>> + Send + 'static,
+) -> PendingCall {
+    let slot = Arc::new(Mutex::new(None));
+    let task_slot = Arc::clone(&slot);
+    let future = async move {
+        let outcome = future.await;
         drop(timed);
-        *tell.lock() = Some(outcome);
+        *task_slot.lock() = Some(outcome);
     };
-    let number = executor.begin(Box::pin(conversation), changes);
-    let end = move |py: Python<'_>| {
-        let outcome = told.lock().take();
-        end(py, outcome.unwrap_or(Err(Error::Closed)))
+    let number = executor.begin(Box::pin(future), is_write);
+    let finish = move |py: Python<'_>| {
+        let outcome = slot.lock().take();
+        finish(py, outcome.unwrap_or(Err(Error::Closed)))
     };
-    Answer { number, end: Mutex::new(Some(Box::new(end))) }
+    PendingCall { number, finish: Mutex::new(Some(Box::new(finish))) }
 }

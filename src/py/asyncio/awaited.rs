@@ -1,19 +1,21 @@
-//! ```text
-//!   coroutine:  answer = conversations.get(..)      arguments in; it is over at once, or has a number
-//!               sleeps until a turn says this number
-//!               answer.take()                       value out
-//! ```
-//! What `AsyncCache` calls for a cache on servers, on the thread of its event loop. Values become bytes, and bytes values, where the
-//! coroutine runs.
+//! The calls that `AsyncCache` makes to servers, on the thread of its event loop. Values are serialized and
+//! deserialized in the calling coroutine.
 //!
-//! Promise: nothing here waits. What can be answered in this process is over at once, and then no coroutine sleeps.
+//! ```text
+//!   call = executor.get(..)     converts the arguments; finishes at once, or gets a number
+//!   the coroutine sleeps until a turn reports that number
+//!   call.take()                 converts the result
+//! ```
+//!
+//! Invariant: nothing here blocks. A call that this process can answer finishes at once, and its coroutine does not
+//! sleep.
 
 use std::sync::Arc;
 
 use pyo3::prelude::*;
 use pyo3::types::PyBool;
 
-use super::answer::{Answer, Timed, begin};
+use super::answer::{PendingCall, Timed, begin};
 use super::awaited_many::{Many, read_next, remove_next, tell, write_next};
 use crate::model::config::Quorum;
 use crate::model::error::Error;
@@ -39,41 +41,42 @@ use crate::store::retry::Written;
 use crate::telemetry::counters::Call;
 use crate::values::lent::BorrowedValue;
 
-/// The conversations of an event loop's tasks with servers. Only the
-/// thread of the loop uses them.
+/// Runs the server calls of one event loop. Only the loop's thread may use
+/// it.
 #[pyclass(frozen, name = "_Conversations", module = "distributed_consistent_cache")]
-pub(in crate::py) struct OfLoop(Arc<LocalExecutor>);
+pub(in crate::py) struct LoopExecutor(Arc<LocalExecutor>);
 
-/// The servers of a cache, and a key's bytes.
-fn asked(cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<(Arc<Servers>, Vec<u8>)> {
+/// The cache's servers and the key's bytes.
+fn servers_and_key(cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<(Arc<Servers>, Vec<u8>)> {
     let Engine::Servers(servers) = cache.get().engine()? else { return Err(not_for_nodes()) };
     Ok((Arc::clone(servers), convert::key(key)?.bytes().to_vec()))
 }
 
-fn truth(py: Python<'_>, is_true: bool) -> Py<PyAny> {
+fn py_bool(py: Python<'_>, is_true: bool) -> Py<PyAny> {
     PyBool::new(py, is_true).to_owned().into_any().unbind()
 }
 
-/// Whether a write is the newest. One that was refused may be worth a warning.
+/// Whether a write is the newest. May warn if it was rejected.
 fn written(py: Python<'_>, store: &dyn Store, key: &[u8], written: &Written) -> PyResult<bool> {
     tell(py, store, Key::new(key).map_err(raise)?, written)?;
     Ok(written.0.outcome.newest)
 }
 
 #[pymethods]
-impl OfLoop {
+impl LoopExecutor {
     #[new]
     fn new() -> PyResult<Self> {
         Ok(Self(Arc::new(LocalExecutor::new()?)))
     }
 
-    /// Whether the entries of a cache are on servers.
+    /// Whether a cache stores its entries on servers.
     #[staticmethod]
     fn are_for(cache: &Bound<'_, Cache>) -> PyResult<bool> {
         Ok(matches!(cache.get().engine()?, Engine::Servers(_)))
     }
 
-    /// What the loop is to watch: a turn is due when it can be read.
+    /// The descriptor for the loop to watch. Call `turn` when it is
+    /// readable.
     #[cfg(unix)]
     fn fileno(&self) -> i32 {
         self.0.descriptor()
@@ -85,43 +88,42 @@ impl OfLoop {
         self.0.are_here()
     }
 
-    /// Goes on with what can go on. Returns the numbers of the answers that
-    /// are there, and in how many seconds the next turn is due at the
-    /// latest.
+    /// Advances all calls that are ready. Returns the numbers of the
+    /// finished calls, and the most seconds until the next turn.
     fn turn(&self) -> (Vec<u64>, Option<f64>) {
-        let (over, due) = self.0.turn();
-        (over, due.map(|due| due.as_secs_f64()))
+        let (finished, due) = self.0.turn();
+        (finished, due.map(|due| due.as_secs_f64()))
     }
 
-    /// Nobody waits for this answer any more.
+    /// Cancels a call. A write still runs to completion.
     fn leave(&self, number: u64) {
         self.0.leave(number);
     }
 
-    /// See `Cache.get`. It is for what is not known in this process.
+    /// See `Cache.get`. Used when the near cache has no answer.
     fn get(
         &self,
         cache: &Bound<'_, Cache>,
         key: Bound<'_, PyAny>,
         default: Option<Py<PyAny>>,
         read_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
+    ) -> PyResult<PendingCall> {
         let quorum = cache.get().quorum("read_quorum", read_quorum)?;
-        let (servers, bytes) = asked(cache, &key)?;
-        let (timed, of) = (Timed::begin(&servers, Call::Get), Arc::clone(&servers));
-        let conversation = async move {
-            let mut taken = FetchedValue::Nothing;
-            let keep = |read, lent: BorrowedValue<'_>| taken = FetchedValue::keep(read, lent);
+        let (servers, bytes) = servers_and_key(cache, &key)?;
+        let (timed, task_servers) = (Timed::begin(&servers, Call::Get), Arc::clone(&servers));
+        let future = async move {
+            let mut fetched = FetchedValue::Nothing;
+            let keep = |read, lent: BorrowedValue<'_>| fetched = FetchedValue::keep(read, lent);
             let key = Key::new(&bytes)?;
-            let found = of.get(key, true, quorum, keep).await?;
-            let is_current = match (found, taken.tagged()) {
-                (Some(seen), Some(value)) => of.keep_if_current(key, seen, value).await,
+            let found = task_servers.get(key, true, quorum, keep).await?;
+            let is_current = match (found, fetched.tagged()) {
+                (Some(seen), Some(value)) => task_servers.keep_if_current(key, seen, value).await,
                 _ => true,
             };
-            Ok((found.filter(|_| is_current), taken))
+            Ok((found.filter(|_| is_current), fetched))
         };
         let (cache, key) = (cache.clone().unbind(), key.unbind());
-        Ok(begin(&self.0, timed, conversation, false, move |py, found| {
+        Ok(begin(&self.0, timed, future, false, move |py, found| {
             let (key, default) = (convert::key(key.bind(py))?, default.as_ref().map(|default| default.bind(py)));
             let answer = cache.get().answer_current(py, &*servers, key, found.map_err(raise)?, default)?;
             Ok(answer.into_any().unbind())
@@ -135,7 +137,7 @@ impl OfLoop {
         keys: &Bound<'_, PyAny>,
         on_error: Option<&Bound<'_, PyAny>>,
         read_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
+    ) -> PyResult<PendingCall> {
         let (quorum, on_error) = (cache.get().quorum("read_quorum", read_quorum)?, OnError::new(on_error)?);
         let reads = Reads::begin(cache.get().handle()?, keys, on_error)?;
         read_next(cache.py(), Many::new(&self.0, cache, quorum)?, reads)
@@ -149,7 +151,7 @@ impl OfLoop {
         timestamp: Option<&Bound<'_, PyAny>>,
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
+    ) -> PyResult<PendingCall> {
         let (quorum, ttl) = (cache.get().quorum("write_quorum", write_quorum)?, convert::ttl(ttl)?);
         convert::check_iterable("items", "a mapping or an iterable of (key, value)", items)?;
         let writes = Writes::begin(cache.get().handle()?, items, timestamp)?;
@@ -163,22 +165,22 @@ impl OfLoop {
         keys: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
+    ) -> PyResult<PendingCall> {
         let quorum = cache.get().quorum("write_quorum", write_quorum)?;
         let removes = Removes::begin(cache.get().engine()?.store(), keys, timestamp)?;
         remove_next(cache.py(), Many::new(&self.0, cache, quorum)?, removes)
     }
 
     /// See `Cache.__contains__`.
-    fn contains(&self, cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<Answer> {
-        let (servers, key) = asked(cache, key)?;
-        let conversation = async move { servers.contains_key(Key::new(&key)?).await };
-        Ok(begin(&self.0, None, conversation, false, |py, has| Ok(truth(py, has.map_err(raise)?))))
+    fn contains(&self, cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<PendingCall> {
+        let (servers, key) = servers_and_key(cache, key)?;
+        let future = async move { servers.contains_key(Key::new(&key)?).await };
+        Ok(begin(&self.0, None, future, false, |py, has| Ok(py_bool(py, has.map_err(raise)?))))
     }
 
     /// See `Cache.ttl`.
-    fn ttl(&self, cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<Answer> {
-        let (servers, key) = asked(cache, key)?;
+    fn ttl(&self, cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<PendingCall> {
+        let (servers, key) = servers_and_key(cache, key)?;
         let ttl = async move { servers.ttl(Key::new(&key)?).await };
         Ok(begin(&self.0, None, ttl, false, |py, left| {
             Ok(seconds_left(left.map_err(raise)?).into_pyobject(py)?.unbind())
@@ -191,10 +193,10 @@ impl OfLoop {
         cache: &Bound<'_, Cache>,
         key: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
-        let ((servers, key), ttl) = (asked(cache, key)?, convert::ttl(ttl)?);
+    ) -> PyResult<PendingCall> {
+        let ((servers, key), ttl) = (servers_and_key(cache, key)?, convert::ttl(ttl)?);
         let touch = async move { servers.set_ttl(Key::new(&key)?, ttl).await };
-        Ok(begin(&self.0, None, touch, true, |py, was| Ok(truth(py, was.map_err(raise)?))))
+        Ok(begin(&self.0, None, touch, true, |py, was| Ok(py_bool(py, was.map_err(raise)?))))
     }
 
     /// See `Cache.put`.
@@ -208,7 +210,7 @@ impl OfLoop {
         timestamp: Option<&Bound<'_, PyAny>>,
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
+    ) -> PyResult<PendingCall> {
         let quorum = cache.get().quorum("write_quorum", write_quorum)?;
         let stamp = (timestamp.is_none(), cache.get().handle()?.timestamp(timestamp)?);
         self.write(py, cache, (key, value), (stamp, Condition::Always), ttl, quorum)
@@ -221,15 +223,15 @@ impl OfLoop {
         key: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
+    ) -> PyResult<PendingCall> {
         let quorum = cache.get().quorum("write_quorum", write_quorum)?;
-        let (servers, key) = asked(cache, key)?;
+        let (servers, key) = servers_and_key(cache, key)?;
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
         let timed = Timed::begin(&servers, Call::Remove);
-        let ended = Arc::clone(&servers).remove_awaited(key.clone(), timestamp, quorum);
-        Ok(begin(&self.0, timed, ended, true, move |py, ended| {
-            let ended = ended.map_err(raise)?;
-            Ok(truth(py, written(py, &*servers, &key, &ended)? && ended.0.outcome.was_live))
+        let result = Arc::clone(&servers).remove_awaited(key.clone(), timestamp, quorum);
+        Ok(begin(&self.0, timed, result, true, move |py, result| {
+            let result = result.map_err(raise)?;
+            Ok(py_bool(py, written(py, &*servers, &key, &result)? && result.0.outcome.was_live))
         }))
     }
 
@@ -244,7 +246,7 @@ impl OfLoop {
         expected: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
+    ) -> PyResult<PendingCall> {
         let quorum = cache.get().quorum("write_quorum", write_quorum)?;
         let only = convert::expected(expected)?;
         let stamp = of_put(cache.get().handle()?.store(), only);
@@ -258,30 +260,36 @@ impl OfLoop {
         key: &Bound<'_, PyAny>,
         expected: &Bound<'_, PyAny>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<Answer> {
+    ) -> PyResult<PendingCall> {
         let quorum = cache.get().quorum("write_quorum", write_quorum)?;
-        let (servers, key) = asked(cache, key)?;
+        let (servers, key) = servers_and_key(cache, key)?;
         let only = convert::expected(expected)?;
         let remove = async move {
             let outcome = servers.remove_if(Key::new(&key)?, only, |seen| of_remove(&*servers, seen), quorum).await?;
             Ok(outcome.newest && outcome.was_live)
         };
-        Ok(begin(&self.0, None, remove, true, |py, was| Ok(truth(py, was.map_err(raise)?))))
+        Ok(begin(&self.0, None, remove, true, |py, was| Ok(py_bool(py, was.map_err(raise)?))))
     }
 
     /// See `Cache._lease_fill`.
-    fn lease_fill(&self, cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>, holder: u64, ms: u64) -> PyResult<Answer> {
-        let (servers, key) = asked(cache, key)?;
+    fn lease_fill(
+        &self,
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyAny>,
+        holder: u64,
+        ms: u64,
+    ) -> PyResult<PendingCall> {
+        let (servers, key) = servers_and_key(cache, key)?;
         let lease = async move { servers.lease_fill(Key::new(&key)?, holder, ms).await };
-        Ok(begin(&self.0, None, lease, true, |py, told| {
-            let (may, left) = told.map_err(raise)?;
+        Ok(begin(&self.0, None, lease, true, |py, result| {
+            let (may, left) = result.map_err(raise)?;
             Ok((may, seconds_left(left)).into_pyobject(py)?.into_any().unbind())
         }))
     }
 }
 
-impl OfLoop {
-    /// Writes a value, with this timestamp, which the clock gave or not, and on this condition.
+impl LoopExecutor {
+    /// Writes a value with a timestamp and a condition. `by_clock` says whether the clock chose the timestamp.
     fn write(
         &self,
         py: Python<'_>,
@@ -290,8 +298,8 @@ impl OfLoop {
         ((by_clock, timestamp), only): ((bool, Timestamp), Condition),
         ttl: Option<&Bound<'_, PyAny>>,
         quorum: Option<Quorum>,
-    ) -> PyResult<Answer> {
-        let (handle, (servers, key)) = (cache.get().handle()?, asked(cache, key)?);
+    ) -> PyResult<PendingCall> {
+        let (handle, (servers, key)) = (cache.get().handle()?, servers_and_key(cache, key)?);
         let ttl = convert::ttl(ttl)?;
         let encoded = handle.format.encode(value)?;
         let value = encoded.value()?;
@@ -299,13 +307,13 @@ impl OfLoop {
         let (lifetime, value) = (servers.lifetime(ttl), (value.bytes().to_vec(), value.form()));
         let put = OwnedPut { key: key.clone(), value, timestamp, by_clock, lifetime, only };
         let timed = Timed::begin(&servers, Call::Put);
-        let ended = Arc::clone(&servers).put_awaited(Arc::clone(&cache.get().codec), vec![put], quorum);
-        let ended = async move { ended.await.pop().flatten().unwrap_or(Err(Error::Closed)) };
-        let end = move |py: Python<'_>, ended: Result<Written, Error>| {
-            Ok(truth(py, written(py, &*servers, &key, &ended.map_err(raise)?)?))
+        let result = Arc::clone(&servers).put_awaited(Arc::clone(&cache.get().codec), vec![put], quorum);
+        let result = async move { result.await.pop().flatten().unwrap_or(Err(Error::Closed)) };
+        let end = move |py: Python<'_>, result: Result<Written, Error>| {
+            Ok(py_bool(py, written(py, &*servers, &key, &result.map_err(raise)?)?))
         };
-        // It is packed at once: what takes long lets other threads run.
-        let put = || begin(&self.0, timed, ended, true, end);
+        // The value is packed in the first poll, so release the GIL if that is slow.
+        let put = || begin(&self.0, timed, result, true, end);
         Ok(if is_long { py.detach(put) } else { put() })
     }
 }

@@ -1,15 +1,12 @@
-//! ```text
-//!   a batch: encoded  ->  servers, and the task sleeps  ->  decoded, and the next batch begins  ->  ..  ->  the result
-//! ```
-//! Calls with many entries that are awaited: other tasks run between two batches. What a batch is, and what is said when one ends
-//! the call, is in `batches`.
+//! Awaited bulk calls. Each batch is encoded, sent and decoded before the next one starts, and other tasks run in
+//! between. `bulk/batches.rs` defines the batches and the errors that stop a call.
 
 use std::sync::Arc;
 
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use super::answer::{Answer, begin};
+use super::answer::{PendingCall, begin};
 use crate::model::config::Quorum;
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
@@ -27,7 +24,7 @@ use crate::remote::executor::LocalExecutor;
 use crate::store::Store;
 use crate::store::retry::{Attempt, Written};
 
-/// Who asks for many entries.
+/// The context of an awaited bulk call.
 pub(in crate::py) struct Many {
     executor: Arc<LocalExecutor>,
     cache: Py<Cache>,
@@ -47,7 +44,7 @@ impl Many {
     }
 }
 
-/// Says why a write was refused, if it was and that is worth a warning.
+/// Warns about a rejected write, if its reason deserves a warning.
 pub(in crate::py) fn tell(py: Python<'_>, store: &dyn Store, key: Key<'_>, (tried, reason): &Written) -> PyResult<()> {
     reason.map_or(Ok(()), |reason| timestamps::tell(py, store, key, tried.timestamp, tried.by_clock, reason))
 }
@@ -56,27 +53,28 @@ fn bound<'py>(py: Python<'py>, keys: Vec<Py<PyString>>) -> Vec<Bound<'py, PyStri
     keys.into_iter().map(|key| key.into_bound(py)).collect()
 }
 
-/// Reads the next keys, and then those after them.
-pub(in crate::py) fn read_next(py: Python<'_>, many: Many, mut reads: Reads) -> PyResult<Answer> {
+/// Reads the next batch of keys, and chains the batches after it.
+pub(in crate::py) fn read_next(py: Python<'_>, many: Many, mut reads: Reads) -> PyResult<PendingCall> {
     let (batch, ending) = reads.batch(py);
     let keys: Vec<Vec<u8>> = reads.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
-    let (executor, of, quorum) = (Arc::clone(&many.executor), Arc::clone(&many.servers), many.quorum);
-    let conversation = async move {
+    let (executor, task_servers, quorum) = (Arc::clone(&many.executor), Arc::clone(&many.servers), many.quorum);
+    let future = async move {
         let keys = keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?;
-        let mut taken: Vec<FetchedValue> = Vec::new();
-        taken.resize_with(keys.len(), || FetchedValue::Nothing);
-        let mut found = of.get_many(&keys, quorum, |at, read, lent| taken[at] = FetchedValue::keep(read, lent)).await;
-        for (key, (found, taken)) in keys.iter().zip(found.iter_mut().zip(&taken)) {
-            if let (Ok(Some(seen)), Some(value)) = (&*found, taken.tagged())
-                && !of.keep_if_current(*key, *seen, value).await
+        let mut fetched: Vec<FetchedValue> = Vec::new();
+        fetched.resize_with(keys.len(), || FetchedValue::Nothing);
+        let mut found =
+            task_servers.get_many(&keys, quorum, |at, read, lent| fetched[at] = FetchedValue::keep(read, lent)).await;
+        for (key, (found, fetched)) in keys.iter().zip(found.iter_mut().zip(&fetched)) {
+            if let (Ok(Some(seen)), Some(value)) = (&*found, fetched.tagged())
+                && !task_servers.keep_if_current(*key, *seen, value).await
             {
                 *found = Ok(None);
             }
         }
-        Ok((found, taken))
+        Ok((found, fetched))
     };
-    Ok(begin(&executor, None, conversation, false, move |py, found| {
+    Ok(begin(&executor, None, future, false, move |py, found| {
         let batch = bound(py, batch);
         let (hashed, cache) = (reads.hashed(py, &batch)?, many.cache.clone_ref(py));
         if reads.read(py, cache.get().handle()?, &batch, &hashed, found.map_err(raise)?, ending)? == Ended::All {
@@ -86,8 +84,8 @@ pub(in crate::py) fn read_next(py: Python<'_>, many: Many, mut reads: Reads) -> 
     }))
 }
 
-/// Writes the next items, and then those after them.
-pub(in crate::py) fn write_next(py: Python<'_>, many: Many, mut writes: Writes, ttl: Ttl) -> PyResult<Answer> {
+/// Writes the next batch of items, and chains the batches after it.
+pub(in crate::py) fn write_next(py: Python<'_>, many: Many, mut writes: Writes, ttl: Ttl) -> PyResult<PendingCall> {
     let (batch, ending) = writes.batch(py, many.cache.get().handle()?);
     let lifetime = many.servers.lifetime(ttl);
     let puts = batch.iter().map(|item| item.own(lifetime)).collect::<PyResult<Vec<_>>>();
@@ -110,12 +108,12 @@ pub(in crate::py) fn write_next(py: Python<'_>, many: Many, mut writes: Writes, 
         }
         Ok(Py::new(py, write_next(py, many, writes, ttl)?)?.into_any())
     };
-    // They are packed at once: other threads run meanwhile.
+    // The values are packed in the first poll, so release the GIL.
     Ok(py.detach(|| begin(&executor, None, async { Ok(ended.await) }, true, end)))
 }
 
-/// Removes the next keys, and then those after them.
-pub(in crate::py) fn remove_next(py: Python<'_>, many: Many, mut removes: Removes) -> PyResult<Answer> {
+/// Removes the next batch of keys, and chains the batches after it.
+pub(in crate::py) fn remove_next(py: Python<'_>, many: Many, mut removes: Removes) -> PyResult<PendingCall> {
     let (batch, ending) = removes.batch(py);
     let keys = removes.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();

@@ -1,8 +1,5 @@
-//! ```text
-//!   keys, items  ->  a batch  ->  done by all cores without the GIL  ->  signals, others' turn  ->  the next batch
-//!                                      one failed, or is wrong: the error says how far the call came
-//! ```
-//! What calls with many entries have in common. Between two batches other Python threads have their turn.
+//! Batching for bulk calls. Each batch runs on all cores without the GIL. Between batches, signals are checked and
+//! other Python threads run. An invalid or failed entry stops the call with an error that says how far it got.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -20,16 +17,17 @@ use crate::py::errors::raise;
 use crate::store::Outcome;
 use crate::system::workers;
 
-/// Entries of a batch: encoding them takes a small part of a millisecond, which is as long as others may wait for the GIL.
+/// Entries per batch. Encoding them takes a fraction of a millisecond, which is how long other threads may wait for the
+/// GIL.
 pub(in crate::py) const BATCH: usize = 256;
 
-/// The GIL is held for so long before others have their turn: as long as they may wait unnoticed.
+/// How long a call holds the GIL before it yields: short enough to go unnoticed.
 pub(in crate::py) const TURN: Duration = Duration::from_millis(1);
 
-/// Fewer writes than this are done by the calling thread: handing out work costs more than they do.
+/// Smaller batches run on the calling thread, because distributing them costs more than the writes.
 pub(in crate::py) const PARALLEL_FROM: usize = 64;
 
-/// What became of a write; nothing when one before it failed, and it was not tried.
+/// The result of a write, or `None` if it was skipped after an earlier failure.
 pub(in crate::py) type Tried = Option<Result<Outcome, Error>>;
 
 /// Why a batch ended.
@@ -38,13 +36,13 @@ pub(in crate::py) enum Ending {
     More,
     /// There are no more entries.
     Last,
-    /// An entry that is wrong, and its key.
+    /// An invalid entry, with its key.
     Wrong(PyErr, Py<PyAny>),
-    /// What the entries come from failed.
+    /// The iterable raised an error.
     Source(PyErr),
 }
 
-/// Whether a call is over.
+/// Whether a call has finished.
 #[derive(PartialEq, Eq)]
 pub(in crate::py) enum Ended {
     All,
@@ -52,7 +50,7 @@ pub(in crate::py) enum Ended {
 }
 
 impl Ending {
-    /// Once the batch is done. Ctrl-C is heard here.
+    /// Decides after a batch whether the call continues. Checks for Ctrl-C.
     pub(in crate::py) fn go_on(self, py: Python<'_>, call: &Call, done: usize) -> PyResult<Ended> {
         match self {
             Self::Last => Ok(Ended::All),
@@ -85,7 +83,7 @@ pub(in crate::py) fn hashed<'a>(batch: &'a [Bound<'_, PyString>]) -> PyResult<Ve
 }
 
 impl Since {
-    /// What became of the entries after one that failed.
+    /// Counts the outcomes of the entries after a failed one.
     fn of(outcomes: &[Tried]) -> Self {
         let count = |is: fn(&Tried) -> bool| outcomes.iter().filter(|tried| is(tried)).count();
         Self {
@@ -95,7 +93,8 @@ impl Since {
     }
 }
 
-/// Hands over what became of each of a batch, in their order; the first that failed ends it, and says how far it came.
+/// Passes each outcome of a batch to `done`, in order. The first failure raises an error that says how far the call
+/// got.
 pub(in crate::py) fn check_all<'a, 'py: 'a>(
     py: Python<'py>,
     call: &Call,
@@ -118,16 +117,16 @@ pub(in crate::py) fn check_all<'a, 'py: 'a>(
                     since => call.half_done(py, error, before + at, since, key(at)),
                 });
             }
-            // Those before one that failed were tried.
+            // Only entries after a failed one are skipped.
             None => {}
         }
     }
     Ok(())
 }
 
-/// Does it for each, by all cores when there are many. What is of one key is done in its order, which decides between two
-/// writes: one core has all of it. Each core has a buffer of its own, which it uses again and again. None is begun after
-/// one before it failed; all before that one are done.
+/// Runs `run` for each entry, on all cores if there are many. Entries with the same key run in order on one core,
+/// because order breaks ties between writes. Each core reuses one buffer. No entry starts after an earlier one has
+/// failed, and all entries before the failed one are completed.
 pub(in crate::py) fn each<T: Sync>(
     of: &[T],
     hash: impl Fn(&T) -> KeyHash + Sync,
@@ -154,7 +153,7 @@ pub(in crate::py) fn each<T: Sync>(
         };
         (0..count).into_par_iter().map(share).collect::<Vec<_>>()
     });
-    // Each was in one share.
+    // Every entry belongs to exactly one share.
     let mut outcomes: Vec<Tried> = of.iter().map(|_| None).collect();
     shares.into_iter().flatten().for_each(|(at, tried)| outcomes[at] = tried);
     outcomes

@@ -1,7 +1,5 @@
-//! ```text
-//!   keys  ->  a batch: one visit a node, or one message a server  ->  unpacked by all cores without the GIL  ->  decoded with it
-//! ```
-//! `get_many`.
+//! `get_many`. Each batch takes one visit per node or one message per server. Values are unpacked on all cores without
+//! the GIL, and deserialized with it.
 
 use std::time::Instant;
 
@@ -24,20 +22,20 @@ use crate::py::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::store::{Found, Store};
 use crate::values::lent::BorrowedValue;
 
-/// So many bytes are unpacked by all cores: fewer take no longer than waking them.
+/// Unpack in parallel from this many bytes. Less takes no longer than waking the workers.
 const UNPACKED_BYTES_MIN: usize = 32 * 1024;
 
-/// Values are unpacked before they are decoded, but not more than this at a time: a core's cache has room for it.
+/// The most bytes unpacked ahead of deserialization, so that they fit in a CPU cache.
 const UNPACKED_BYTES_MAX: usize = 256 * 1024;
 
-/// What becomes of a value that cannot be read.
+/// What to do with a value that cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::py) enum OnError {
-    /// It ends the call.
+    /// Stop the call.
     Raise,
-    /// It is left out, as a miss.
+    /// Treat it as a miss.
     Skip,
-    /// Its error takes its place.
+    /// Return the error in place of the value.
     Return,
 }
 
@@ -54,7 +52,7 @@ impl OnError {
     }
 }
 
-/// A `get_many` on its way.
+/// A `get_many` in progress.
 pub(in crate::py) struct Reads {
     keys: Py<PyIterator>,
     on_error: OnError,
@@ -71,35 +69,35 @@ impl Reads {
         Ok(Self { keys: convert::keys(keys)?.unbind(), on_error, call, found, done: 0 })
     }
 
-    /// The next keys.
+    /// The next batch of keys.
     pub(in crate::py) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
         take_keys(&mut self.keys.bind(py).clone())
     }
 
-    /// The same keys, hashed.
+    /// Hashes the keys of a batch.
     pub(in crate::py) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
         hashed(batch).map_err(|error| self.call.after(py, error, self.done))
     }
 
-    /// Decodes what was found of a batch.
+    /// Deserializes the values found for a batch.
     pub(in crate::py) fn read(
         &mut self,
         py: Python<'_>,
         cache: Handle<'_>,
         batch: &[Bound<'_, PyString>],
         hashed: &[Key<'_>],
-        (answers, mut taken): (Vec<Found>, Vec<FetchedValue>),
+        (answers, mut fetched): (Vec<Found>, Vec<FetchedValue>),
         ending: Ending,
     ) -> PyResult<Ended> {
         let (unpacker, mut unpacked) = (cache.unpacker(), 0);
         for (at, ((key, hash), answer)) in batch.iter().zip(hashed).zip(answers).enumerate() {
             if at == unpacked {
-                unpacked += unpack_some(py, unpacker, &hashed[at..], &mut taken[at..]);
+                unpacked += unpack_some(py, unpacker, &hashed[at..], &mut fetched[at..]);
             }
             let stopped = |error| self.call.at(py, error, self.done + at, key);
             let Some(timestamp) = answer.map_err(raise).map_err(stopped)? else { continue };
-            let taken = std::mem::replace(&mut taken[at], FetchedValue::Nothing);
-            let value = match cache.format.decode(py, unpacker, taken, *hash) {
+            let fetched = std::mem::replace(&mut fetched[at], FetchedValue::Nothing);
+            let value = match cache.format.decode(py, unpacker, fetched, *hash) {
                 Err(error) if self.on_error != OnError::Raise && is_serialization(py, &error) => match self.on_error {
                     OnError::Return => error.into_value(py).into_bound(py).into_any(),
                     _ => continue,
@@ -127,63 +125,63 @@ pub(in crate::py) fn get_many<'py>(
     loop {
         let (batch, ending) = reads.batch(py);
         let hashed = reads.hashed(py, &batch)?;
-        let mut taken: Vec<FetchedValue> = Vec::new();
-        taken.resize_with(hashed.len(), || FetchedValue::Nothing);
-        let mut take = |at: usize, read, lent: BorrowedValue<'_>| taken[at] = format.take(py, codec, read, lent);
+        let mut fetched: Vec<FetchedValue> = Vec::new();
+        fetched.resize_with(hashed.len(), || FetchedValue::Nothing);
+        let mut take = |at: usize, read, lent: BorrowedValue<'_>| fetched[at] = format.take(py, codec, read, lent);
         let mut answers: Vec<Found> = match engine {
             Engine::Nodes(cluster) => {
                 let mut answers = cluster.read_many(&hashed, quorum, Wait::Never, &mut take);
                 if answers.contains(&Answer::Busy) {
-                    py.detach(|| read_busy(cluster, &hashed, quorum, &mut answers, &mut taken));
+                    py.detach(|| read_busy(cluster, &hashed, quorum, &mut answers, &mut fetched));
                 }
                 answers.into_iter().map(Answer::found).collect()
             }
             Engine::Servers(servers) => py.detach(|| {
-                servers.read_many(&hashed, quorum, &mut |at, read, lent| taken[at] = FetchedValue::keep(read, lent))
+                servers.read_many(&hashed, quorum, &mut |at, read, lent| fetched[at] = FetchedValue::keep(read, lent))
             }),
         };
-        for (key, (answer, taken)) in hashed.iter().zip(answers.iter_mut().zip(&taken)) {
-            if let (Ok(Some(seen)), Some(value)) = (&*answer, taken.tagged())
+        for (key, (answer, fetched)) in hashed.iter().zip(answers.iter_mut().zip(&fetched)) {
+            if let (Ok(Some(seen)), Some(value)) = (&*answer, fetched.tagged())
                 && !py.detach(|| cache.store().keep_current(*key, *seen, value))
             {
                 *answer = Ok(None);
             }
         }
-        if reads.read(py, cache, &batch, &hashed, (answers, taken), ending)? == Ended::All {
+        if reads.read(py, cache, &batch, &hashed, (answers, fetched), ending)? == Ended::All {
             return Ok(reads.found.into_bound(py));
         }
         if turn.elapsed() > TURN {
-            // Whoever waits for the GIL gets it.
+            // Let a waiting thread take the GIL.
             py.detach(|| {});
             turn = Instant::now();
         }
     }
 }
 
-/// Unpacks the first few, if there is much to unpack; returns how many.
-fn unpack_some(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], taken: &mut [FetchedValue]) -> usize {
+/// Unpacks the leading values in parallel if they are large enough. Returns how many values it considered.
+fn unpack_some(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], fetched: &mut [FetchedValue]) -> usize {
     let (mut count, mut bytes) = (0, 0);
-    while count < taken.len() && bytes < UNPACKED_BYTES_MAX {
-        bytes += taken[count].unpacked_bytes(unpacker.codec);
+    while count < fetched.len() && bytes < UNPACKED_BYTES_MAX {
+        bytes += fetched[count].unpacked_bytes(unpacker.codec);
         count += 1;
     }
     if bytes >= UNPACKED_BYTES_MIN {
-        FetchedValue::unpack_all(py, unpacker, keys, &mut taken[..count]);
+        FetchedValue::unpack_all(py, unpacker, keys, &mut fetched[..count]);
     }
     count
 }
 
-/// Reads what was not read because its node was busy.
+/// Reads the keys whose node was busy, and waits this time.
 fn read_busy(
     cluster: &Cluster<Embedded>,
     keys: &[Key<'_>],
     quorum: Option<Quorum>,
     answers: &mut [Answer],
-    taken: &mut [FetchedValue],
+    fetched: &mut [FetchedValue],
 ) {
     let busy: Vec<_> = (0..keys.len()).filter(|&at| answers[at] == Answer::Busy).collect();
     let of_busy: Vec<_> = busy.iter().map(|&at| keys[at]).collect();
-    let mut keep = |at: usize, read, lent: BorrowedValue<'_>| taken[busy[at]] = FetchedValue::keep(read, lent);
+    let mut keep = |at: usize, read, lent: BorrowedValue<'_>| fetched[busy[at]] = FetchedValue::keep(read, lent);
     let again = cluster.read_many(&of_busy, quorum, Wait::Blocking, &mut keep);
     busy.iter().zip(again).for_each(|(&at, answer)| answers[at] = answer);
 }

@@ -1,7 +1,4 @@
-//! ```text
-//!   items  ->  a batch: pickled with the GIL  ->  packed and written by all cores without it  ->  the next batch
-//! ```
-//! `put_many`.
+//! `put_many`. Each batch is serialized with the GIL, then packed and written on all cores without it.
 
 use std::time::Instant;
 
@@ -29,17 +26,17 @@ use crate::store::retry::Attempt;
 use crate::store::{Outcome, Store};
 use crate::values::ValueCodec;
 
-/// Writes of a batch. Waking the workers takes as long as tens of writes.
+/// Writes per batch. Waking the workers costs as much as tens of writes.
 const WRITES: usize = 2048;
 
-/// Rows of a mapping of no more keys are listed before the first is written, in a millisecond or two: whoever changes it
-/// meanwhile does no harm.
+/// A mapping of up to this many keys is copied to a list first, in a millisecond or two, so changing it during the call
+/// is safe.
 const LISTED_MAX: usize = 20_000;
 
-/// A batch of large values ends earlier, after so many bytes: they are held twice until they are written.
+/// A batch ends early at this many bytes, because its values are held twice until they are written.
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// A `put_many` on its way.
+/// A `put_many` in progress.
 pub(in crate::py) struct Writes {
     rows: Py<PyIterator>,
     timestamp: Option<Timestamp>,
@@ -55,7 +52,7 @@ impl Writes {
         timestamp: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         cache.store().check_open().map_err(raise)?;
-        // A timestamp that is wrong is wrong before anything is written.
+        // Reject an invalid timestamp before anything is written.
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
         let call = Call::begin(&PUT_MANY);
         let rows = rows_of(items)?;
@@ -63,17 +60,17 @@ impl Writes {
         Ok(Self { rows, timestamp, call, refused, written: 0 })
     }
 
-    /// The next items, encoded.
+    /// The next batch of items, serialized.
     pub(in crate::py) fn batch<'py>(&self, py: Python<'py>, cache: Handle<'_>) -> (Vec<Item<'py>>, Ending) {
         collect(py, cache, &mut self.rows.bind(py).clone(), self.timestamp)
     }
 
-    /// What is wrong with a batch that was not written.
+    /// Adds the call's progress to the error of a batch that was not written.
     pub(in crate::py) fn not_written(&self, py: Python<'_>, error: PyErr) -> PyErr {
         self.call.after(py, error, self.written)
     }
 
-    /// Takes note of what became of a batch. A warning that is an error ends the call now that all of it is written.
+    /// Records the outcomes of a batch. A warning that is an error stops the call now that the whole batch is written.
     pub(in crate::py) fn wrote<'py>(
         &mut self,
         py: Python<'py>,
@@ -98,7 +95,7 @@ impl Writes {
     }
 }
 
-/// The pairs of a mapping; anything else as it is.
+/// The items of a mapping. Any other iterable is returned unchanged.
 fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     if let Ok(dict) = items.cast_exact::<PyDict>()
         && dict.len() <= LISTED_MAX
@@ -128,7 +125,7 @@ pub(in crate::py) fn put_many<'py>(
         let lifetime = store.lifetime(ttl);
         let puts = batch.iter().map(Item::put).collect::<PyResult<Vec<_>>>();
         let puts = puts.map_err(|error| writes.not_written(py, error))?;
-        let write = |put: &Put<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
+        let write = |put: &BorrowedItem<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
             let write = Write::put_expiring(put.key, timestamp, put.value(buffer)?, lifetime).by_clock(put.by_clock);
             let store = engine.store();
             if codec.passes_through(&write) {
@@ -160,18 +157,18 @@ pub(in crate::py) fn put_many<'py>(
     }
 }
 
-/// Packs all, and writes them with one message a server.
+/// Packs all values and writes them with one message per server.
 fn write_together(
     store: &dyn Store,
     codec: &ValueCodec,
-    puts: &[Put<'_>],
+    puts: &[BorrowedItem<'_>],
     lifetime: Lifetime,
     quorum: Option<Quorum>,
 ) -> Vec<Tried> {
     let mut buffers: Vec<Vec<u8>> = puts.iter().map(|_| Vec::new()).collect();
     let mut packed = Vec::with_capacity(puts.len());
     let mut failed = None;
-    // What is put together in a buffer stays there until all are written.
+    // Each value needs its own buffer until all are written.
     for (put, buffer) in puts.iter().zip(&mut buffers) {
         match put.write(buffer, lifetime).and_then(|write| codec.pack(write)) {
             Ok(one) => packed.push(one),
@@ -188,18 +185,18 @@ fn write_together(
     outcomes
 }
 
-/// One item, encoded; a string is encoded by who writes it.
+/// One serialized item. A string is encoded later, by the thread that writes it.
 pub(in crate::py) struct Item<'py> {
     pub(in crate::py) key: Bound<'py, PyString>,
     timestamp: Timestamp,
     pub(in crate::py) by_clock: bool,
     value: Bound<'py, PyAny>,
-    /// Boxed, because it has room for a short value and items are moved.
+    /// Boxed, because it has inline space for a short value and items are moved.
     encoded: Option<Box<Encoded<'py>>>,
 }
 
 impl Item<'_> {
-    /// What of it outlives the call.
+    /// An owned copy, for an awaited call.
     pub(in crate::py) fn own(&self, lifetime: Lifetime) -> PyResult<asynchronous::OwnedPut> {
         let (put, mut buffer) = (self.put()?, Vec::new());
         let value = put.value(&mut buffer).map_err(raise)?;
@@ -214,16 +211,21 @@ impl Item<'_> {
         })
     }
 
-    fn put(&self) -> PyResult<Put<'_>> {
+    fn put(&self) -> PyResult<BorrowedItem<'_>> {
         let value = match &self.encoded {
             Some(encoded) => Ok(encoded.value()?),
             None => Err(Later::of(&self.value).ok_or_else(|| PyTypeError::new_err("no string"))?),
         };
-        Ok(Put { key: convert::key(self.key.as_any())?, timestamp: self.timestamp, by_clock: self.by_clock, value })
+        Ok(BorrowedItem {
+            key: convert::key(self.key.as_any())?,
+            timestamp: self.timestamp,
+            by_clock: self.by_clock,
+            value,
+        })
     }
 }
 
-/// A pair or a triple, encoded.
+/// Serializes a `(key, value)` or `(key, value, timestamp)` tuple.
 fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Timestamp>) -> PyResult<Item<'py>> {
     let wrong = || PyTypeError::new_err("an item must be (key, value) or (key, value, timestamp)");
     let row = row.cast::<PyTuple>().map_err(|_| wrong())?;
@@ -246,16 +248,16 @@ fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Times
     Ok(Item { key, timestamp, by_clock, value, encoded })
 }
 
-/// What of it can be written without the GIL.
-struct Put<'a> {
+/// A borrowed view of an [`Item`] that can be written without the GIL.
+struct BorrowedItem<'a> {
     key: Key<'a>,
     timestamp: Timestamp,
     by_clock: bool,
     value: Result<Value<'a>, Later<'a>>,
 }
 
-impl<'a> Put<'a> {
-    /// The value as nodes take it, if need be put together in a buffer.
+impl<'a> BorrowedItem<'a> {
+    /// The value in stored form, assembled in `buffer` if necessary.
     fn value<'b>(&self, buffer: &'b mut Vec<u8>) -> Result<Value<'b>, Error>
     where
         'a: 'b,
@@ -266,7 +268,7 @@ impl<'a> Put<'a> {
         }
     }
 
-    /// The write of it.
+    /// The write that stores this item.
     fn write<'b>(&self, buffer: &'b mut Vec<u8>, lifetime: Lifetime) -> Result<Write<'b>, Error>
     where
         'a: 'b,
@@ -274,7 +276,7 @@ impl<'a> Put<'a> {
         Ok(Write::put_expiring(self.key, self.timestamp, self.value(buffer)?, lifetime).by_clock(self.by_clock))
     }
 
-    /// How long that will be, or a little more.
+    /// A close upper bound on the value's size.
     const fn value_bytes(&self) -> usize {
         match &self.value {
             Ok(value) => value.bytes().len(),
@@ -283,7 +285,7 @@ impl<'a> Put<'a> {
     }
 }
 
-/// Encodes items until a batch is full.
+/// Serializes items until a batch is full.
 fn collect<'py>(
     py: Python<'py>,
     cache: Handle<'_>,
@@ -292,7 +294,7 @@ fn collect<'py>(
 ) -> (Vec<Item<'py>>, Ending) {
     let (mut batch, mut bytes, turn) = (Vec::with_capacity(BATCH), 0, Instant::now());
     while batch.len() < WRITES && bytes < BATCH_BYTES {
-        // A look at the clock takes as long as a part of an item.
+        // Reading the clock costs a noticeable part of an item, so do it rarely.
         if batch.len() % PARALLEL_FROM == PARALLEL_FROM - 1 && turn.elapsed() > TURN {
             break;
         }
@@ -319,8 +321,8 @@ fn collect<'py>(
     (batch, Ending::More)
 }
 
-/// Whether a put fits, if need be packed; bytes that it takes.
-fn check_fits(py: Python<'_>, cache: Handle<'_>, put: &Put<'_>) -> Result<u64, Error> {
+/// Checks that a put fits, packing it if necessary. Returns the bytes that it needs.
+fn check_fits(py: Python<'_>, cache: Handle<'_>, put: &BorrowedItem<'_>) -> Result<u64, Error> {
     let store = cache.store();
     store.check_fits(put.key, put.value_bytes()).or_else(|_| {
         let fits = py.detach(|| {

@@ -1,7 +1,4 @@
-//! ```text
-//!   keys  ->  a batch: removed by all cores without the GIL  ->  the next batch
-//! ```
-//! `remove_many`.
+//! `remove_many`. Each batch is removed on all cores without the GIL.
 
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyString};
@@ -17,7 +14,7 @@ use crate::py::errors::raise;
 use crate::py::{convert, timestamps};
 use crate::store::{Outcome, Store};
 
-/// A `remove_many` on its way.
+/// A `remove_many` in progress.
 pub(in crate::py) struct Removes {
     keys: Py<PyIterator>,
     pub(in crate::py) timestamp: Option<Timestamp>,
@@ -38,18 +35,18 @@ impl Removes {
         Ok(Self { keys: convert::keys(keys)?.unbind(), timestamp, call, removed: 0, done: 0 })
     }
 
-    /// The next keys.
+    /// The next batch of keys.
     pub(in crate::py) fn batch<'py>(&self, py: Python<'py>) -> (Vec<Bound<'py, PyString>>, Ending) {
         take_keys(&mut self.keys.bind(py).clone())
     }
 
-    /// The same keys, hashed.
+    /// Hashes the keys of a batch.
     pub(in crate::py) fn hashed<'a>(&self, py: Python<'_>, batch: &'a [Bound<'_, PyString>]) -> PyResult<Vec<Key<'a>>> {
         hashed(batch).map_err(|error| self.call.after(py, error, self.done))
     }
 
-    /// Takes note of what became of a batch. `refused` tells why one was: a warning that is an error ends the call now that all
-    /// of it is done.
+    /// Records the outcomes of a batch. `refused` warns about a rejected remove. A warning that is an error stops the
+    /// call now that the whole batch is done.
     pub(in crate::py) fn removed(
         &mut self,
         py: Python<'_>,
@@ -95,7 +92,7 @@ pub(in crate::py) fn remove_many(
     }
 }
 
-/// Removes each with this timestamp, or what is there now.
+/// Removes each key with this timestamp. Without one, removes each key's current value.
 fn remove_each(
     store: &dyn Store,
     keys: &[Key<'_>],

@@ -1,12 +1,13 @@
+//! Adds the progress of a bulk call to the exception that stops it, in its message and in a note.
+//!
 //! ```text
 //!   key must be str, not int; put_many stopped at item 2, 5: 2 items are written, it and those after it are not
-//!   what went wrong           what became of the many
+//!   what went wrong           how far the call got
 //! ```
-//! How far a call with many entries came, in the error that ends it: in its text, and in a note.
 //!
-//! Somebody else's exception, as what an iterator raises, stays the object that it is. Its text goes on with what became of
-//! the many where only Python's own classes look after that text; otherwise the note says it. `errno`, `filename`, `name`,
-//! the key of a `KeyError` and the code of a `SystemExit` stay what they are.
+//! A foreign exception, such as one from an iterator, stays the same object. Its message is extended only if built-in
+//! classes produce that message; otherwise only the note has the progress. `errno`, `filename`, `name`, the key of a
+//! `KeyError` and the code of a `SystemExit` do not change.
 
 use std::cell::Cell;
 
@@ -23,11 +24,11 @@ use crate::py::pickle::objects::has_room;
 use crate::py::runtime::unwinding::Run;
 
 thread_local! {
-    /// Errors that this thread was told how far a call came.
-    static TOLD: Cell<u64> = const { Cell::new(0) };
+    /// How many errors this thread has annotated.
+    static ANNOTATED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The words for what a call with many entries does.
+/// The words that describe a bulk call in messages.
 pub(in crate::py) struct Verb {
     name: &'static str,
     one: &'static str,
@@ -41,49 +42,49 @@ pub(in crate::py) const REMOVE_MANY: Verb = Verb { name: "remove_many", one: "ke
 
 static VERBS: [&Verb; 4] = [&PUT_MANY, &GET_MANY, &CLEAR, &REMOVE_MANY];
 
-/// What became of the entries after one that failed.
+/// The outcomes of the entries after a failed one.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::py) struct Since {
-    /// So many were done meanwhile.
+    /// How many were completed.
     pub(in crate::py) done: usize,
-    /// Of so many nobody said whether they were.
+    /// How many have an unknown outcome.
     pub(in crate::py) unsure: usize,
 }
 
 impl Since {
-    /// None was begun.
+    /// None of them was started.
     pub(in crate::py) const NOTHING: Self = Self { done: 0, unsure: 0 };
 }
 
-/// A call with many entries.
+/// The progress of one bulk call.
 pub(in crate::py) struct Call {
     verb: &'static Verb,
-    /// What `TOLD` was when it began.
-    told: u64,
-    /// Entries that were refused so far, because something newer is known.
+    /// The value of `ANNOTATED` when the call began.
+    annotated_before: u64,
+    /// How many entries were rejected so far because a newer version is known.
     refused: Cell<usize>,
 }
 
 impl Call {
     pub(in crate::py) fn begin(verb: &'static Verb) -> Self {
-        Self { verb, told: TOLD.get(), refused: Cell::new(0) }
+        Self { verb, annotated_before: ANNOTATED.get(), refused: Cell::new(0) }
     }
 
-    /// How many entries were refused so far.
+    /// Sets the number of entries rejected so far.
     pub(in crate::py) fn refused(&self, count: usize) {
         self.refused.set(count);
     }
 
-    /// The entry with this number is wrong: it was not done, nor was any after it.
+    /// The error for an invalid entry at index `at`. Neither it nor any later entry was processed.
     pub(in crate::py) fn at(&self, py: Python<'_>, error: PyErr, at: usize, key: &Bound<'_, PyAny>) -> PyErr {
         let (place, rest) = (self.place(at, key), "it and those after it are not");
         let note = format!("{place}: the {}s before it are {}, {rest}", self.verb.one, self.done());
         let text = format!("{} {place}: {}, {rest}", self.verb.name, self.count(at));
-        // What one call says became of the cache is true of this one as well.
-        self.add(py, error, &text, if at == 0 { Fate::Stays } else { Fate::Goes }, &note)
+        // At index 0, what the single-key error says about the cache holds for the whole call.
+        self.add(py, error, &text, if at == 0 { Suffix::Keep } else { Suffix::Drop }, &note)
     }
 
-    /// Too few owners have the entry with this number, as far as they say, or others after it were done.
+    /// The error for an entry that too few owners confirmed, or after which other entries were completed.
     pub(in crate::py) fn half_done(
         &self,
         py: Python<'_>,
@@ -102,13 +103,13 @@ impl Call {
         let text = format!("{} {place}: {} before it, {rest}", self.verb.name, self.count(at));
         let (one, done) = (self.verb.one, self.done());
         let note = format!("{place}: the {one}s before it are {done}, and some of those after it may be");
-        self.add(py, error, &text, Fate::Goes, &note)
+        self.add(py, error, &text, Suffix::Drop, &note)
     }
 
-    /// What the entries came from failed, or Ctrl-C was pressed, after this many.
+    /// The error for a failed iterable or Ctrl-C after `done` entries.
     pub(in crate::py) fn after(&self, py: Python<'_>, error: PyErr, done: usize) -> PyErr {
         let text = format!("{} stopped after {} {}: {}", self.verb.name, done, self.ones(done), self.rest(done));
-        self.add(py, error, &text, Fate::Goes, &text)
+        self.add(py, error, &text, Suffix::Drop, &text)
     }
 
     fn place(&self, at: usize, key: &Bound<'_, PyAny>) -> String {
@@ -138,58 +139,58 @@ impl Call {
         }
     }
 
-    /// An error that says this, too. Whatever it cannot take, it is still the error.
-    fn add(&self, py: Python<'_>, error: PyErr, text: &str, fate: Fate, note: &str) -> PyErr {
+    /// Adds `text` and `note` to an error where possible. Always returns that error.
+    fn add(&self, py: Python<'_>, error: PyErr, text: &str, suffix: Suffix, note: &str) -> PyErr {
         let error = made(py, error);
-        // Without memory not even a note can be made.
+        // Without memory, even a note cannot be allocated.
         if error.is_instance_of::<PyMemoryError>(py) && !has_room(py) {
             return error;
         }
         let value = error.value(py);
-        // What was told since this call began was told by a call within it, and is true beside this.
-        if TOLD.get() == self.told {
-            let _ = forget(value);
+        // An annotation made since this call began is from a nested call, and still holds.
+        if ANNOTATED.get() == self.annotated_before {
+            let _ = remove_annotation(value);
         }
-        TOLD.set(TOLD.get() + 1);
-        let _ = go_on(value, text, fate);
+        ANNOTATED.set(ANNOTATED.get() + 1);
+        let _ = extend_message(value, text, suffix);
         let _ = value.run_method("add_note", (note,));
         error
     }
 }
 
-/// An error that also says this, in its text or else in a note.
+/// Adds `text` to an error's message, or else as a note.
 pub(in crate::py) fn saying(py: Python<'_>, error: PyErr, text: &str) -> PyErr {
     let error = made(py, error);
     let value = error.value(py);
-    if !go_on(value, text, Fate::Stays).unwrap_or_default() {
+    if !extend_message(value, text, Suffix::Keep).unwrap_or_default() {
         let _ = value.run_method("add_note", (text,));
     }
     error
 }
 
-/// What a message of ours says last: what became of the cache.
+/// Whether to keep the last part of one of our messages, which says what happened to the cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Stays,
-    /// It is what would have become of the cache by a single call.
-    Goes,
+enum Suffix {
+    Keep,
+    /// Drop it, because it only holds for a single-key call.
+    Drop,
 }
 
-/// Has the text of an error go on with this; whether it could.
-fn go_on(error: &Bound<'_, PyBaseException>, text: &str, fate: Fate) -> PyResult<bool> {
-    let Some((place, said)) = Place::of(error)? else { return Ok(false) };
-    let longer = place.with(error, &said, text, fate)?;
-    place.set(error, &longer)?;
+/// Appends `text` to an error's message. Returns whether that worked.
+fn extend_message(error: &Bound<'_, PyBaseException>, text: &str, suffix: Suffix) -> PyResult<bool> {
+    let Some((slot, message)) = MessageSlot::of(error)? else { return Ok(false) };
+    let longer = slot.with(error, &message, text, suffix)?;
+    slot.set(error, &longer)?;
     if error.text()?.to_string_lossy().contains(text) {
         return Ok(true);
     }
-    // It shows something else.
-    place.set(error, &said)?;
+    // The message comes from somewhere else, so undo the change.
+    slot.set(error, &message)?;
     Ok(false)
 }
 
-/// Takes back what an earlier call told of the same error, which was raised once more.
-fn forget(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
+/// Removes an earlier call's annotation from an exception object that was raised again.
+fn remove_annotation(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
     let Some(notes) = error.getattr_opt("__notes__")? else { return Ok(()) };
     let notes = notes.cast_into_exact::<PyList>()?;
     let kept = PyList::empty(error.py());
@@ -202,46 +203,47 @@ fn forget(error: &Bound<'_, PyBaseException>) -> PyResult<()> {
         return Ok(());
     }
     error.setattr("__notes__", kept)?;
-    let Some((place, said)) = Place::of(error)? else { return Ok(()) };
-    match begin(&said) {
-        Some(at) => place.set(error, &said[..at]),
+    let Some((slot, message)) = MessageSlot::of(error)? else { return Ok(()) };
+    match progress_offset(&message) {
+        Some(at) => slot.set(error, &message[..at]),
         None => Ok(()),
     }
 }
 
-/// Whether a note is of a call with many entries.
+/// Whether a note was added by a bulk call.
 fn is_note(note: &str) -> bool {
     let is_at = |verb: &Verb| note.starts_with(&format!("stopped at {} ", verb.one)) && note.contains(verb.done);
-    is_begun(note) || VERBS.iter().any(|verb| is_at(verb))
+    starts_with_progress(note) || VERBS.iter().any(|verb| is_at(verb))
 }
 
-/// Whether a text begins with how far a call came.
-fn is_begun(text: &str) -> bool {
+/// Whether a text starts with a bulk call's progress.
+fn starts_with_progress(text: &str) -> bool {
     let is_of = |verb: &Verb| text.strip_prefix(verb.name).is_some_and(|text| text.starts_with(" stopped a"));
     VERBS.iter().any(|verb| is_of(verb))
 }
 
-/// Where in a text it begins to say how far a call came.
-fn begin(said: &str) -> Option<usize> {
-    let mut joints = ["; ", " ("].iter().flat_map(|joint| said.match_indices(joint)).collect::<Vec<_>>();
+/// The offset at which the progress starts in a message.
+fn progress_offset(message: &str) -> Option<usize> {
+    let mut joints = ["; ", " ("].iter().flat_map(|joint| message.match_indices(joint)).collect::<Vec<_>>();
     joints.sort_unstable();
-    let later = || joints.iter().find(|(at, joint)| is_begun(&said[at + joint.len()..])).map(|(at, _)| *at);
-    if is_begun(said) { Some(0) } else { later() }
+    let later =
+        || joints.iter().find(|(at, joint)| starts_with_progress(&message[at + joint.len()..])).map(|(at, _)| *at);
+    if starts_with_progress(message) { Some(0) } else { later() }
 }
 
-/// What the text of an exception is made of.
+/// Where an exception keeps its message.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// Its only argument, or none.
+enum MessageSlot {
+    /// In its only argument, if it has one.
     Argument,
-    /// An attribute that is text.
+    /// In a string attribute.
     Attribute(&'static str),
-    /// How the key of a `KeyError` is shown.
+    /// In the `repr` of a `KeyError`'s key.
     Key,
 }
 
-impl Place {
-    /// That of an exception, and what it says; nothing where Python code looks after it, or it is no text.
+impl MessageSlot {
+    /// Finds an exception's message. Returns `None` if Python code produces it, or it is not a string.
     fn of(error: &Bound<'_, PyBaseException>) -> PyResult<Option<(Self, String)>> {
         let class = error.get_type();
         let is_of = |method: &str, kind: &str| Ok::<_, PyErr>(class.getattr(method)?.get_type().name()? == kind);
@@ -262,9 +264,9 @@ impl Place {
             None
         };
         if let Some(name) = attribute {
-            return Ok(text(name)?.map(|said| (Self::Attribute(name), said)));
+            return Ok(text(name)?.map(|message| (Self::Attribute(name), message)));
         }
-        // Whoever makes such an exception again, as pickle does, gives its class what its arguments are.
+        // Pickle recreates an exception by passing `args` to its class, which must accept the new message.
         let is_made_of_arguments =
             is_of("__init__", "wrapper_descriptor")? && is_of("__new__", "builtin_function_or_method")?;
         let args = error.getattr("args")?.cast_into::<PyTuple>()?;
@@ -280,46 +282,50 @@ impl Place {
             let more = argument.getattr_opt("more")?.map_or(Ok(String::new()), |more| more.extract())?;
             return Ok(is_key.then_some((Self::Key, more)));
         }
-        let said = argument.cast_exact::<PyString>().ok().map(|text| text.to_string_lossy().into_owned());
-        Ok(said.map(|said| (Self::Argument, said)))
+        let message = argument.cast_exact::<PyString>().ok().map(|text| text.to_string_lossy().into_owned());
+        Ok(message.map(|message| (Self::Argument, message)))
     }
 
-    /// What is said there, and this.
-    fn with(self, error: &Bound<'_, PyBaseException>, said: &str, text: &str, fate: Fate) -> PyResult<String> {
-        // What is shown after it belongs to what went wrong.
+    /// The message with `text` appended.
+    fn with(self, error: &Bound<'_, PyBaseException>, message: &str, text: &str, suffix: Suffix) -> PyResult<String> {
+        // The file name is shown after `strerror`, and belongs to the description of the failure.
         if self == Self::Attribute("strerror") && !error.getattr("filename")?.is_none() {
-            return Ok(format!("{said} ({text})"));
+            return Ok(format!("{message} ({text})"));
         }
-        let (what, became) = split(said);
-        let parts = [what, text, if fate == Fate::Stays { became } else { "" }];
+        let (what, became) = split(message);
+        let parts = [what, text, if suffix == Suffix::Keep { became } else { "" }];
         Ok(parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; "))
     }
 
-    fn set(self, error: &Bound<'_, PyBaseException>, said: &str) -> PyResult<()> {
+    fn set(self, error: &Bound<'_, PyBaseException>, message: &str) -> PyResult<()> {
         let args = error.getattr("args")?.cast_into::<PyTuple>()?;
         match self {
-            Self::Argument if said.is_empty() => error.setattr("args", PyTuple::empty(error.py())),
-            Self::Argument => error.setattr("args", (said,)),
+            Self::Argument if message.is_empty() => error.setattr("args", PyTuple::empty(error.py())),
+            Self::Argument => error.setattr("args", (message,)),
             Self::Attribute(name) => {
                 let before = error.getattr(name)?;
-                error.setattr(name, said)?;
-                if args.len() == 1 && args.get_item(0)?.eq(before)? { error.setattr("args", (said,)) } else { Ok(()) }
+                error.setattr(name, message)?;
+                if args.len() == 1 && args.get_item(0)?.eq(before)? {
+                    error.setattr("args", (message,))
+                } else {
+                    Ok(())
+                }
             }
             Self::Key => {
                 let class = error.py().get_type::<PyString>();
                 let key = class.run_method("__str__", (args.get_item(0)?,))?;
-                if said.is_empty() {
+                if message.is_empty() {
                     return error.setattr("args", (key,));
                 }
                 let key = shown_key(error.py())?.run((key,))?;
-                key.setattr("more", said)?;
+                key.setattr("more", message)?;
                 error.setattr("args", (key,))
             }
         }
     }
 }
 
-/// The class of a key that is shown with something after it. It is that str in all else, and a plain one when it is copied.
+/// A `str` subclass whose `repr` has a suffix. It behaves like the key otherwise, and is copied as a plain `str`.
 fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
     static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
     let make = || {
@@ -348,10 +354,12 @@ fn reduce_key<'py>(key: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
     (class, (plain,)).into_pyobject(key.py())
 }
 
-/// What went wrong, and what became of the cache, which every message of ours ends with.
-fn split(said: &str) -> (&str, &str) {
-    match said.rsplit_once("; ") {
-        Some((what, fate)) if fate.starts_with("nothing was ") || fate == "the cache is as it was" => (what, fate),
-        _ => (said, ""),
+/// Splits one of our messages into what went wrong and its ending, which says what happened to the cache.
+fn split(message: &str) -> (&str, &str) {
+    match message.rsplit_once("; ") {
+        Some((what, suffix)) if suffix.starts_with("nothing was ") || suffix == "the cache is as it was" => {
+            (what, suffix)
+        }
+        _ => (message, ""),
     }
 }

@@ -13,10 +13,11 @@ use crate::py::runtime::process;
 
 #[pymethods]
 impl Cache {
-    /// Ends it: gossip stops, the memory of the nodes is given back, and
-    /// later calls raise ClosedError. A second time does nothing.
+    /// Closes the cache: gossip stops, the nodes' memory is freed, and
+    /// later calls raise ClosedError. Closing it again does nothing.
     fn close(&self, py: Python<'_>) {
-        // In a forked child nothing is begun for it, and where a fork could not bring it there is nothing to end.
+        // Do not restart threads in a forked child just to stop them. A cache that the fork left unusable has nothing
+        // to close.
         if let (Some(engine), Some(background)) = (&self.engine, &self.background)
             && !background.is_lost()
         {
@@ -25,9 +26,9 @@ impl Cache {
         }
     }
 
-    /// True once it is closed. In a forked child also until it is used for
-    /// the first time: any call opens the child's own copy of what was
-    /// there. It never raises.
+    /// True once the cache is closed. In a forked child it is also True
+    /// until the first call, which opens the child's own copy. It never
+    /// raises.
     #[getter]
     fn closed(&self) -> bool {
         let is_here = self.generation.load(Ordering::Relaxed) == process::generation();
@@ -51,7 +52,8 @@ impl Cache {
         self.close(py);
     }
 
-    /// True, also when it is empty or closed: a cache is a service, and not what it holds. See `len` and `closed`.
+    /// Always True, even if the cache is empty or closed: it is a service,
+    /// not a container. See `len` and `closed`.
     const fn __bool__(&self) -> bool {
         true
     }

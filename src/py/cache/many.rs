@@ -17,31 +17,33 @@ use crate::store::Store;
 
 #[pymethods]
 impl Cache {
-    /// Writes many: see `put`. items: a mapping of keys to values, or pairs
-    /// (key, value), or triples (key, value, timestamp). A mapping of more
-    /// than 20,000 keys is read while it is written, and is not to change
-    /// its keys meanwhile. timestamp: for every item without its own; None
-    /// takes the cache's clock for each. ttl: for every item.
+    /// Writes many entries; see `put`.
     ///
-    /// Returns the keys that were refused because something newer is known:
-    /// an empty list when all are the newest.
+    /// items: a mapping of keys to values, (key, value) pairs, or (key,
+    /// value, timestamp) triples. A mapping of more than 20,000 keys is
+    /// read during the call, so its keys must not change. timestamp: for
+    /// each item without its own; None reads the cache's clock for each.
+    /// ttl: for every item.
     ///
-    /// Raises as `put`, or what the iterable raises; Ctrl-C is heard. Those
-    /// before the item that it stopped at are written: the error says how
-    /// many, which item that was, and what became of the rest, in its text
-    /// and in a note. A TimestampWarning that is an error ends the call
-    /// once all that was taken is written.
+    /// Returns the keys that were rejected because a newer version is
+    /// known, or an empty list.
     ///
-    /// What the iterable or a value raises, and KeyboardInterrupt, stay the
-    /// objects that they are, with their `errno`, `filename`, `name` or
-    /// key. Their text goes on if it is their only argument, a str, or if
-    /// they have none; an OSError with an errno has it in `strerror`, an
-    /// ImportError and a SyntaxError in `msg`, a UnicodeError in `reason`.
-    /// Only the note says it for other arguments, as those of
+    /// Raises as `put` does, or what the iterable raises; Ctrl-C interrupts
+    /// it. The items before the failing one are written. The error's
+    /// message and a note say how many, which item failed, and what
+    /// happened to the rest. A TimestampWarning that is an error stops the
+    /// call after all items taken so far are written.
+    ///
+    /// An exception from the iterable or a value, and KeyboardInterrupt,
+    /// stay the same object, with their `errno`, `filename`, `name` or key.
+    /// The message is extended if it is the only argument and a str, or if
+    /// there is no argument. An OSError with an errno gets the text in
+    /// `strerror`, ImportError and SyntaxError in `msg`, and UnicodeError
+    /// in `reason`. Only the note is added for other arguments, as in
     /// `ValueError("a", 2)`, for SystemExit, ExceptionGroup and
-    /// `KeyError()`, and for a class with a `__str__` of its own, or with
-    /// an `__init__` or `__new__` and no `__reduce__`. An error that is
-    /// raised again tells of the later call alone.
+    /// `KeyError()`, and for a class with its own `__str__`, or with an
+    /// `__init__` or `__new__` but no `__reduce__`. An exception that is
+    /// raised again describes only the later call.
     #[pyo3(signature = (items, timestamp=None, *, ttl=None, write_quorum=None))]
     fn put_many<'py>(
         &self,
@@ -56,17 +58,16 @@ impl Cache {
         put_many(py, self.handle()?, items, timestamp, ttl, quorum)
     }
 
-    /// Reads many: a dict of those found, key to `(value, timestamp)`. See
-    /// `get`.
+    /// Reads many keys; see `get`. Returns a dict from each key that was
+    /// found to `(value, timestamp)`.
     ///
-    /// on_error: what becomes of a value that cannot be read, for which
-    /// `get` raises SerializationError. "raise" ends the call with that
-    /// error; "skip" leaves the key out, as one that is not found; "return"
-    /// has the error in the place of the value, `(error, timestamp)`.
+    /// on_error: what to do with a value for which `get` would raise
+    /// SerializationError. "raise" stops the call with that error, "skip"
+    /// treats the key as a miss, and "return" gives `(error, timestamp)`.
     ///
-    /// Raises as `get`, ValueError or TypeError for a bad on_error; the
-    /// error says which key it stopped at, as in `put_many`, and those
-    /// before it were read and used.
+    /// Raises as `get` does, and ValueError or TypeError for an invalid
+    /// on_error. The error names the key at which the call stopped, as in
+    /// `put_many`. The keys before it were read and count as used.
     #[pyo3(signature = (keys, *, on_error=None, read_quorum=None))]
     #[pyo3(text_signature = "($self, keys, *, on_error=\"raise\", read_quorum=None)")]
     fn get_many<'py>(
@@ -80,9 +81,11 @@ impl Cache {
         get_many(py, self.handle()?, keys, on_error, quorum)
     }
 
-    /// Removes many: see `remove`. Returns how many values were removed.
-    /// Raises as `remove`; the error says which key it stopped at, as in
-    /// `put_many`, and those before it are removed.
+    /// Removes many keys; see `remove`. Returns the number of values
+    /// removed.
+    ///
+    /// Raises as `remove` does. The error names the key at which the call
+    /// stopped, as in `put_many`. The keys before it are removed.
     #[pyo3(signature = (keys, timestamp=None, *, write_quorum=None))]
     fn remove_many(
         &self,
@@ -120,20 +123,23 @@ impl Cache {
         }
     }
 
-    /// How many distinct live keys there are: those that `get` would find.
+    /// The number of distinct live keys: those that `get` would find.
     ///
-    /// It takes about a microsecond for each partition (see `partitions`) while the owners of a partition have the same entries,
-    /// however many these are. Of a partition whose owners differ, as those of a full cache do because each evicts by itself,
-    /// every key is looked at: tens of milliseconds for 100,000 keys, with the GIL released.
+    /// It takes about a microsecond per partition (see `partitions`) whose
+    /// owners hold the same entries, however many. If the owners differ, as
+    /// in a full cache where each evicts on its own, every key is visited:
+    /// tens of milliseconds for 100,000 keys, with the GIL released.
     ///
     /// Raises ClosedError.
     fn __len__(&self, py: Python<'_>) -> PyResult<usize> {
         keys::len(py, self.engine()?.store())
     }
 
-    /// Iterates over the live keys, in no order, some partitions at a time. A key that is live from the beginning to the end is
-    /// there once, also while nodes come and go; one that is written, removed, evicted or ends meanwhile may be there or not.
-    /// When the cache is closed meanwhile, the iteration raises ClosedError.
+    /// Iterates over the live keys, unordered, a few partitions at a time.
+    /// A key that is live throughout appears exactly once, even while nodes
+    /// join and leave. A key that is written, removed, evicted or expires
+    /// meanwhile may or may not appear. Raises ClosedError if the cache is
+    /// closed meanwhile.
     fn __iter__(slf: Bound<'_, Self>) -> PyResult<KeyIterator> {
         KeyIterator::of(slf)
     }

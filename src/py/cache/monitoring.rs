@@ -20,8 +20,8 @@ use crate::store::ShouldContinue;
 use crate::telemetry::stats::Gauges as Counted;
 
 impl Cache {
-    /// Runs what takes long with the GIL released, in steps: Ctrl-C is heard in between. It gives nothing when it did not go
-    /// on.
+    /// Runs a long operation in steps without the GIL, and checks for Ctrl-C in between. `run` returns `None` if it was
+    /// stopped.
     fn interruptible<T: Send>(
         &self,
         py: Python<'_>,
@@ -32,26 +32,26 @@ impl Cache {
     }
 }
 
-/// The gauges as they are now. Ctrl-C is heard.
+/// Computes the current gauges. Ctrl-C interrupts it.
 fn counted(py: Python<'_>, engine: &dyn Observe) -> PyResult<Counted> {
     interruptible(py, |go_on| engine.gauges(go_on))?.map_err(raise)?.ok_or_else(|| raise(Error::Closed))
 }
 
 #[pymethods]
 impl Cache {
-    /// How well the cache keeps its promises now: copies that are really
-    /// there, markers that must be kept, writes that not every owner has
-    /// seen; on servers, writes that one missed. It costs what `len` does.
-    /// The GIL is released.
+    /// Returns the current replication health: the replicas that exist, the
+    /// tombstones that must be kept, and the writes that some owner has not
+    /// seen (on servers: has missed). It costs as much as `len`. The GIL is
+    /// released.
     fn gauges(&self, py: Python<'_>) -> PyResult<Gauges> {
         let engine = self.engine()?.observed();
         counted(py, &*engine).map(Gauges::from)
     }
 
-    /// What the cache has done since it was made, and what it holds now:
-    /// hits, misses by reason, writes, evictions, bytes by kind, gossip,
-    /// latencies; in all and for each node. Print it to see tables. To
-    /// count copies costs what `len` does. The GIL is released.
+    /// Returns the counters since the cache was created and its current
+    /// contents: hits, misses by reason, writes, evictions, bytes by kind,
+    /// gossip and latencies, in total and per node. Print it to see tables.
+    /// Counting replicas costs as much as `len`. The GIL is released.
     ///
     /// >>> cache.get("nobody")
     /// (None, -1)
@@ -63,11 +63,11 @@ impl Cache {
         Stats::new(py, &py.detach(|| engine.statistics()), &gauges, self.codec.stats())
     }
 
-    /// Why a key is found or not: what each of its owners knows of it, what
-    /// a `get` would answer now, and for which reason. Nothing changes, and
-    /// it does not count as a use. Print it to see a table.
+    /// Explains why a key is found or not: what each owner holds, what
+    /// `get` would return now, and the reason. It changes nothing and does
+    /// not affect LRU order. Print it to see a table.
     ///
-    /// Raises TypeError, ValueError or KeyTooLargeError for a bad key.
+    /// Raises TypeError, ValueError or KeyTooLargeError for an invalid key.
     ///
     /// >>> cache.explain("nobody").reason
     /// 'never_seen'
@@ -78,13 +78,15 @@ impl Cache {
         Explanation::new(py, &key, py.detach(|| engine.explain(bytes)).map_err(raise)?)
     }
 
-    /// Everything that is counted, as OpenMetrics text for Prometheus:
-    /// names begin with `dcc_`, units are seconds and bytes. Keys, copies
-    /// and unseen writes, which can take a look at every key (see `len`),
-    /// are counted at most once a second and at most 5 % of the time; in
-    /// between they are those of before, and dcc_counted_ago_seconds says
-    /// how old they are. On servers some thousand keys are looked at, and
-    /// the rest is guessed within a few percent. The GIL is released.
+    /// Returns all metrics as OpenMetrics text for Prometheus. Names start
+    /// with `dcc_`, and units are seconds and bytes.
+    ///
+    /// Counting keys, replicas and unseen writes can visit every key (see
+    /// `len`), so it runs at most once a second and at most 5 % of the
+    /// time. In between the previous values are reported, and
+    /// dcc_counted_ago_seconds gives their age. On servers, a few thousand
+    /// keys are sampled, and the estimate is within a few percent. The GIL
+    /// is released.
     ///
     /// Raises ClosedError.
     ///
@@ -94,24 +96,26 @@ impl Cache {
         monitor::text(py, &*self.engine()?.observed(), &self.codec)
     }
 
-    /// Serves the dashboard at `/`, `/metrics` for Prometheus, `/healthz`,
-    /// `/api/stats.json`, `/api/ring.json` and `/api/explain.json?key=..`,
-    /// from a thread of its own that never needs the GIL. Nothing can be
-    /// changed there. It ends with `Server.close`, and with the cache, also
-    /// when the cache is dropped.
+    /// Starts a read-only HTTP server with the dashboard at `/`, `/metrics`
+    /// for Prometheus, `/healthz`, `/api/stats.json`, `/api/ring.json` and
+    /// `/api/explain.json?key=..`. Its thread never needs the GIL. It stops
+    /// with `Server.close`, or when the cache is closed or dropped.
     ///
-    /// host: a name or an address of this machine; anything but a loopback
-    /// address is refused without allow_remote. port: 0 to 65535; 0 takes
-    /// one that is free, see `Server.port`; a range takes its first that is
-    /// free, so that each of several processes has one:
-    /// `serve(port=range(9100, 9120))`. A forked child may serve its own.
-    /// allow_remote: other machines may read everything, keys included, and
-    /// any Host header is answered to; False answers only to the machine's
-    /// own names.
+    /// host: a name or an address of this machine. Only a loopback address
+    /// is accepted without allow_remote.
+    ///
+    /// port: 0 to 65535; 0 picks a free one, see `Server.port`. A range
+    /// picks its first free port, so that each of several processes gets
+    /// one: `serve(port=range(9100, 9120))`. A forked child may start its
+    /// own server.
+    ///
+    /// allow_remote: lets other machines read everything, including keys,
+    /// and accepts any Host header. With False, only this machine's own
+    /// names are accepted.
     ///
     /// Returns the server. Raises ValueError for a host that other machines
-    /// can reach, OSError when the port is taken or the host is none,
-    /// ClosedError, TypeError: nothing was started.
+    /// can reach, OSError if the port is in use or the host is unknown,
+    /// ClosedError or TypeError; nothing was started.
     ///
     /// >>> with cache.serve() as server:
     /// ...     server.url
@@ -129,10 +133,10 @@ impl Cache {
         ServerHandle::start(py, (&self.engine()?.observed(), &self.codec), host, port, allow_remote)
     }
 
-    /// Predicts the hit rate at 0.25, 0.5, 1, 2 and 4 times the present
+    /// Predicts the hit rate at 0.25, 0.5, 1, 2 and 4 times the current
     /// capacity, from a bounded sample of the reads and writes since the
-    /// cache was made. Print it to see a table. To count keys costs what
-    /// `len` does. The GIL is released.
+    /// cache was created. Print it to see a table. Counting keys costs as
+    /// much as `len`. The GIL is released.
     ///
     /// >>> [size.times for size in cache.advise().sizes]
     /// [0.25, 0.5, 1.0, 2.0, 4.0]
@@ -140,29 +144,29 @@ impl Cache {
         Advice::new(py, self.interruptible(py, |cluster, go_on| cluster.advise_while(go_on))?)
     }
 
-    /// Has `callback(event)` called when something happens: a node failed,
+    /// Registers `callback(event)` for these events: a node failed,
     /// recovered, joined or left, a sync finished, entries were evicted
-    /// (told in batches, four times a second at most), a value was too
-    /// large; on servers, within about a second: one is down or up, cold
-    /// (it lost its memory) or filled, behind (it missed writes) or caught
-    /// up, the ring changed. See `Event`.
+    /// (batched, at most four times a second), or a value was too large. On
+    /// servers, within about a second: a server is down or up, cold (it
+    /// lost its data) or filled, behind (it missed writes) or caught up, or
+    /// the ring changed. See `Event`.
     ///
-    /// It is called from a thread of its own, one event after the other,
-    /// without any lock: it may call the cache. Events that wait for slow
-    /// callbacks are kept up to 1,024 in number; later ones are dropped,
-    /// and the next that is kept says how many. What a callback raises is
-    /// logged with its traceback, and changes nothing.
+    /// Callbacks run on a dedicated thread, one event at a time and without
+    /// any lock, so they may call the cache. Up to 1,024 events queue for
+    /// slow callbacks. Later ones are dropped, and the next queued event
+    /// says how many. An exception from a callback is logged with its
+    /// traceback and has no other effect.
     ///
     /// details by kind: node_failed `memory_lost`; node_recovered and
     /// node_joined `items` (pulled); sync_finished `items`, `converged`;
     /// evicted `entries`, `bytes`; value_too_large `key`, `bytes`,
-    /// `bytes_max`; all of servers `address`, and server_down `trouble`:
-    /// why, and what to do; ring_changed `servers`, `moving`: whether keys
-    /// are still being handed over.
+    /// `bytes_max`; every server event `address`, and server_down `trouble`
+    /// (the cause and what to do); ring_changed `servers`, `moving`
+    /// (whether a rebalance is in progress).
     ///
-    /// Returns the callback, so that it can be used as a decorator. Raises
-    /// TypeError for what cannot be called, ClosedError, or OSError when
-    /// there can be no more threads; then nothing is called.
+    /// Returns the callback, so it works as a decorator. Raises TypeError
+    /// if it is not callable, ClosedError, or OSError if no thread can be
+    /// started; the callback is then not registered.
     ///
     /// >>> heard = []
     /// >>> cache.on_event(heard.append) is not None
@@ -177,17 +181,16 @@ impl Cache {
         Ok(callback.unbind())
     }
 
-    /// Has a callback of `on_event` not called any more. Returns False if
-    /// it was none.
+    /// Unregisters a callback of `on_event`. Returns False if it was not
+    /// registered.
     fn off_event(&self, callback: &Bound<'_, PyAny>) -> PyResult<bool> {
         self.background()?.listeners.remove(callback)
     }
 
-    /// What became of values on their way to the nodes and back, since the
-    /// cache was made: how many became smaller, how far it is with a
-    /// dictionary, how many could not be unpacked or were not signed as
-    /// they should be. It may be asked at any time, also once the cache is
-    /// closed.
+    /// Returns the compression and signing counters since the cache was
+    /// created: how many values were compressed, the state of dictionary
+    /// training, and how many values failed to decompress or to verify. It
+    /// also works after the cache is closed.
     ///
     /// >>> cache.value_stats().corrupt
     /// 0
@@ -196,7 +199,7 @@ impl Cache {
         Ok(self.codec.stats().into())
     }
 
-    /// Counts what became of a value that was missed: the name of a counter.
+    /// Increments the `get_or_compute` counter with this name.
     fn _count(&self, key: &Bound<'_, PyAny>, name: &str) -> PyResult<()> {
         let (store, key) = (self.engine()?.store(), convert::key(key)?);
         store.counters().count(store.first_owner(key), |of| match name {

@@ -21,7 +21,7 @@ use crate::telemetry::counters::Call;
 use crate::values::lent::BorrowedValue;
 
 impl Cache {
-    /// Reads a key of nodes in this process, as `get` does: with the GIL held, unless one is busy.
+    /// `get` on in-process nodes. The GIL stays held unless a node is busy.
     #[inline(always)]
     fn read<'py>(
         &self,
@@ -31,15 +31,15 @@ impl Cache {
         default: Option<&Bound<'py, PyAny>>,
         quorum: Option<Quorum>,
     ) -> PyResult<Bound<'py, PyTuple>> {
-        let mut taken = FetchedValue::Nothing;
-        let take = &mut |read, lent: BorrowedValue<'_>| taken = self.format.take(py, &self.codec, read, lent);
+        let mut fetched = FetchedValue::Nothing;
+        let take = &mut |read, lent: BorrowedValue<'_>| fetched = self.format.take(py, &self.codec, read, lent);
         match cluster.read(key, true, quorum, Wait::Never, take) {
-            Answer::Hit(timestamp) if taken.tagged().is_some() => {
-                self.answer(py, cluster, key, (Some(timestamp), taken), default)
+            Answer::Hit(timestamp) if fetched.tagged().is_some() => {
+                self.answer(py, cluster, key, (Some(timestamp), fetched), default)
             }
             Answer::Hit(timestamp) => {
                 let unpacker = Unpacker { codec: &self.codec, library: cluster };
-                hit(py, self.format.decode(py, unpacker, taken, key)?, timestamp)
+                hit(py, self.format.decode(py, unpacker, fetched, key)?, timestamp)
             }
             Answer::Miss if default.is_none() => Ok(self.miss.bind(py).clone()),
             Answer::Busy => self.read_waiting(py, cluster, key, default, quorum),
@@ -47,8 +47,8 @@ impl Cache {
         }
     }
 
-    /// What is known in this process, with the GIL held: all of nodes, and what is near of servers. Nothing if these are to be
-    /// asked.
+    /// `get` without I/O and with the GIL held: from in-process nodes, or from the near cache. Returns `None` if the
+    /// servers must be asked.
     #[inline(always)]
     pub(in crate::py) fn read_here<'py>(
         &self,
@@ -62,19 +62,19 @@ impl Cache {
             Engine::Nodes(cluster) => self.read(py, cluster, key, default, quorum).map(Some),
             Engine::Servers(_) if quorum.is_some() => Ok(None),
             Engine::Servers(servers) => {
-                let mut taken = FetchedValue::Nothing;
-                let take = &mut |read, lent: BorrowedValue<'_>| taken = self.format.take(py, &self.codec, read, lent);
+                let mut fetched = FetchedValue::Nothing;
+                let take = &mut |read, lent: BorrowedValue<'_>| fetched = self.format.take(py, &self.codec, read, lent);
                 let Some(Ok(found)) = servers.read_near(key, true, false, take) else { return Ok(None) };
-                if taken.tagged().is_some() {
-                    // Servers may have to say whether its tags were cleared.
+                if fetched.tagged().is_some() {
+                    // Checking the tags may need the servers.
                     return Ok(None);
                 }
-                self.answer(py, &**servers, key, (found, taken), default).map(Some)
+                self.answer(py, &**servers, key, (found, fetched), default).map(Some)
             }
         }
     }
 
-    /// The same of any engine, without the GIL.
+    /// `get` on any engine, with the GIL released.
     #[inline(never)]
     fn read_waiting<'py>(
         &self,
@@ -84,26 +84,25 @@ impl Cache {
         default: Option<&Bound<'py, PyAny>>,
         quorum: Option<Quorum>,
     ) -> PyResult<Bound<'py, PyTuple>> {
-        let mut taken = FetchedValue::Nothing;
-        let read = || store.read(key, true, quorum, &mut |read, lent| taken = FetchedValue::keep(read, lent));
+        let mut fetched = FetchedValue::Nothing;
+        let read = || store.read(key, true, quorum, &mut |read, lent| fetched = FetchedValue::keep(read, lent));
         let found = py.detach(read).map_err(raise)?;
-        self.answer(py, store, key, (found, taken), default)
+        self.answer(py, store, key, (found, fetched), default)
     }
 }
 
 #[pymethods]
 impl Cache {
-    /// Returns `(value, timestamp)` of the newest write known of a key, or
-    /// `(default, -1)` for a miss. A use: the entry becomes its node's most
-    /// recently used.
+    /// Returns `(value, timestamp)` of the key's newest known write, or
+    /// `(default, -1)` for a miss. The entry becomes the most recently used
+    /// on its node.
     ///
-    /// read_quorum: so many owners are asked, and the newest answer counts;
-    /// None for the cache's own.
+    /// read_quorum: how many owners to ask; the newest answer wins. None
+    /// uses the cache's setting.
     ///
-    /// Raises SerializationError when the value cannot be unpickled,
-    /// QuorumError when fewer owners answered than asked for, TypeError,
-    /// ValueError or KeyTooLargeError for a bad key. The cache stays as it
-    /// was.
+    /// Raises SerializationError if the value cannot be unpickled,
+    /// QuorumError if too few owners responded, and TypeError, ValueError
+    /// or KeyTooLargeError for an invalid key. The cache is unchanged.
     ///
     /// >>> cache.get("user:1")
     /// ({'name': 'Ada'}, 1)
@@ -126,8 +125,8 @@ impl Cache {
         if engine.counters().is_timed(Call::Get) { engine.counters().timed(Call::Get, read) } else { read() }
     }
 
-    /// What `get` returns if it is known in this process, and None if
-    /// servers are to be asked.
+    /// Returns the result of `get` if this process has it, or None if the
+    /// servers must be asked.
     fn _get_here<'py>(
         &self,
         py: Python<'py>,
@@ -146,7 +145,7 @@ impl Cache {
         }
     }
 
-    /// True if `get` would find the key. It does not count as a use.
+    /// True if `get` would find the key. Does not affect LRU order.
     fn __contains__(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<bool> {
         let (engine, key) = (self.engine()?, convert::key(key)?);
         let mut tagged = None;
@@ -169,11 +168,11 @@ impl Cache {
         })
     }
 
-    /// How many seconds the value of a key goes on living: a float, None if
-    /// it does for ever, or -1.0 for a miss, which what has expired is. It
-    /// does not count as a use.
+    /// Returns the key's remaining TTL in seconds as a float, None if it
+    /// never expires, or -1.0 for a miss, including an expired key. Does
+    /// not affect LRU order.
     ///
-    /// Raises as `get` does. The cache stays as it was.
+    /// Raises as `get` does. The cache is unchanged.
     ///
     /// >>> cache.put("session:2", "Ada", timestamp=1, ttl=60)
     /// True

@@ -10,26 +10,27 @@ use crate::py::snapshot::{RestoreReport, SaveReport};
 
 #[pymethods]
 impl Cache {
-    /// Writes what the live nodes know to a file, from which `restore` or
-    /// `Cache.load` make a warm cache: every key at its newest version,
-    /// removed keys too, in the order of their use. The file is there as a
-    /// whole or not at all, also when the process is killed; other threads
-    /// go on.
+    /// Writes a snapshot of the live nodes, from which `restore` or
+    /// `Cache.load` can warm a cache. It holds the newest version of every
+    /// key, including tombstones, in LRU order. The file is replaced
+    /// atomically, even if the process is killed. Other threads keep
+    /// running.
     ///
-    /// On servers it is what all that answer know, in no order.
+    /// On servers, it holds the entries of all servers that respond,
+    /// unordered.
     ///
-    /// path: a str, bytes or os.PathLike; a file there is replaced, and
+    /// path: a str, bytes or os.PathLike. An existing file is replaced and
     /// keeps its permissions and, where the system allows it, its owner and
-    /// group. Only its owner may read a new one. It holds pickles: load
-    /// only files that you trust.
+    /// group. A new file is readable only by its owner. It contains
+    /// pickles: load only files that you trust.
     ///
     /// Returns a SaveReport. Raises OSError (FileNotFoundError,
-    /// PermissionError, ..), ClosedError, TypeError or ValueError for a bad
-    /// path, CacheError when servers that do not answer may have what no
-    /// other has: no file was written, and one that was there is as it was.
-    /// If the disk fails after the file was put in its place, the OSError
-    /// says so in a note. A folder that cannot be synced at all is no error;
-    /// a warning is logged.
+    /// PermissionError, ..), ClosedError, TypeError or ValueError for an
+    /// invalid path, or CacheError if unreachable servers may hold the only
+    /// replica of a key. No file was then written, and an existing one is
+    /// unchanged. If the disk fails after the file is in place, a note on
+    /// the OSError says so. A directory that does not support fsync only
+    /// causes a logged warning.
     ///
     /// >>> import os, tempfile
     /// >>> path = os.path.join(tempfile.mkdtemp(), "cache.snapshot")
@@ -42,45 +43,43 @@ impl Cache {
         snapshot::save(py, self.engine()?, path)
     }
 
-    /// Writes everything in a snapshot into this cache, each entry and
-    /// remove with the timestamp it had: what is newer here stays. Like any
-    /// other write it evicts what was used least recently when a node is
-    /// full; what is restored counts as used more recently than what was
-    /// here.
+    /// Writes every entry and tombstone of a snapshot to this cache with
+    /// its original timestamp, so newer entries stay. Like any write, it
+    /// evicts the least recently used entries from a full node. Restored
+    /// entries count as more recently used than existing ones.
     ///
-    /// path: a str, bytes or os.PathLike, of a file that `save` wrote and
-    /// that you trust: it holds pickles.
+    /// path: a str, bytes or os.PathLike naming a file that `save` wrote.
+    /// It contains pickles, so you must trust it.
     ///
-    /// Returns a RestoreReport. A TimestampWarning tells of what is ahead
-    /// of this machine's clock; if it is an error, all is restored. Raises
-    /// SnapshotError for a file that is none, is damaged, cut short or of
-    /// another format, OSError, ClosedError, TypeError or ValueError:
-    /// nothing was written. The whole file is verified before the first
-    /// entry is written; what ends it after that (Ctrl-C, close) says in
-    /// its message or in a note how much was.
+    /// Returns a RestoreReport. A TimestampWarning reports entries that are
+    /// ahead of this machine's clock; even if it is an error, everything is
+    /// restored. Raises SnapshotError if the file is not a snapshot, is
+    /// damaged or truncated, or has another format, and OSError,
+    /// ClosedError, TypeError or ValueError; nothing was written. The whole
+    /// file is verified before the first write. An error after that
+    /// (Ctrl-C, close) says in its message or a note how much was restored.
     fn restore(&self, py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<RestoreReport> {
-        let (report, told) = snapshot::restore(py, self.engine()?, &self.codec, path)?;
+        let (report, warned) = snapshot::restore(py, self.engine()?, &self.codec, path)?;
         if let Some(background) = &self.background {
             *background.restored.lock() = Some(report.clone());
         }
-        told.map(|()| report)
+        warned.map(|()| report)
     }
 
-    /// What the last restore into this cache did, or None: also that of
-    /// `Cache.load`.
+    /// The report of the last restore into this cache, including that of
+    /// `Cache.load`, or None.
     #[getter]
     fn restored(&self) -> Option<RestoreReport> {
         self.engine().ok()?;
         self.background.as_ref().and_then(|background| background.restored.lock().clone())
     }
 
-    /// A cache as it was saved: made with the arguments of the saved one,
-    /// and restored.
+    /// Creates a cache with the arguments saved in a snapshot, and restores
+    /// the snapshot into it.
     ///
-    /// path: as for `restore`. overrides: arguments of Cache, by keyword,
-    /// that take the place of the saved ones. With fewer nodes than the
-    /// saved replicas, or fewer replicas than a saved quorum, these become
-    /// as many as there are.
+    /// path: as for `restore`. overrides: keyword arguments of Cache that
+    /// replace the saved ones. The saved replicas are capped at the number
+    /// of nodes, and a saved quorum at the number of replicas.
     ///
     /// Returns the cache; its `restored` says what was applied. Raises as
     /// Cache and `restore` do.

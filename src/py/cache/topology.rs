@@ -11,12 +11,12 @@ use crate::py::engine::Engine;
 use crate::py::errors::{noted, raise};
 use crate::py::handle::Cache;
 use crate::py::node::NodeHandle;
-use crate::py::runtime::interrupts::{heard, interruptible};
+use crate::py::runtime::interrupts::{interruptible, with_signals};
 use crate::py::runtime::unwinding::Run;
 use crate::py::views::reports::{NodeStatus, ServerStatus, SyncReport};
 
 impl Cache {
-    /// Runs what takes long with the GIL released.
+    /// Runs a long operation on the cluster with the GIL released.
     fn detached<T: Send>(&self, py: Python<'_>, run: impl FnOnce(&Cluster<Embedded>) -> T + Send) -> PyResult<T> {
         let cluster = self.cluster()?;
         Ok(py.detach(|| run(cluster)))
@@ -25,9 +25,10 @@ impl Cache {
 
 #[pymethods]
 impl Cache {
-    /// Takes a node down: it crashes and its memory is lost or, with
-    /// lose_memory=False, is cut off and keeps it. The next live nodes on
-    /// the ring stand in. Raises ValueError if there is no such node.
+    /// Takes a node down. It crashes and loses its data or, with
+    /// lose_memory=False, becomes unreachable and keeps it. The next live
+    /// nodes on the ring stand in. Raises ValueError if there is no such
+    /// node.
     #[pyo3(signature = (node, lose_memory=Given(None)))]
     #[pyo3(text_signature = "($self, node, lose_memory=True)")]
     fn fail_node(&self, py: Python<'_>, node: &Bound<'_, PyAny>, lose_memory: Given<'_>) -> PyResult<()> {
@@ -36,25 +37,28 @@ impl Cache {
         self.detached(py, |cluster| cluster.fail_node(node, lose_memory))?.map_err(raise)
     }
 
-    /// Brings a node back. When it returns, the node has pulled what it
+    /// Brings a node back. On return, it has pulled the writes that it
     /// missed from every node it can reach. Raises ValueError if there is
     /// no such node.
     fn recover_node(&self, py: Python<'_>, node: &Bound<'_, PyAny>) -> PyResult<()> {
         let cluster = self.cluster()?;
         let node = convert::node(cluster, node)?;
-        let (done, raised) = heard(py, |go_on| cluster.recover_node_while(node, go_on));
+        let (done, raised) = with_signals(py, |go_on| cluster.recover_node_while(node, go_on));
         done.map_err(raise)?;
         let note = || format!("node {node} is back, and pulls the rest with the next rounds of gossip");
         raised.map_or(Ok(()), |raised| Err(noted(py, raised, note())))
     }
 
-    /// Adds a node and returns its number, the lowest that is free.
-    /// capacity: its bytes, as node_capacity; None for the cache's own.
-    /// When it returns, the node has pulled its share. Raises ValueError
-    /// above 100 nodes. Ctrl-C ends the wait: the node is there, and gossip
-    /// has it pull the rest; a note says so.
+    /// Adds a node and returns its id, the lowest free one. On return, the
+    /// node has pulled its share of the keys.
     ///
-    /// On servers it takes a URL, and is `add_server`.
+    /// capacity: its size, as for node_capacity; None uses the cache's
+    /// setting.
+    ///
+    /// Raises ValueError above 100 nodes. Ctrl-C stops the wait: the node
+    /// stays and gets the rest through gossip, and a note says so.
+    ///
+    /// On servers it takes a URL and calls `add_server`.
     #[pyo3(signature = (capacity=None))]
     fn add_node(&self, py: Python<'_>, capacity: Option<&Bound<'_, PyAny>>) -> PyResult<NodeId> {
         if let (Engine::Servers(_), Some(url)) = (self.engine()?, capacity) {
@@ -63,22 +67,22 @@ impl Cache {
         }
         let capacity = capacity.map(|capacity| convert::size("capacity", capacity)).transpose()?;
         let cluster = self.cluster()?;
-        let (done, raised) = heard(py, |go_on| cluster.add_node_while(capacity, go_on));
+        let (done, raised) = with_signals(py, |go_on| cluster.add_node_while(capacity, go_on));
         let node = done.map_err(raise)?;
         let note = || format!("node {node} was added, and pulls the rest with the next rounds of gossip");
         raised.map_or(Ok(node), |raised| Err(noted(py, raised, note())))
     }
 
-    /// Takes a node out for good. A live one hands over first what the
-    /// others lack. Raises ValueError if there is no such node or it is the
-    /// last. On servers it is `remove_server`.
+    /// Removes a node permanently. A live node first transfers the entries
+    /// that the others lack. Raises ValueError if there is no such node or
+    /// it is the last. On servers it calls `remove_server`.
     fn remove_node(&self, py: Python<'_>, node: &Bound<'_, PyAny>) -> PyResult<()> {
         if let Engine::Servers(_) = self.engine()? {
             return self.remove_server(py, node);
         }
         let cluster = self.cluster()?;
         let node = convert::node(cluster, node)?;
-        let (done, raised) = heard(py, |go_on| cluster.remove_node_while(node, go_on));
+        let (done, raised) = with_signals(py, |go_on| cluster.remove_node_while(node, go_on));
         let note = match done.map_err(raise)? {
             true => format!("node {node} was removed"),
             false => {
@@ -88,9 +92,9 @@ impl Cache {
         raised.map_or(Ok(()), |raised| Err(noted(py, raised, note)))
     }
 
-    /// Cuts the nodes of one side from those of the other, as a broken
-    /// network would; callers reach both. Raises ValueError for a node that
-    /// is not there or on both sides.
+    /// Simulates a network partition between two groups of nodes. Callers
+    /// still reach both. Raises ValueError for a node that does not exist
+    /// or is in both groups.
     fn cut(&self, py: Python<'_>, side_a: &Bound<'_, PyAny>, side_b: &Bound<'_, PyAny>) -> PyResult<()> {
         let side = |argument, nodes: &Bound<'_, PyAny>| {
             convert::check_iterable(argument, "an iterable of int", nodes)?;
@@ -100,26 +104,28 @@ impl Cache {
         self.detached(py, |cluster| cluster.cut(&a, &b))?.map_err(raise)
     }
 
-    /// Undoes every cut. What the sides missed of each other travels with
-    /// the next rounds of gossip.
+    /// Ends every network partition. The next gossip rounds deliver the
+    /// writes that each side missed.
     fn heal(&self, py: Python<'_>) -> PyResult<()> {
         self.detached(py, Cluster::heal)?.map_err(raise)
     }
 
-    /// Has this cache reach none of its servers, or all again. Whether it
-    /// was cut off before; None if it has no servers.
+    /// Disconnects this cache from all its servers, or reconnects it.
+    /// Returns whether it was disconnected before, or None if it has no
+    /// servers.
     fn _cut_off(&self, py: Python<'_>, is_cut_off: bool) -> PyResult<Option<bool>> {
         let Engine::Servers(servers) = self.engine()? else { return Ok(None) };
         Ok(Some(py.detach(|| servers.cut_off(is_cut_off))))
     }
 
-    /// The live nodes that own a key, in the order in which they are asked.
+    /// Returns the live nodes that own a key, in read order.
     fn owners(&self, key: &Bound<'_, PyAny>) -> PyResult<Vec<usize>> {
         let owners = self.cluster()?.owners(convert::key(key)?).map_err(raise)?;
         Ok(owners.into_iter().map(usize::from).collect())
     }
 
-    /// Each node as it is now. On servers it is `servers`.
+    /// Returns the current status of each node. On servers it calls
+    /// `servers`.
     fn nodes<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         if let Engine::Servers(_) = self.engine()? {
             return PyList::new(py, self.servers()?);
@@ -128,44 +134,45 @@ impl Cache {
         PyList::new(py, nodes.into_iter().map(|(member, stats)| NodeStatus::new(member, stats)))
     }
 
-    /// Each server of a cache on servers, as this process knows it.
+    /// Returns the status of each server, as this process sees it.
     ///
-    /// Raises CacheError for a cache of nodes in this process, ClosedError.
+    /// Raises CacheError for an in-process cache, and ClosedError.
     fn servers(&self) -> PyResult<Vec<ServerStatus>> {
         Ok(self.on_servers()?.status().into_iter().map(ServerStatus::from).collect())
     }
 
-    /// Has a server join. Its share of the keys is handed to it in the
-    /// background, or by `sync`; until then reads ask those who have them.
-    /// Returns its number.
+    /// Adds a server and returns its id. Its share of the keys moves to it
+    /// in the background, or with `sync`. Until then, reads use the
+    /// previous owners.
     ///
-    /// url: as for `connect`. All processes hear of it within two seconds;
-    /// they log in there as at the first server that they were given.
+    /// url: as for `connect`. All clients learn of the server within two
+    /// seconds. They log in with the credentials of the first server that
+    /// they were given.
     ///
-    /// Raises ValueError for a bad URL or above 100 servers, NoLiveNodeError
-    /// when it cannot be reached or is of no use, QuorumError when too few
-    /// servers could be told (it may happen yet), CacheError for a cache of
-    /// nodes in this process, ClosedError.
+    /// Raises ValueError for an invalid URL or above 100 servers,
+    /// NoLiveNodeError if the server is unreachable or unusable,
+    /// QuorumError if too few servers stored the change (it may still take
+    /// effect), CacheError for an in-process cache, and ClosedError.
     fn add_server(&self, py: Python<'_>, url: &str) -> PyResult<NodeId> {
         let servers = self.on_servers()?;
         py.detach(|| servers.add(url)).map_err(raise)
     }
 
-    /// Has a server leave, also one that is gone. What it has is handed over
-    /// in the background, or by `sync`.
+    /// Removes a server, even one that is down. Its keys are rebalanced in
+    /// the background, or with `sync`.
     ///
-    /// server: its number in `servers()`.
+    /// server: its id in `servers()`.
     ///
-    /// Raises ValueError if there is no such server or it is the last, else
-    /// as `add_server`.
+    /// Raises ValueError if there is no such server or it is the last, and
+    /// otherwise as `add_server` does.
     fn remove_server(&self, py: Python<'_>, server: &Bound<'_, PyAny>) -> PyResult<()> {
         let server = convert::whole("server", server, 0..=255, "the number of a server")? as NodeId;
         let servers = self.on_servers()?;
         py.detach(|| servers.remove(server)).map_err(raise)
     }
 
-    /// One node, to talk to as if connected to it. Raises ValueError if
-    /// there is no such node.
+    /// Returns a handle that acts like a client connected to one node.
+    /// Raises ValueError if there is no such node.
     fn node(slf: Bound<'_, Self>, node: &Bound<'_, PyAny>) -> PyResult<NodeHandle> {
         let cluster = slf.get().cluster()?;
         cluster.check_open().map_err(raise)?;
@@ -173,7 +180,7 @@ impl Cache {
         Ok(NodeHandle { cache: slf.unbind(), id })
     }
 
-    /// One round of gossip now: every live node compares notes with one
+    /// Runs one gossip round now: every live node reconciles with one
     /// other.
     fn gossip(&self, py: Python<'_>) -> PyResult<SyncReport> {
         self.detached(py, |cluster| cluster.check_open().map(|()| cluster.gossip()))?
@@ -181,21 +188,22 @@ impl Cache {
             .map_err(raise)
     }
 
-    /// Rounds of gossip until all live owners have seen the same. Returns
-    /// what it took. Ctrl-C ends it between two messages; what was pulled
-    /// until then stays.
+    /// Runs gossip rounds until all live owners have seen the same writes,
+    /// and returns a report. Ctrl-C stops it between two messages, and the
+    /// progress so far is kept.
     fn sync(&self, py: Python<'_>) -> PyResult<SyncReport> {
         let store = self.engine()?.store();
         interruptible(py, |go_on| store.sync(go_on))?.map(SyncReport::from).map_err(raise)
     }
 
-    /// Copies of each entry.
+    /// The number of replicas of each entry.
     #[getter]
     fn replicas(&self) -> PyResult<u8> {
         Ok(self.engine()?.store().replicas())
     }
 
-    /// Slices of the hash space: the unit of placement.
+    /// The number of slices of the hash space. A partition is the unit of
+    /// placement.
     #[getter]
     fn partitions(&self) -> PyResult<u16> {
         Ok(self.cluster()?.view().partitions())

@@ -14,27 +14,31 @@ use crate::telemetry::counters::Call;
 
 #[pymethods]
 impl Cache {
-    /// Writes a value under a key, unless something newer is known.
+    /// Writes a value, unless a newer write of the key is known.
     ///
     /// key: a str, at most 64 KiB in UTF-8. value: any picklable object.
-    /// timestamp: 0 to 2**63-1, higher is newer, in any unit; None takes
-    /// the cache's own clock, microseconds since 1970. ttl: seconds that
-    /// the value lives, above 0 and at most 3153600000 (100 years), rounded
-    /// up to milliseconds, or a timedelta, or math.inf for ever; None for
-    /// the cache's default_ttl. From its end on it is a miss on every node.
-    /// write_quorum: see the class; None for its own.
     ///
-    /// Returns True if this is now the newest write known (also if the very
-    /// same was in place), False if a newer one is known, and then nothing
-    /// changed. At equal timestamps a remove wins, then the put that ends
-    /// later, so that what has expired refuses none; between two that end
-    /// together the same one wins everywhere. The very same value put again
-    /// has its new ttl, or none.
+    /// timestamp: 0 to 2**63-1 in any unit; higher is newer. None uses the
+    /// cache's clock, in microseconds since 1970.
+    ///
+    /// ttl: seconds above 0 and at most 3153600000 (100 years), rounded up
+    /// to milliseconds, or a timedelta, or math.inf for no expiry. None
+    /// uses the cache's default_ttl. An expired value is a miss on every
+    /// node.
+    ///
+    /// write_quorum: see the class; None uses the cache's setting.
+    ///
+    /// Returns True if this is now the newest known write, even if the
+    /// identical write was already there. Returns False, and changes
+    /// nothing, if a newer one is known. At equal timestamps a remove wins,
+    /// then the put that expires later, so an expired value rejects no put.
+    /// Remaining ties have the same winner everywhere. Putting the
+    /// identical value again gives it the new ttl, or none.
     ///
     /// Raises SerializationError, ValueTooLargeError, KeyTooLargeError,
     /// NoLiveNodeError, MemoryError, ValueError, TypeError or
-    /// OverflowError, and nothing was written; QuorumError when fewer
-    /// owners have the write than asked for.
+    /// OverflowError, and nothing was written. Raises QuorumError if too
+    /// few owners have the write.
     ///
     /// >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
     /// True
@@ -57,18 +61,18 @@ impl Cache {
         put(py, cache, by, (key, value), timestamp, ttl)
     }
 
-    /// Has the value of a key live for another time, from now on; its value
-    /// and its timestamp stay as they are.
+    /// Gives a key a new TTL that starts now. Its value and timestamp do
+    /// not change.
     ///
-    /// ttl: seconds, as in `put`; math.inf for ever; None for the cache's
-    /// default_ttl, or for ever if it has none.
+    /// ttl: seconds, as in `put`, or math.inf for no expiry. None uses the
+    /// cache's default_ttl, or no expiry if it has none.
     ///
-    /// Returns True if the key was found and has this ttl now, shorter or
-    /// longer than before, and False for a miss: what has expired does not
-    /// come back. It counts as a use.
+    /// Returns True if the key was found and now has this ttl, whether
+    /// shorter or longer. Returns False for a miss: an expired value does
+    /// not come back. Updates LRU order.
     ///
-    /// Raises as `get` and `put` do, ValueError or TypeError for a bad ttl,
-    /// and then nothing changed.
+    /// Raises as `get` and `put` do, and ValueError or TypeError for an
+    /// invalid ttl; nothing was changed.
     ///
     /// >>> cache.put("session:1", "Ada", timestamp=1, ttl=60)
     /// True
@@ -83,16 +87,16 @@ impl Cache {
         py.detach(|| store.touch(key, ttl)).map_err(raise)
     }
 
-    /// Removes a key if its timestamp is not newer than this one, and
-    /// remembers it: an older put that arrives late stays refused for as
-    /// long as memory allows.
+    /// Removes a key unless its timestamp is newer than this one. It leaves
+    /// a tombstone, which rejects older puts that arrive late for as long
+    /// as memory allows.
     ///
-    /// timestamp: as in `put`. None removes what is there, whatever its
-    /// timestamp is: the remove has the clock's, or that of the entry if it
-    /// is of another unit (a version number, say), so that the next version
-    /// is not shut out.
+    /// timestamp: as in `put`. None removes the current value, whatever its
+    /// timestamp. The tombstone then has the clock's timestamp, or the
+    /// entry's if that is in another unit (a version number, say), so that
+    /// the next version is not rejected.
     ///
-    /// Returns True if it removed a value, False if there was none or a
+    /// Returns True if it removed a value, and False if there was none or a
     /// newer write is known.
     ///
     /// Raises as `put` does.
@@ -115,18 +119,20 @@ impl Cache {
         remove(py, cache, by, key, timestamp)
     }
 
-    /// Writes a value if the key is still as it was read: compare-and-swap.
+    /// Compare-and-swap: writes a value if the key is unchanged since it
+    /// was read.
     ///
-    /// expected: the timestamp that `get` returned with the value, or -1 for
-    /// a miss: then it writes where there is none. value, ttl, write_quorum:
-    /// as in `put`. The write has the clock's timestamp, or expected + 1 if
-    /// that is a number of the user's own.
+    /// expected: the timestamp that `get` returned, or -1 after a miss to
+    /// write only if there is no value. value, ttl, write_quorum: as in
+    /// `put`. The write gets the clock's timestamp, or expected + 1 if that
+    /// is a user's version number.
     ///
-    /// Returns True if it wrote, False if something newer is there, and
-    /// nothing changed. The first owner of the key decides, in one step:
-    /// of many who expect the same one is told True, unless owners are cut
-    /// off from each other. Two puts that were given one timestamp are not
-    /// told apart. It is False, too, if a `clear()` took what was read.
+    /// Returns True if it wrote. Returns False, and changes nothing, if a
+    /// newer write exists or a `clear()` removed the value that was read.
+    /// The key's first owner decides atomically: of several callers that
+    /// expect the same timestamp, one gets True, unless a network partition
+    /// separates the owners. Two puts with the same timestamp cannot be
+    /// told apart.
     ///
     /// Raises as `put` does.
     ///
@@ -149,13 +155,14 @@ impl Cache {
         compared::compare_and_put(py, self.handle()?, quorum, (key, value), expected, ttl)
     }
 
-    /// Removes a key if it is still as it was read.
+    /// Removes a key if it is unchanged since it was read.
     ///
-    /// expected: the timestamp that `get` returned with the value. After a
-    /// miss, -1: if there is still no value, the remove is remembered.
+    /// expected: the timestamp that `get` returned. With -1, after a miss,
+    /// it leaves a tombstone if there is still no value.
     ///
-    /// Returns True if it removed the value: of many who expect the same one
-    /// is told so, as by `compare_and_put`. Raises as `put` does.
+    /// Returns True if it removed the value. Of several callers that expect
+    /// the same timestamp, one gets True, as with `compare_and_put`. Raises
+    /// as `put` does.
     #[pyo3(signature = (key, expected, *, write_quorum=None))]
     fn compare_and_remove(
         &self,
@@ -168,9 +175,9 @@ impl Cache {
         compared::compare_and_remove(py, self.handle()?, quorum, key, expected)
     }
 
-    /// Whether this holder may compute the value of a key that other
-    /// processes miss too, for so many milliseconds; 0 gives it back. And
-    /// what `ttl` says of the key.
+    /// Takes the lease to compute a key's value for `ms` milliseconds; 0
+    /// releases it. Returns whether `holder` has the lease, and the key's
+    /// `ttl`.
     fn _lease_fill(
         &self,
         py: Python<'_>,
@@ -186,8 +193,8 @@ impl Cache {
         py.detach(lease).map(|(may, left)| (may, seconds_left(left))).map_err(raise)
     }
 
-    /// Writes a value with tags: their names, and the timestamps of their
-    /// entries, which a clear of them replaces.
+    /// Writes a value with tags. Each tag is a name and the timestamp of
+    /// its marker entry, which invalidating the tag replaces.
     fn _put_tagged(
         &self,
         py: Python<'_>,
@@ -200,10 +207,10 @@ impl Cache {
         put_tagged(py, self.handle()?, (key, value), timestamp, ttl, &tags)
     }
 
-    /// The timestamp that a write without one would get now: microseconds
-    /// since 1970 by a clock that never goes back in this process, never
-    /// twice the same. Taken before a value is computed, and given to
-    /// `put`, it has whatever was written or removed meanwhile win.
+    /// Returns the timestamp that a write without one would get now:
+    /// microseconds since 1970, strictly increasing within this process.
+    /// Take it before computing a value and pass it to `put`, so that any
+    /// write or remove in between wins.
     ///
     /// >>> as_of = cache.now()
     /// >>> cache.remove("report")

@@ -16,17 +16,17 @@ const PLACES: usize = 1024;
 const TEXT_BYTES_MAX: usize = 31;
 
 /// Held while a value is read, which may run a finalizer that reads another: that one goes without.
-static TABLE: Mutex<KeyStrings> = Mutex::new(KeyStrings([const { Place::EMPTY }; PLACES]));
+static TABLE: Mutex<KeyStrings> = Mutex::new(KeyStrings([const { KeySlot::EMPTY }; PLACES]));
 
-pub(crate) struct KeyStrings([Place; PLACES]);
+pub(crate) struct KeyStrings([KeySlot; PLACES]);
 
-struct Place {
+struct KeySlot {
     text: [u8; TEXT_BYTES_MAX],
     len: u8,
     object: Option<Py<PyAny>>,
 }
 
-impl Place {
+impl KeySlot {
     const EMPTY: Self = Self { text: [0; TEXT_BYTES_MAX], len: 0, object: None };
 }
 

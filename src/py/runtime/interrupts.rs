@@ -1,24 +1,22 @@
-//! ```text
-//!   what takes long, without the GIL  --a step-->  signals?  --a step-->  signals?  ..
-//! ```
-//! Ctrl-C while native code runs: it is heard between two steps, each of milliseconds.
+//! Ctrl-C during native code. Long operations run without the GIL, in steps of milliseconds, and signals are checked
+//! between steps.
 
 use pyo3::prelude::*;
 
 use crate::store::ShouldContinue;
 
-/// Runs what takes long without the GIL. It asks now and then whether to go on: that is when a signal is heard, and what its
-/// handler raises ends it.
+/// Runs a long operation without the GIL. Each time it polls its callback, signal handlers run, and an exception from
+/// one stops it.
 ///
-/// Returns what it came to, and what was raised.
-pub(in crate::py) fn heard<T: Send>(
+/// Returns the operation's result and that exception.
+pub(in crate::py) fn with_signals<T: Send>(
     py: Python<'_>,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
 ) -> (T, Option<PyErr>) {
     watched(py, |_| Ok(()), run)
 }
 
-/// The same, with something that is done each time that it asks.
+/// Like [`with_signals`], and also calls `watch` at each poll.
 pub(in crate::py) fn watched<T: Send>(
     py: Python<'_>,
     mut watch: impl FnMut(Python<'_>) -> PyResult<()> + Send,
@@ -27,7 +25,7 @@ pub(in crate::py) fn watched<T: Send>(
     let mut raised = None;
     let done = py.detach(|| {
         run(&mut || {
-            // At the end of the interpreter nothing is to be heard any more, and the GIL is not to be had.
+            // During shutdown the GIL is unavailable, and no more signals are handled.
             raised = Python::try_attach(|py| py.check_signals().and_then(|()| watch(py)).err()).flatten();
             raised.is_none()
         })
@@ -35,12 +33,12 @@ pub(in crate::py) fn watched<T: Send>(
     (done, raised)
 }
 
-/// The same for what changes nothing: what was raised is all that there is to say.
+/// Like [`with_signals`], but discards the result after an exception. For operations with no partial result to report.
 pub(in crate::py) fn interruptible<T: Send>(
     py: Python<'_>,
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
 ) -> PyResult<T> {
-    match heard(py, run) {
+    match with_signals(py, run) {
         (_, Some(raised)) => Err(raised),
         (done, None) => Ok(done),
     }

@@ -1,11 +1,7 @@
-//! ```text
-//!   a thread of Python's own  ->  its logging, at once
-//!   any other thread          ->  [ at most 256 records ]  ->  the main thread, as soon as it runs Python code
-//! ```
-//! What the core logs goes to Python's logging, from Info on, under `distributed_consistent_cache`.
+//! Forwards the core's log records, from Info up, to the Python logger `distributed_consistent_cache`. A Python thread
+//! logs directly. Other threads queue up to 256 records, which the main thread logs when it next runs Python code.
 //!
-//! Promise: a thread that is not Python's own never asks for the GIL, so it neither waits for Python nor is caught in it when
-//! the process ends.
+//! Invariant: a non-Python thread never acquires the GIL, so it neither waits for Python nor hangs in it at exit.
 
 use std::collections::VecDeque;
 use std::ffi::{c_int, c_void};
@@ -20,56 +16,56 @@ use super::unwinding::Run;
 use crate::py::simulation::seeds;
 use crate::system::lock::{Mutex, RawLock, raw};
 
-/// Records wait in this number at most: those of threads that are not Python's own are few.
-const WAITING_MAX: usize = 256;
+/// The queue's limit. Non-Python threads log little.
+const QUEUE_MAX: usize = 256;
 
-static WAITING: Mutex<VecDeque<Waiting>> = Mutex::new(VecDeque::new());
-/// What handlers of signals raised while something was logged.
+static QUEUE: Mutex<VecDeque<QueuedRecord>> = Mutex::new(VecDeque::new());
+/// Exceptions that signal handlers raised during logging.
 static RAISED: Mutex<Vec<PyErr>> = Mutex::new(Vec::new());
 
 /// How many threads are in Python's logging.
 static UNDER_WAY: AtomicUsize = AtomicUsize::new(0);
 
-/// Whether a thread is in Python's logging: once the interpreter has begun to end, no other begins.
+/// Whether a thread is in Python's logging. No other thread enters it after shutdown has begun.
 pub(in crate::py) fn is_under_way() -> bool {
     UNDER_WAY.load(Ordering::SeqCst) > 0
 }
 
-/// The locks of the module's own.
+/// Visits this module's locks.
 pub(in crate::py) fn locks(each: &mut dyn FnMut(&RawLock)) {
-    each(raw(&WAITING));
+    each(raw(&QUEUE));
     each(raw(&RAISED));
 }
 
-/// In a forked child: what waits is told in the parent, and no other thread is in Python's logging.
+/// Resets the state in a forked child. The parent logs the queued records, and no other thread exists.
 pub(in crate::py) fn in_child(is_whole: bool) {
     if is_whole {
-        WAITING.lock().clear();
+        QUEUE.lock().clear();
     }
     UNDER_WAY.store(0, Ordering::SeqCst);
 }
 
-/// A record that waits for the main thread.
-struct Waiting {
+/// A record queued for the main thread.
+struct QueuedRecord {
     level: log::Level,
     target: String,
     text: String,
 }
 
-/// Begins to pass on what is logged. A level or a handler may be changed at any time, so only loggers are remembered. To look one up
-/// takes the lock of all logging, which Python leaves locked for good when the handler of a signal raises at the wrong moment.
+/// Starts forwarding. Levels and handlers can change at any time, so only the loggers are cached. Looking one up takes
+/// logging's global lock, which Python never releases if a signal handler raises at the wrong moment.
 pub(in crate::py) fn start(py: Python<'_>) {
     let Ok(logger) = pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers) else { return };
     let logger = Logging(logger.filter(log::LevelFilter::Info));
-    // Another logger that is there already stays: it is the embedding program's.
+    // If the embedding program has installed a logger, it stays.
     if log::set_boxed_logger(Box::new(logger)).is_ok() {
         log::set_max_level(log::LevelFilter::Info);
     }
 }
 
-/// What was raised while something was logged is nobody's who called. But a signal may have come there, and what its handler
-/// raised is raised again when the call is over (Ctrl-C is pressed once more); anything else is told as what cannot be raised.
-fn pass_on(py: Python<'_>) {
+/// Handles an exception raised during logging, which must not fail the caller's operation. One from a signal handler is
+/// raised again after the call (Ctrl-C is sent again). Any other is reported as unraisable.
+fn handle_exception(py: Python<'_>) {
     let Some(raised) = PyErr::take(py) else { return };
     if raised.is_instance_of::<PyKeyboardInterrupt>(py)
         && py.import("_thread").and_then(|thread| thread.run_method("interrupt_main", ())).is_ok()
@@ -85,7 +81,7 @@ fn pass_on(py: Python<'_>) {
     }
     RAISED.lock().push(raised);
     if !interpreter::call_soon(raise) {
-        // It is the end of the process. What goes may run Python code, which no lock is held for.
+        // The process is exiting. Dropping an exception may run Python code, so no lock is held for it.
         let _unheard = std::mem::take(&mut *RAISED.lock());
     }
 }
@@ -97,7 +93,7 @@ extern "C" fn raise(_: *mut c_void) -> c_int {
     -1
 }
 
-/// Python's logging, for all but simulated clusters: what happens to their nodes is nobody's news, and there is much.
+/// Python's logging, muted during simulations: their nodes log a lot, and none of it is real.
 struct Logging(pyo3_log::Logger);
 
 impl log::Log for Logging {
@@ -113,11 +109,11 @@ impl log::Log for Logging {
             UNDER_WAY.fetch_add(1, Ordering::SeqCst);
             if !interpreter::is_too_late() {
                 self.0.log(record);
-                Python::attach(pass_on);
+                Python::attach(handle_exception);
             }
             UNDER_WAY.fetch_sub(1, Ordering::SeqCst);
         } else {
-            wait(record);
+            enqueue(record);
         }
     }
 
@@ -127,28 +123,28 @@ impl log::Log for Logging {
 }
 
 #[cold]
-fn wait(record: &log::Record<'_>) {
-    let waiting =
-        Waiting { level: record.level(), target: record.target().to_owned(), text: record.args().to_string() };
-    let mut all = WAITING.lock();
-    if all.len() == WAITING_MAX {
+fn enqueue(record: &log::Record<'_>) {
+    let queued =
+        QueuedRecord { level: record.level(), target: record.target().to_owned(), text: record.args().to_string() };
+    let mut all = QUEUE.lock();
+    if all.len() == QUEUE_MAX {
         all.pop_front();
     }
-    all.push_back(waiting);
+    all.push_back(queued);
     drop(all);
-    interpreter::call_soon(tell);
+    interpreter::call_soon(log_queued);
 }
 
 /// Called by the main thread, with the GIL.
-extern "C" fn tell(_: *mut c_void) -> c_int {
-    let tell = || {
+extern "C" fn log_queued(_: *mut c_void) -> c_int {
+    let log_queued = || {
         loop {
-            // Not to be held while Python code runs.
-            let Some(next) = WAITING.lock().pop_front() else { return };
+            // Do not hold the lock while Python code runs.
+            let Some(next) = QUEUE.lock().pop_front() else { return };
             log::log!(target: &next.target, next.level, "{}", next.text);
         }
     };
-    // A panic has told so already.
-    let _ = catch_unwind(tell);
+    // The panic hook has already reported a panic.
+    let _ = catch_unwind(log_queued);
     0
 }

@@ -1,11 +1,10 @@
-//! ```text
-//!   import:  the main interpreter, once       any other: ImportError, and nothing of it stays
-//!   fork:    child -> a copy of each cache, as it was; its threads begin anew with the first call
-//!   exit:    exit functions find open caches; what is dropped after them ends without waiting for anybody
-//! ```
-//! What the life of the process does to caches.
+//! How caches behave at import, fork and exit.
 //!
-//! Promise: threads that run Python code are Python's own; no other thread asks for the GIL, ever.
+//! * Import works once, in the main interpreter. Any other gets `ImportError`, and no state is left behind.
+//! * A forked child gets a copy of each cache. Its threads restart with the first call.
+//! * Exit functions still find caches open. A cache dropped after them does not wait for its threads.
+//!
+//! Invariant: only Python's own threads run Python code or acquire the GIL.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -24,28 +23,28 @@ use crate::system::fork::{self, Forked};
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
 use crate::values::ValueCodec;
 
-/// Caches that live.
-static LIVING: Mutex<Vec<Weak<Background>>> = Mutex::new(Vec::new());
+/// All live caches.
+static LIVE_CACHES: Mutex<Vec<Weak<Background>>> = Mutex::new(Vec::new());
 
-/// A callback that does not come back does not keep the process from ending for longer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The longest that a stuck callback delays the exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Which process this is.
+/// A number that changes with each fork.
 #[inline]
 pub(in crate::py) fn generation() -> u32 {
     fork::generation()
 }
 
-/// What is left of this module when its interpreter is one that may have it, which is asked before anything is made: classes,
-/// exceptions and interned strings are kept for the whole process, and belong to one interpreter.
+/// Checks that this interpreter may import the module. It runs before anything is created, because classes, exceptions
+/// and interned strings are process-wide but belong to one interpreter.
 ///
 /// # Errors
-/// `ImportError` in every interpreter but the main one, and in one that comes after the first has ended.
+/// `ImportError` in a subinterpreter, and in an interpreter started after the first has ended.
 pub(in crate::py) fn claim(py: Python<'_>) -> PyResult<()> {
     static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
     const MAIN: i64 = 0;
     let mark = "distributed_consistent_cache._core";
-    // Safety: the GIL is held, and with it an interpreter. Its dict is borrowed, and stays while this runs.
+    // Safety: the GIL is held, so an interpreter exists. Its dict is borrowed and outlives this function.
     #[expect(unsafe_code, reason = "which interpreter it is, is asked in C")]
     let (number, own) = unsafe {
         let interpreter = ffi::PyInterpreterState_Get();
@@ -76,20 +75,20 @@ pub(in crate::py) fn claim(py: Python<'_>) -> PyResult<()> {
     Ok(())
 }
 
-/// The package itself can be imported all the same: whatever is asked of it raises this.
+/// An import error that still lets the package import. Any use of the package then raises it.
 fn refused(py: Python<'_>, why: &str) -> PyErr {
     let error = PyImportError::new_err(why.to_owned());
-    // Without the mark the import of the package fails.
+    // Without this attribute the package's import fails.
     let _ = error.value(py).setattr("is_refused", true);
     error
 }
 
-/// What belongs to the module, and not to one cache.
-struct OfModule;
+/// The module-wide state that a fork must handle.
+struct ModuleState;
 
-impl Forked for OfModule {
+impl Forked for ModuleState {
     fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        each(raw(&LIVING));
+        each(raw(&LIVE_CACHES));
         logging::locks(each);
     }
 
@@ -98,44 +97,46 @@ impl Forked for OfModule {
     }
 }
 
-/// Asks to be told of forks and of the end.
+/// Registers the fork and exit handlers.
 pub(in crate::py) fn watch(py: Python<'_>) -> PyResult<()> {
-    static OF_MODULE: OnceLock<Arc<OfModule>> = OnceLock::new();
-    OF_MODULE.get_or_init(|| {
-        let of_module = Arc::new(OfModule);
-        let weak: Weak<OfModule> = Arc::downgrade(&of_module);
+    static MODULE_STATE: OnceLock<Arc<ModuleState>> = OnceLock::new();
+    MODULE_STATE.get_or_init(|| {
+        let state = Arc::new(ModuleState);
+        let weak: Weak<ModuleState> = Arc::downgrade(&state);
         fork::register(weak);
-        of_module
+        state
     });
     py.import("atexit")?.run_method("register", (wrap_pyfunction!(at_exit, py)?,))?;
     Ok(())
 }
 
-/// Callbacks hear what was told, and other threads are done with logging. Caches stay open: functions that were registered before this one are called after it.
+/// Waits until callbacks have received pending events and other threads
+/// have finished logging. Caches stay open, because exit functions
+/// registered earlier run later.
 #[pyfunction]
 fn at_exit(py: Python<'_>) {
     interpreter::begin_to_end();
-    let background: Vec<_> = LIVING.lock().iter().filter_map(Weak::upgrade).collect();
+    let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
     py.detach(|| {
         let began = Instant::now();
         let is_behind = || {
             logging::is_under_way() || background.iter().any(|one| one.listeners.is_behind(one.engine.store().events()))
         };
-        while began.elapsed() < PATIENCE && is_behind() {
+        while began.elapsed() < EXIT_TIMEOUT && is_behind() {
             std::thread::sleep(Duration::from_millis(1));
         }
     });
 }
 
-/// A cache beside its Python object: what goes on in the background, and what lives on in a forked child.
+/// The part of a cache outside its Python object: its background work, and the state that survives a fork.
 pub(in crate::py) struct Background {
     engine: Engine,
     pub(in crate::py) codec: Arc<ValueCodec>,
     pub(in crate::py) listeners: Arc<Listeners>,
     pub(in crate::py) restored: Mutex<Option<RestoreReport>>,
-    /// The process in which its threads are.
-    at_home: AtomicU32,
-    /// A fork could not get hold of it: in this process nothing of it may be used.
+    /// The fork generation in which its threads run.
+    thread_generation: AtomicU32,
+    /// The fork could not take its locks, so this process must not use it.
     is_lost: AtomicBool,
 }
 
@@ -146,12 +147,12 @@ impl Background {
             codec,
             listeners: Arc::default(),
             restored: Mutex::new(None),
-            at_home: AtomicU32::new(generation()),
+            thread_generation: AtomicU32::new(generation()),
             is_lost: AtomicBool::new(false),
         });
         let weak: Weak<Self> = Arc::downgrade(&background);
         {
-            let mut all = LIVING.lock();
+            let mut all = LIVE_CACHES.lock();
             all.retain(|background| background.strong_count() > 0);
             all.push(Weak::clone(&weak));
         }
@@ -160,7 +161,7 @@ impl Background {
         background
     }
 
-    /// Starts what goes on in the background.
+    /// Starts the background threads.
     fn begin(&self) {
         let cluster = match &self.engine {
             Engine::Nodes(cluster) => cluster,
@@ -173,21 +174,21 @@ impl Background {
         }
     }
 
-    /// Starts it in this process, if a fork lies between it and the one in which it goes on. False if it cannot be used.
+    /// Restarts the background threads after a fork. Returns false if the cache is unusable.
     #[cold]
     pub(in crate::py) fn begin_anew(&self, py: Python<'_>) -> bool {
         if self.is_lost() {
             return false;
         }
         let here = generation();
-        if self.at_home.swap(here, Ordering::Relaxed) != here && !self.engine.store().is_closed() {
+        if self.thread_generation.swap(here, Ordering::Relaxed) != here && !self.engine.store().is_closed() {
             self.begin();
             self.listeners.begin_anew(py, &self.engine);
         }
         true
     }
 
-    /// Whether nothing of it may be used in this process.
+    /// Whether a fork left the cache unusable in this process.
     pub(in crate::py) fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
     }

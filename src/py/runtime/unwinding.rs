@@ -1,10 +1,7 @@
-//! ```text
-//!   Rust  ->  here  ->  Python code  ->  waits for the GIL while the process ends  ->  unwound up to here, and sleeps
-//! ```
-//! The way from Rust into Python code, in place of pyo3's `call` and `try_iter`.
+//! Calls from Rust into Python code, in place of pyo3's `call` and `try_iter`.
 //!
-//! Up to 3.13, Python ends a daemon thread by unwinding its stack, when it asks for the GIL after the end of the process
-//! has begun. Through pyo3's calls that aborts the process. Here the thread stops instead, as it does from 3.14 on.
+//! Up to 3.13, Python ends a daemon thread that asks for the GIL during shutdown by unwinding its stack. Unwinding
+//! through pyo3's calls aborts the process. Here the thread parks for ever instead, as it does from 3.14 on.
 
 #![expect(unsafe_code, reason = "Python's functions, with the word that they may unwind")]
 
@@ -17,53 +14,53 @@ use pyo3::ffi::{Py_ssize_t, PyObject};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyIterator, PyString, PyTuple};
 
-// pyo3 declares most of them, too, as never unwinding. The optimiser may believe either declaration, so those are called
-// through a pointer that it cannot see through.
+// pyo3 also declares most of these, as never unwinding. The optimiser may use either declaration, so they are called
+// through an opaque pointer.
 unsafe extern "C-unwind" {
     fn PyObject_CallFunctionObjArgs(callable: *mut PyObject, ...) -> *mut PyObject;
-    fn PyObject_Call(callable: *mut PyObject, given: *mut PyObject, named: *mut PyObject) -> *mut PyObject;
+    fn PyObject_Call(callable: *mut PyObject, args: *mut PyObject, kwargs: *mut PyObject) -> *mut PyObject;
     fn PyObject_GetIter(object: *mut PyObject) -> *mut PyObject;
     fn PyIter_Next(iterator: *mut PyObject) -> *mut PyObject;
     fn PyErr_WarnEx(class: *mut PyObject, text: *const c_char, level: Py_ssize_t) -> c_int;
 }
 
-type OfOne<A, R> = unsafe extern "C-unwind" fn(A) -> R;
-type OfThree<A, B, C, R> = unsafe extern "C-unwind" fn(A, B, C) -> R;
-type Answer<'py> = PyResult<Bound<'py, PyAny>>;
+type Fn1<A, R> = unsafe extern "C-unwind" fn(A) -> R;
+type Fn3<A, B, C, R> = unsafe extern "C-unwind" fn(A, B, C) -> R;
+type CallResult<'py> = PyResult<Bound<'py, PyAny>>;
 
-/// Makes a call. A thread that is unwound in it sleeps here for ever.
+/// Makes a call. If the thread is unwound inside it, it parks here for ever.
 #[inline(always)]
 fn guarded<R>(call: impl FnOnce() -> R) -> R {
-    struct Sleeps;
-    impl Drop for Sleeps {
+    struct ParkOnUnwind;
+    impl Drop for ParkOnUnwind {
         fn drop(&mut self) {
             loop {
                 std::thread::park();
             }
         }
     }
-    let guard = Sleeps;
-    let answer = call();
+    let guard = ParkOnUnwind;
+    let result = call();
     std::mem::forget(guard);
-    answer
+    result
 }
 
-/// What may run Python code of an object.
+/// Operations on an object that may run Python code.
 pub(crate) trait Run<'py> {
-    /// `self(*given, **named)`.
+    /// `self(*args, **kwargs)`.
     fn run_with(
         &self,
-        given: impl IntoPyObject<'py, Target = PyTuple>,
-        named: Option<&Bound<'py, PyDict>>,
-    ) -> Answer<'py>;
+        args: impl IntoPyObject<'py, Target = PyTuple>,
+        kwargs: Option<&Bound<'py, PyDict>>,
+    ) -> CallResult<'py>;
 
-    /// `self(*given)`.
-    fn run(&self, given: impl IntoPyObject<'py, Target = PyTuple>) -> Answer<'py> {
-        self.run_with(given, None)
+    /// `self(*args)`.
+    fn run(&self, args: impl IntoPyObject<'py, Target = PyTuple>) -> CallResult<'py> {
+        self.run_with(args, None)
     }
 
-    /// `self.name(*given)`.
-    fn run_method(&self, name: &str, given: impl IntoPyObject<'py, Target = PyTuple>) -> Answer<'py>;
+    /// `self.name(*args)`.
+    fn run_method(&self, name: &str, args: impl IntoPyObject<'py, Target = PyTuple>) -> CallResult<'py>;
 
     /// `iter(self)`.
     fn iterate(&self) -> PyResult<Items<'py>>;
@@ -75,22 +72,22 @@ pub(crate) trait Run<'py> {
 impl<'py> Run<'py> for Bound<'py, PyAny> {
     fn run_with(
         &self,
-        given: impl IntoPyObject<'py, Target = PyTuple>,
-        named: Option<&Bound<'py, PyDict>>,
-    ) -> Answer<'py> {
-        let (given, named) = (given.into_bound_py_any(self.py())?, named.map_or(null_mut(), Bound::as_ptr));
-        let call = black_box(PyObject_Call as OfThree<_, _, _, _>);
-        // Safety: a tuple, and a dict or null, all alive. The answer is a new reference, or null with an exception set.
-        unsafe { Bound::from_owned_ptr_or_err(self.py(), guarded(|| call(self.as_ptr(), given.as_ptr(), named))) }
+        args: impl IntoPyObject<'py, Target = PyTuple>,
+        kwargs: Option<&Bound<'py, PyDict>>,
+    ) -> CallResult<'py> {
+        let (args, kwargs) = (args.into_bound_py_any(self.py())?, kwargs.map_or(null_mut(), Bound::as_ptr));
+        let call = black_box(PyObject_Call as Fn3<_, _, _, _>);
+        // Safety: a tuple, and a dict or null, all alive. The result is a new reference, or null with an exception set.
+        unsafe { Bound::from_owned_ptr_or_err(self.py(), guarded(|| call(self.as_ptr(), args.as_ptr(), kwargs))) }
     }
 
-    fn run_method(&self, name: &str, given: impl IntoPyObject<'py, Target = PyTuple>) -> Answer<'py> {
-        self.getattr(name)?.run(given)
+    fn run_method(&self, name: &str, args: impl IntoPyObject<'py, Target = PyTuple>) -> CallResult<'py> {
+        self.getattr(name)?.run(args)
     }
 
     fn iterate(&self) -> PyResult<Items<'py>> {
-        let iter = black_box(PyObject_GetIter as OfOne<_, _>);
-        // Safety: it is alive. The answer is a new reference, or null with an exception set.
+        let iter = black_box(PyObject_GetIter as Fn1<_, _>);
+        // Safety: `self` is alive. The result is a new reference, or null with an exception set.
         let iterator = unsafe { Bound::from_owned_ptr_or_err(self.py(), guarded(|| iter(self.as_ptr()))) }?;
         Ok(Items(iterator.cast_into()?))
     }
@@ -100,43 +97,44 @@ impl<'py> Run<'py> for Bound<'py, PyAny> {
     }
 }
 
-/// An iterator of Python's, whose items are taken by [`next`].
+/// A Python iterator that is advanced by [`next`].
 pub(crate) struct Items<'py>(pub(crate) Bound<'py, PyIterator>);
 
 impl<'py> Iterator for Items<'py> {
-    type Item = Answer<'py>;
+    type Item = CallResult<'py>;
 
     fn next(&mut self) -> Option<Self::Item> {
         next(&self.0)
     }
 }
 
-/// The next of an iterator, which may be a generator of the caller's.
+/// The next item of an iterator, which may be the caller's generator.
 #[inline]
-pub(crate) fn next<'py>(iterator: &Bound<'py, PyIterator>) -> Option<Answer<'py>> {
-    let (py, next) = (iterator.py(), black_box(PyIter_Next as OfOne<_, _>));
-    // Safety: it is alive. The answer is a new reference, or null, with an exception set unless it is at its end.
+pub(crate) fn next<'py>(iterator: &Bound<'py, PyIterator>) -> Option<CallResult<'py>> {
+    let (py, next) = (iterator.py(), black_box(PyIter_Next as Fn1<_, _>));
+    // Safety: the iterator is alive. The result is a new reference, or null with an exception set unless it is
+    // exhausted.
     let item = unsafe { Bound::from_owned_ptr_or_opt(py, guarded(|| next(iterator.as_ptr()))) };
     item.map(Ok).or_else(|| PyErr::take(py).map(Err))
 }
 
-/// Calls with one argument, or none, that the caller keeps alive: 10 to 30 ns quicker than [`Run::run`].
+/// Calls with zero or one argument, which the caller keeps alive. 10 to 30 ns faster than [`Run::run`].
 #[inline]
-pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &[*mut PyObject]) -> Answer<'py> {
+pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &[*mut PyObject]) -> CallResult<'py> {
     let nothing = null_mut::<PyObject>();
     let first = arguments.first().copied().unwrap_or(nothing);
-    // Safety: callable and argument are alive, the list ends with a null pointer, and the answer is a new reference or
+    // Safety: callable and argument are alive, the list ends with a null pointer, and the result is a new reference or
     // null with an exception set.
     unsafe {
-        let answer = guarded(|| PyObject_CallFunctionObjArgs(callable.as_ptr(), first, nothing));
-        Bound::from_owned_ptr_or_err(callable.py(), answer)
+        let result = guarded(|| PyObject_CallFunctionObjArgs(callable.as_ptr(), first, nothing));
+        Bound::from_owned_ptr_or_err(callable.py(), result)
     }
 }
 
-/// `warnings.warn`, in the name of the Python code that called.
+/// `warnings.warn`, attributed to the calling Python code.
 pub(crate) fn warn(class: &Bound<'_, PyAny>, text: &CStr) -> PyResult<()> {
-    let warn = black_box(PyErr_WarnEx as OfThree<_, _, Py_ssize_t, _>);
-    // Safety: both are alive, and the text ends with a zero. Below zero, an exception is set.
+    let warn = black_box(PyErr_WarnEx as Fn3<_, _, Py_ssize_t, _>);
+    // Safety: both are alive, and the text is NUL-terminated. A negative status means that an exception is set.
     let status = unsafe { guarded(|| warn(class.as_ptr(), text.as_ptr(), 1)) };
     if status < 0 { Err(PyErr::fetch(class.py())) } else { Ok(()) }
 }

@@ -1,13 +1,14 @@
+//! The record stored under a key on a server: a 31-byte header and the value. The record of a remove is a *tombstone*,
+//! which has no value.
+//!
 //! ```text
 //!   0     2                    10          18        24           30     31
-//!   DC C1 | timestamp and kind | lifetime  | digest  | written at | form | the value as it was packed
+//!   DC C1 | timestamp and kind | lifetime  | digest  | written at | form | the packed value
 //!         +---- comparing these bytes is comparing versions ----+
 //! ```
-//! What a key has on a server: a header of 31 bytes and the value. A record without a value is a *tombstone*: a remove that
-//! is remembered.
 //!
-//! Promise: the order of the bytes is `Ord for Version`, so a server can tell which of two records is newer without
-//! knowing anything else of them. Nothing that a server sends makes reading it panic: what is no record is [`NotOurs`].
+//! Invariants: the byte order equals `Ord for Version`, so a server can tell which record is newer without parsing it.
+//! Parsing never panics: anything that is not a record is [`NotOurs`].
 
 use std::borrow::Cow;
 use std::fmt;
@@ -16,27 +17,27 @@ use crate::model::lifetime::Lifetime;
 use crate::model::value::Form;
 use crate::model::version::{DIGEST_BITS, Kind, Timestamp, Version};
 
-/// Bytes of a header.
+/// The size of a header.
 pub const HEADER_BYTES: usize = 31;
 
-/// What every record of this format begins with. No text in UTF-8 and no pickle does.
+/// The first bytes of every record. No UTF-8 text and no pickle starts with them.
 pub const MARK: [u8; 2] = [0xDC, 0xC1];
 
-/// What is known of a record without its value.
+/// A record's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Which write it is.
+    /// Identifies and orders the write.
     pub version: Version,
-    /// When it was written, in milliseconds since 1970 by the fleet's clock. Versions are the user's and may be no times at
-    /// all, so this alone says for how long a tombstone is still to be remembered.
+    /// When it was written, in milliseconds since 1970 by server time. The tombstone TTL counts from here, because
+    /// users choose the versions, which need not be times.
     pub written_ms: u64,
-    /// How the value is to be read.
+    /// How the value is encoded.
     pub form: Form,
-    /// The value has tags: only who reads it can tell whether one of them was cleared.
+    /// Whether the value has tags. Only a reader of the value can tell whether one of them was invalidated.
     pub has_tags: bool,
 }
 
-/// The bytes are no record of this cache: somebody else uses the key, or a later format does.
+/// The bytes are not a record of this cache: another application or a later format uses the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotOurs;
 
@@ -46,32 +47,32 @@ impl fmt::Display for NotOurs {
     }
 }
 
-/// What has ended refuses older writes for so long, or for as long as it lived if that is less: whoever read the database just
-/// before is late by no more, and short-lived values take no more than twice their room.
-const ENDED_MS: u64 = 10_000;
+/// An expired value rejects older writes for this long, or for its TTL if that is shorter. A writer that read the
+/// database just before is no later than that, and short-lived values at most double their memory use.
+const EXPIRED_GRACE_MS: u64 = 10_000;
 
 const WRITTEN_MAX: u64 = (1 << 48) - 1;
 
-/// A bit beside the form.
+/// A flag in the form byte.
 const HAS_TAGS: u8 = 0x80;
 
 impl Header {
-    /// The header of a write that is made now.
+    /// The header of a new write.
     pub fn new(version: Version, written_ms: u64, form: Form) -> Self {
         Self { version, written_ms: written_ms.min(WRITTEN_MAX), form, has_tags: false }
     }
 
-    /// A clear: a tombstone of all that was written up to this time, whatever its key and its version.
+    /// A clear marker: a tombstone for everything written up to this time, whatever its key and version.
     pub fn clear(at: Timestamp, written_ms: u64) -> Self {
         Self::new(Version::remove(at), written_ms, Form::Raw)
     }
 
-    /// Whether this clear took away what has that header.
+    /// Whether this clear marker covers the record with header `other`.
     pub const fn clears(&self, other: &Self) -> bool {
         other.written_ms <= self.written_ms
     }
 
-    /// As it travels and is kept.
+    /// The stored and transmitted form.
     pub fn to_bytes(self) -> [u8; HEADER_BYTES] {
         let Version { timestamp, digest, lifetime } = self.version;
         let is_remove = u64::from(self.version.kind() == Kind::Remove);
@@ -85,10 +86,10 @@ impl Header {
         bytes
     }
 
-    /// Reads what [`Header::to_bytes`] made.
+    /// Parses the output of [`Header::to_bytes`].
     ///
     /// # Errors
-    /// [`NotOurs`] for everything else.
+    /// [`NotOurs`] for any other bytes.
     pub fn parse(bytes: &[u8]) -> Result<Self, NotOurs> {
         let bytes: &[u8; HEADER_BYTES] = bytes.try_into().map_err(|_| NotOurs)?;
         let number = |from: usize, to: usize| bytes[from..to].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
@@ -102,7 +103,7 @@ impl Header {
         let form = Form::of(u16::from(bytes[30] & !HAS_TAGS));
         let has_tags = form == Form::Packed && bytes[30] & HAS_TAGS != 0;
         let header = Self { version, written_ms: number(24, 30), form, has_tags };
-        // One way to write each header: whatever else the bytes say is not ours.
+        // Each header has one canonical encoding. Any other bytes are foreign.
         if header.to_bytes() == *bytes && version.lifetime.expires_at_ms() > 0 { Ok(header) } else { Err(NotOurs) }
     }
 
@@ -111,20 +112,22 @@ impl Header {
         self.version.kind() == Kind::Remove
     }
 
-    /// Whether there is nothing to read at this time: it is a tombstone, or has ended.
+    /// Whether a read at this time misses: the record is a tombstone or has expired.
     pub fn is_over(&self, now_ms: u64) -> bool {
         self.is_remove() || self.version.lifetime.is_expired(now_ms)
     }
 
-    /// For how much longer a server is to keep it: `None` for ever, 0 not at all. A tombstone is remembered for so long
-    /// from the remove on, whoever copies it when; and a value is its own tombstone for a while after it has ended.
+    /// How much longer a server must keep the record: `None` for ever, 0 not at all. A tombstone is kept for
+    /// `remember_ms` after the remove, no matter when it is copied. An expired value serves as its own tombstone for a
+    /// short time.
     pub fn keep_ms(&self, now_ms: u64, remember_ms: u64) -> Option<u64> {
         if self.is_remove() {
             return Some((self.written_ms + remember_ms).saturating_sub(now_ms).min(remember_ms));
         }
         let lifetime = self.version.lifetime;
         let lived_ms = lifetime.expires_at_ms().saturating_sub(self.written_ms);
-        let until_ms = lifetime.expires_at_ms() + lived_ms.clamp(ENDED_MS / 10, ENDED_MS).min(remember_ms);
+        let until_ms =
+            lifetime.expires_at_ms() + lived_ms.clamp(EXPIRED_GRACE_MS / 10, EXPIRED_GRACE_MS).min(remember_ms);
         lifetime.expires().then(|| until_ms.saturating_sub(now_ms))
     }
 }
@@ -134,17 +137,17 @@ const _: () = assert!(DIGEST_BITS == 48);
 /// A header and its value, which is empty in a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Which write it is.
+    /// The record's metadata.
     pub header: Header,
-    /// The value as it was packed.
+    /// The packed value.
     pub value: Cow<'a, [u8]>,
 }
 
 impl<'a> Record<'a> {
-    /// Reads a record as a server has it.
+    /// Parses a stored record.
     ///
     /// # Errors
-    /// [`NotOurs`] when it is none.
+    /// [`NotOurs`] if the bytes are not a record.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, NotOurs> {
         let (header, value) = bytes.split_at_checked(HEADER_BYTES).ok_or(NotOurs)?;
         let header = Header::parse(header)?;
@@ -154,12 +157,12 @@ impl<'a> Record<'a> {
         Ok(Self { header, value: Cow::Borrowed(value) })
     }
 
-    /// All there is of a tombstone, and of another record what is known without its value.
+    /// A tombstone, or another record of which only the header is known.
     pub const fn without_value(header: Header) -> Self {
         Self { header, value: Cow::Borrowed(&[]) }
     }
 
-    /// The same with bytes of its own.
+    /// Copies the value if it is borrowed.
     pub fn into_owned(self) -> Record<'static> {
         Record { header: self.header, value: Cow::Owned(self.value.into_owned()) }
     }
@@ -171,7 +174,7 @@ mod tests {
     use proptest::prelude::*;
     use std::time::Duration;
 
-    /// Versions that nearly tie, around the numbers at which arithmetic goes wrong.
+    /// Nearly equal versions, around the numbers where integer and float arithmetic overflows or rounds.
     fn version() -> impl Strategy<Value = Version> {
         let near = prop::sample::select(vec![0_u64, (1 << 32) - 2, (1 << 53) - 2, (1 << 63) - 4]);
         let ends = || prop::option::of((1..4_u64).prop_map(Duration::from_millis));
@@ -195,7 +198,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_or_refused(mut bytes in prop::collection::vec(any::<u8>(), 0..40), marked: bool) {
+        fn any_bytes_are_rejected_or_round_trip(mut bytes in prop::collection::vec(any::<u8>(), 0..40), marked: bool) {
             if marked {
                 bytes.splice(..bytes.len().min(2), MARK);
             }
@@ -206,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_is_not_taken_for_a_record() {
+    fn foreign_bytes_are_rejected() {
         for foreign in [&b""[..], b"a", b"a text that is much longer than a header", &[0x80, 5, 0x95], &MARK] {
             assert_eq!(Record::parse(foreign), Err(NotOurs));
         }
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_is_remembered_from_the_remove_on() {
+    fn tombstone_ttl_counts_from_the_remove() {
         let tombstone = Header::new(Version::remove(Timestamp::default()), 1_000, Form::Raw);
         assert_eq!([0, 1_000, 1_400, 9_000].map(|now| tombstone.keep_ms(now, 500)), [500, 500, 100, 0].map(Some));
         let value = Header::new(Version::put(Timestamp::default(), 1), 1_000, Form::Raw);
