@@ -9,7 +9,7 @@ use distributed_consistent_cache::resp::Reply;
 use distributed_consistent_cache::wire::{ConnectionError, EventLoop, SentByLoop, Server, Settings};
 
 use crate::servers::with_each;
-use crate::wire::{LONG, ask, commands};
+use crate::wire::{LONG, ask, ask_until_there, commands};
 
 /// So long a server may say nothing.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -19,7 +19,7 @@ fn server(url: &str) -> Arc<Server> {
 }
 
 /// Turns of a loop until a task is over.
-fn run<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>) -> T {
+pub(crate) fn run<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>) -> T {
     run_with(event_loop, task, || {
         event_loop.write();
         event_loop.read();
@@ -39,11 +39,11 @@ fn run_with<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>, turn:
     }
 }
 
-fn echo(event_loop: &Arc<EventLoop>, server: &Arc<Server>, word: &[u8]) -> SentByLoop {
+pub(crate) fn echo(event_loop: &Arc<EventLoop>, server: &Arc<Server>, word: &[u8]) -> SentByLoop {
     event_loop.send(server, &commands(&[&[b"ECHO", word]]), PATIENCE).expect("it is up")
 }
 
-fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<Vec<u8>, ConnectionError> {
+pub(crate) fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<Vec<u8>, ConnectionError> {
     run(event_loop, sent.arrive())?;
     let mut word = Vec::new();
     sent.lend(&mut |_, reply| {
@@ -81,7 +81,10 @@ fn a_server_that_says_nothing_ends_the_wait_of_all_and_is_asked_anew() {
         let (one, other) = (echo(&event_loop, &server, b"one"), echo(&event_loop, &server, b"other"));
         assert_eq!(answer(&event_loop, &one), Err(ConnectionError::Timeout));
         assert_eq!(answer(&event_loop, &other), Err(ConnectionError::Timeout));
+        let later = event_loop.send(&server, &commands(&[&[b"PING"]]), PATIENCE);
+        assert!(server.is_down() && matches!(later, Err(ConnectionError::Down(_))), "later calls do not wait");
         real.signal(libc::SIGCONT);
+        ask_until_there(&server);
         assert_eq!(answer(&event_loop, &echo(&event_loop, &server, b"again")).as_deref(), Ok(&b"again"[..]));
     });
 }

@@ -6,6 +6,8 @@ mod allocator;
 mod believed;
 mod clears;
 mod clocks;
+#[cfg(all(feature = "fleet", unix))]
+mod connecting;
 mod convergence;
 mod dictionaries;
 #[cfg(all(feature = "fleet", unix))]

@@ -12,8 +12,9 @@ use distributed_consistent_cache::wire::{ConnectionError, STEP_BYTES, ServerErro
 use crate::servers::free_port;
 use crate::wire::{LONG, SHORT, ask, ask_until_there, commands, refused, server};
 
-/// What a server of ours says first: to HELLO, INFO and PING.
-const GREETING: &str = "%2\r\n+server\r\n+valkey\r\n+version\r\n+9.1.2\r\n$0\r\n\r\n+PONG\r\n";
+/// The replies to the handshake of a server that allows neither CLIENT SETNAME, INFO nor CONFIG GET.
+const GREETING: &str =
+    "%2\r\n+server\r\n+valkey\r\n+version\r\n+9.1.2\r\n-ERR no\r\n-NOPERM no\r\n-ERR no\r\n-ERR no\r\n+PONG\r\n";
 
 /// Something that listens: each connection, with its number, is given to `talk` on a thread of its own.
 fn fake(talk: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> String {
@@ -110,20 +111,24 @@ fn replies_in_pieces_are_whole_and_those_that_are_none_end_the_connection() {
 fn what_is_no_server_of_ours_is_told_by_name() {
     for (said, kind, advice) in [
         ("HTTP/1.1 400 Bad Request\r\n\r\n", Some(ServerErrorKind::Foreign), "HTTP/1.1 400"),
-        ("ERROR\r\n", Some(ServerErrorKind::Foreign), "no Valkey and no Redis"),
+        ("ERROR\r\n", Some(ServerErrorKind::Foreign), "neither Valkey nor Redis"),
         ("\u{15}\u{3}\u{1}", Some(ServerErrorKind::Foreign), "speaks TLS"),
-        ("+OK\r\n", Some(ServerErrorKind::Foreign), "does not say who it is"),
-        ("", None, "says nothing"),
+        ("+OK\r\n", Some(ServerErrorKind::Foreign), "reply to HELLO"),
+        ("", None, "does not reply"),
         ("-DENIED Redis is running in protected mode\r\n", Some(ServerErrorKind::Protected), "set a password"),
         ("-ERR max number of clients reached\r\n", Some(ServerErrorKind::TooManyClients), "maxclients"),
         (
             "-ERR unknown command `HELLO`, with args beginning with: `3`, `AUTH`, `app`, `sesame`, \r\n",
-            Some(ServerErrorKind::UnknownCommand),
-            "it lacks a command",
+            Some(ServerErrorKind::TooOld),
+            "lacks RESP3",
         ),
-        ("%2\r\n+server\r\n+redis\r\n+version\r\n+6.2.14\r\n", Some(ServerErrorKind::TooOld), "Redis 7.0"),
+        ("%2\r\n+server\r\n+redis\r\n+version\r\n+6.0.16\r\n", Some(ServerErrorKind::TooOld), "6.2 for a fleet"),
         ("%2\r\n+server\r\n+redis\r\n+mode\r\n+sentinel\r\n", Some(ServerErrorKind::Sentinel), "Sentinel"),
-        ("%1\r\n+version\r\n+7.2.0\r\n-NOPERM no\r\n-LOADING it loads\r\n", Some(ServerErrorKind::Loading), "soon"),
+        (
+            "%1\r\n+version\r\n+7.2.0\r\n+OK\r\n-NOPERM no\r\n%0\r\n%0\r\n-LOADING it loads\r\n",
+            Some(ServerErrorKind::Loading),
+            "soon",
+        ),
     ] {
         let url = fake(move |_, mut stream| {
             hear(&mut stream);
@@ -134,7 +139,7 @@ fn what_is_no_server_of_ours_is_told_by_name() {
         assert!(found == kind && words.contains(advice) && !words.contains("sesame"), "{said:?}: {found:?}: {words}");
     }
     let (kind, why) = refused(&format!("valkey://127.0.0.1:{}", free_port()));
-    assert_eq!((kind, why.as_str()), (None, "nothing listens there"));
+    assert_eq!((kind, why.as_str()), (None, "connection refused, nothing listens there"));
 }
 
 #[test]

@@ -200,7 +200,7 @@ fn a_connection_that_is_cut_in_the_middle_gives_errors_and_never_anothers_answer
 
 /// Why a server is of no use, or down.
 pub(crate) fn refused(url: &str) -> (Option<ServerErrorKind>, String) {
-    match ask(&server(url), &[b"PING"], Duration::from_millis(500)) {
+    match ask(&server(url), &[b"PING"], LONG) {
         Err(ConnectionError::Refused(why)) => (Some(why.kind), why.to_string()),
         Err(ConnectionError::Down(why)) => (None, why.to_string()),
         other => panic!("{url}: {other:?}"),

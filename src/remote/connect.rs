@@ -105,7 +105,10 @@ impl Servers {
         let remember_ms = u64::try_from(options.remember_removes.as_millis()).unwrap_or(u64::MAX);
         let topology = Topology::first(&addresses, replicas, remember_ms)?;
         let wire = crate::wire::Settings {
-            connect_timeout: options.connect_timeout.unwrap_or(options.timeout).min(options.timeout * 4),
+            connect_timeout: options
+                .connect_timeout
+                .unwrap_or(Duration::MAX)
+                .min((options.timeout * 4).max(Duration::from_secs(1))),
             ..crate::wire::Settings::default()
         };
         let transport =

@@ -24,12 +24,18 @@ pub struct Commands {
     len: usize,
     /// The last command still wants so many arguments.
     missing: usize,
+    /// Where the last command starts in `bytes`.
+    last_start: usize,
+    /// The length of the longest command before the last one.
+    longest_earlier: usize,
+    longest_argument: usize,
 }
 
 impl Commands {
     /// Begins a command that has so many arguments, which must follow.
     pub fn command(&mut self, name: &[u8], arguments: usize) -> &mut Self {
         debug_assert_eq!(self.missing, 0, "the command before has all its arguments");
+        (self.longest_earlier, self.last_start) = (self.longest_command(), self.bytes.len());
         self.head(b'*', arguments + 1);
         self.len += 1;
         self.missing = arguments + 1;
@@ -45,7 +51,9 @@ impl Commands {
     pub fn argument_of(&mut self, parts: &[&[u8]]) -> &mut Self {
         debug_assert!(self.missing > 0, "the command has this argument");
         self.missing = self.missing.saturating_sub(1);
-        self.head(b'$', parts.iter().map(|part| part.len()).sum());
+        let len = parts.iter().map(|part| part.len()).sum();
+        self.longest_argument = self.longest_argument.max(len);
+        self.head(b'$', len);
         parts.iter().for_each(|part| self.bytes.extend_from_slice(part));
         self.bytes.extend_from_slice(b"\r\n");
         self
@@ -75,6 +83,16 @@ impl Commands {
         self.len == 0
     }
 
+    /// The encoded length of the longest command, in bytes.
+    pub fn longest_command(&self) -> usize {
+        self.longest_earlier.max(self.bytes.len() - self.last_start)
+    }
+
+    /// The length of the longest argument, in bytes.
+    pub const fn longest_argument(&self) -> usize {
+        self.longest_argument
+    }
+
     /// What is sent.
     pub fn bytes(&self) -> &[u8] {
         debug_assert_eq!(self.missing, 0, "the last command has all its arguments");
@@ -85,7 +103,7 @@ impl Commands {
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(KEPT_BYTES_MAX);
-        (self.len, self.missing) = (0, 0);
+        *self = Self { bytes: std::mem::take(&mut self.bytes), ..Self::default() };
     }
 }
 

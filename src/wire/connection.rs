@@ -15,12 +15,15 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use super::connection_error::ConnectionError;
+use super::endpoint::Endpoint;
+use super::handshake::auth;
 use super::opening::Opened;
 use super::pending::{Each, Pending, waker_of_thread};
 use super::reading::{Own, Reading};
 use super::settings::{OnPush, STEP_BYTES, ServerInfo};
 use super::socket::in_time;
 use super::stream::Stream;
+use super::suspension;
 use crate::resp::Commands;
 use crate::system::lock::{Condvar, Mutex};
 
@@ -39,7 +42,7 @@ const QUIET: Duration = Duration::from_millis(10);
 /// One connection.
 pub(super) struct Connection {
     stream: Stream,
-    facts: Arc<ServerInfo>,
+    info: Arc<ServerInfo>,
     on_push: Option<OnPush>,
     traffic: Mutex<Traffic>,
     may_write: Condvar,
@@ -48,6 +51,10 @@ pub(super) struct Connection {
     used: AtomicU64,
     /// Until when others wait, because something long is on its way, in the same milliseconds.
     renewed: AtomicU64,
+    /// The version of the credentials that were sent last.
+    credentials_version: AtomicU64,
+    /// [`suspension::last_resume`] when it was opened.
+    pub(super) last_resume: u64,
 }
 
 struct Traffic {
@@ -72,7 +79,7 @@ struct Traffic {
 
 impl Connection {
     pub(super) fn new(opened: Opened, on_push: Option<OnPush>) -> Self {
-        let Opened { stream, inbox, facts } = opened;
+        let Opened { stream, inbox, info, credentials_version } = opened;
         let traffic = Traffic {
             reading: Some(Reading::new(inbox)),
             sent: VecDeque::new(),
@@ -86,14 +93,15 @@ impl Connection {
             ended: None,
         };
         let (may_write, opened) = (Condvar::default(), Instant::now());
-        let (facts, traffic) = (Arc::new(facts), Mutex::new(traffic));
+        let (info, traffic) = (Arc::new(info), Mutex::new(traffic));
         let (used, renewed) = (AtomicU64::new(0), AtomicU64::new(0));
-        Self { stream, facts, on_push, traffic, may_write, opened, used, renewed }
+        let (credentials_version, last_resume) = (AtomicU64::new(credentials_version), suspension::last_resume());
+        Self { stream, info, on_push, traffic, may_write, opened, used, renewed, credentials_version, last_resume }
     }
 
     /// What the server said of itself.
-    pub(super) const fn facts(&self) -> &Arc<ServerInfo> {
-        &self.facts
+    pub(super) const fn info(&self) -> &Arc<ServerInfo> {
+        &self.info
     }
 
     /// Why it ended, if it did.
@@ -102,7 +110,7 @@ impl Connection {
     }
 
     /// Ends it if the server has hung up while nobody used it.
-    pub(super) fn look_after_quiet(&self, now: Instant) {
+    pub(super) fn check_if_idle(&self, now: Instant) {
         let now_ms = u64::try_from(now.saturating_duration_since(self.opened).as_millis()).unwrap_or(u64::MAX);
         let quiet_ms = now_ms.saturating_sub(self.used.load(Ordering::Relaxed));
         if quiet_ms > 0 {
@@ -142,6 +150,18 @@ impl Connection {
                     return Err(why);
                 }
             }
+        }
+    }
+
+    /// Sends `AUTH` if the credentials have changed. Its reply is discarded, and the next command notices a broken connection.
+    pub(super) fn reauthenticate(&self, endpoint: &Endpoint, deadline: Instant) {
+        let version = endpoint.credentials_version();
+        // The version is stored after sending, so that no other thread's command overtakes the AUTH.
+        if self.credentials_version.load(Ordering::Acquire) != version
+            && let Some(login) = endpoint.credentials()
+            && self.send(&auth(&login), deadline).is_ok()
+        {
+            self.credentials_version.store(version, Ordering::Release);
         }
     }
 
@@ -286,8 +306,9 @@ impl Connection {
             drop(traffic);
             let left = self.left_until(deadline);
             if left.is_zero() {
-                self.end(ConnectionError::Timeout);
-                return Err(ConnectionError::Timeout);
+                let why = ConnectionError::timed_out(self.until(deadline));
+                self.end(why.clone());
+                return Err(why);
             }
             let slept = Instant::now();
             std::thread::park_timeout(left);
@@ -329,7 +350,11 @@ impl Connection {
                 }
             }
         };
-        let Err(why) = read() else { return Ok(()) };
+        let why = match read() {
+            Ok(()) => return Ok(()),
+            Err(ConnectionError::Timeout) => ConnectionError::timed_out(self.until(deadline)),
+            Err(why) => why,
+        };
         self.end(why.clone());
         match why {
             // What is wrong came after all that was asked for here.

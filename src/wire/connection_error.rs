@@ -1,46 +1,53 @@
-//! Why a server gave no answer, and what became of the commands: the caller decides by that whether they may be sent again.
+//! Why a request got no reply, and whether it may have run. The caller decides from that whether to retry.
 
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::server_error::ServerError;
+use super::suspension;
 
-/// Why there is no answer.
+/// Why a request got no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConnectionError {
-    /// It cannot be reached, or could not a moment ago. Nothing was done.
+    /// The server is unreachable, or the breaker is open. No command ran.
     Down(Arc<str>),
-    /// It answers, and is of no use. Nothing was done.
+    /// The server is reachable but unusable, or the request is too large. No command ran, except possibly those ahead of an
+    /// oversized one.
     Refused(Arc<ServerError>),
-    /// It did not answer in time. Each command may have been done or not.
+    /// The server did not reply in time. The commands may have run.
     Timeout,
-    /// The connection ended before the answer came. Each command may have been done or not.
+    /// The connection ended before the reply arrived. The commands may have run.
     Lost(Arc<str>),
 }
 
 impl ConnectionError {
-    /// Whether it is certain that nothing was done.
+    /// Whether it is certain that the request did not run.
     pub const fn nothing_was_done(&self) -> bool {
         matches!(self, Self::Down(_) | Self::Refused(_))
     }
 
-    /// What happened, for those who do not ask what became of a call.
+    /// A description for the log, which is about the server and not about one call.
     pub(super) fn event(&self) -> String {
         match self {
             Self::Down(why) => format!("the server is down: {why}"),
-            Self::Refused(why) => format!("the server is of no use: {why}"),
+            Self::Refused(why) => format!("the server cannot be used: {why}"),
             Self::Timeout => "the server did not answer in time, and counts as down".to_owned(),
-            Self::Lost(why) => format!("the connection was lost, and is made again: {why}"),
+            Self::Lost(why) => format!("the connection was lost, and the next call reconnects: {why}"),
         }
     }
 
-    /// Why a connection ended.
     pub(super) fn of(error: &io::Error) -> Self {
         if error.kind() == io::ErrorKind::TimedOut { Self::Timeout } else { Self::Lost(error.to_string().into()) }
     }
 
-    /// The same for one whose commands had not left when the connection ended.
+    /// The error of a wait that passed `deadline`. If this process was suspended meanwhile, the server is not to blame.
+    pub(super) fn timed_out(deadline: Instant) -> Self {
+        if suspension::overslept(deadline) { Self::Lost("this process was suspended".into()) } else { Self::Timeout }
+    }
+
+    /// This error as seen by a call whose commands were not yet sent when the connection ended.
     pub fn before_sending(&self) -> Self {
         match self {
             Self::Timeout => Self::Down("it did not answer in time".into()),
@@ -49,7 +56,7 @@ impl ConnectionError {
         }
     }
 
-    /// The same for one whose commands had left.
+    /// This error as seen by another call whose commands were already sent.
     pub(super) fn after_sending(&self) -> Self {
         match self {
             Self::Timeout => Self::Lost("it did not answer another call in time".into()),
@@ -59,12 +66,18 @@ impl ConnectionError {
     }
 }
 
+impl From<ServerError> for ConnectionError {
+    fn from(error: ServerError) -> Self {
+        Self::Refused(Arc::new(error))
+    }
+}
+
 impl fmt::Display for ConnectionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Down(_) | Self::Refused(_) => write!(f, "{}; nothing was done", self.event()),
-            Self::Timeout => write!(f, "the server did not answer in time; it is unknown what was done"),
-            Self::Lost(why) => write!(f, "the connection was lost: {why}; it is unknown what was done"),
+            Self::Timeout => write!(f, "the server did not answer in time; the request may have run"),
+            Self::Lost(why) => write!(f, "the connection was lost: {why}; the request may have run"),
         }
     }
 }

@@ -1,23 +1,63 @@
-//! ```text
-//!   valkeys://app:p%40ss@cache-3.example:6380?cacert=/etc/ca.pem
-//!   tls       user  password  where          whose word is taken
-//! ```
-//! Where a server is, and how one is let in.
+//! What a URL describes: a server's address, credentials, TLS options and database. `url.rs` parses it.
 //!
-//! Promise: neither `Display` nor `Debug` nor an error of this file shows a password, or what might be a part of one.
+//! Invariant: neither `Display` nor `Debug` shows a username or a password.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
-use std::path::{Path, PathBuf};
-use std::str::FromStr;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
-use percent_encoding::percent_decode_str;
+use super::credentials::{CredentialProvider, Credentials, Provider};
 
-/// What servers listen at, if nobody says otherwise.
-const PORT: u16 = 6379;
+/// What one URL names.
+#[derive(Clone, Debug)]
+pub enum Target {
+    /// A single server, a managed endpoint or a node of a cluster.
+    Server(Endpoint),
+    /// The primary that Sentinels report.
+    Sentinel {
+        /// At least one, with the Sentinels' own credentials and no database.
+        sentinels: Vec<Endpoint>,
+        /// The name under which the Sentinels monitor the primary.
+        service: String,
+        /// A template for [`Endpoint::at`], with the data nodes' credentials, TLS options and database. Its address is
+        /// the first Sentinel's.
+        primary: Endpoint,
+    },
+}
 
-/// Where a server is, and how one is let in: read from a URL that begins with `valkey://`, `valkeys://`, `redis://`,
-/// `rediss://` or `unix://`.
+impl Target {
+    /// Authenticates at the data nodes with this provider instead of the URL's password. Sentinels keep their own.
+    #[must_use]
+    pub fn with_credentials(mut self, provider: Arc<dyn CredentialProvider>) -> Self {
+        let (Self::Server(endpoint) | Self::Sentinel { primary: endpoint, .. }) = &mut self;
+        endpoint.provider = Some(Provider(provider));
+        self
+    }
+
+    /// Whether it is a Unix socket.
+    pub const fn is_local(&self) -> bool {
+        self.data_node().is_local()
+    }
+
+    /// The URL's `socket_timeout`.
+    pub const fn timeout(&self) -> Option<Duration> {
+        self.data_node().timeout
+    }
+
+    /// The URL's `socket_connect_timeout`.
+    pub const fn connect_timeout(&self) -> Option<Duration> {
+        self.data_node().connect_timeout
+    }
+
+    const fn data_node(&self) -> &Endpoint {
+        let (Self::Server(endpoint) | Self::Sentinel { primary: endpoint, .. }) = self;
+        endpoint
+    }
+}
+
+/// One server and how to connect to it. `Display` gives its address and database as a URL, without credentials or options.
 ///
 /// ```
 /// # use distributed_consistent_cache::wire::Endpoint;
@@ -27,75 +67,126 @@ const PORT: u16 = 6379;
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    pub(super) place: Place,
-    pub(super) login: Option<Login>,
-    /// With it, all is said over TLS.
-    pub(super) tls: Option<TlsFiles>,
+    pub(super) address: Address,
+    /// The URL's credentials.
+    pub(super) login: Option<Credentials>,
+    pub(super) provider: Option<Provider>,
+    pub(super) tls: Option<TlsOptions>,
+    pub(super) database: u32,
+    pub(super) timeout: Option<Duration>,
+    pub(super) connect_timeout: Option<Duration>,
 }
 
-/// Where it listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Address {
     Tcp { host: String, port: u16 },
     Unix(PathBuf),
 }
 
-/// Who we are.
-#[derive(Clone, PartialEq, Eq)]
-pub(super) struct Login {
-    pub(super) user: String,
-    pub(super) password: String,
-}
-
-/// Files in PEM format. Without authorities of its own, those of the system are believed.
+/// Which servers to trust, and the client's certificate. Files are in PEM format.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct TlsFiles {
-    pub(super) authorities: Option<PathBuf>,
-    /// Our certificate and its key, for servers that ask for one.
-    pub(super) own: Option<(PathBuf, PathBuf)>,
+pub(super) struct TlsOptions {
+    pub(super) ca_file: Option<PathBuf>,
+    pub(super) ca_folder: Option<PathBuf>,
+    /// `cacert=` replaces the system's CA certificates; redis-py's options add to them.
+    pub(super) replaces_system_cas: bool,
+    /// The client's certificate and its key.
+    pub(super) identity: Option<(PathBuf, PathBuf)>,
+    pub(super) verification: Verification,
+    /// The host and port in the user's URL. [`Endpoint::at`] keeps them.
+    pub(super) origin: Option<(String, u16)>,
 }
 
-/// A URL that names no server. Nothing was connected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WrongUrl {
-    /// As much of it as is certainly no password.
-    begins: String,
-    why: String,
+/// How much of a server's certificate is checked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Verification {
+    #[default]
+    Full,
+    /// `ssl_check_hostname=false`.
+    ChainOnly,
+    /// `ssl_cert_reqs=none`.
+    Off,
 }
-
-impl fmt::Display for WrongUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &*self.begins {
-            "" => write!(f, "the URL names no server: {}", self.why),
-            begins => write!(f, "the URL {begins}.. names no server: {}", self.why),
-        }
-    }
-}
-
-impl std::error::Error for WrongUrl {}
 
 impl Endpoint {
-    /// Whether only this machine can reach it.
+    /// Whether it is a Unix socket.
     pub const fn is_local(&self) -> bool {
-        matches!(self.place, Place::Unix(_))
+        matches!(self.address, Address::Unix(_))
     }
 
-    /// The same server with the user, the password and the TLS files of another: for one that was heard of, and not named by
-    /// whoever knows the password.
+    /// Its host name or IP address; `None` for a Unix socket.
+    pub fn host(&self) -> Option<&str> {
+        match &self.address {
+            Address::Tcp { host, .. } => Some(host),
+            Address::Unix(_) => None,
+        }
+    }
+
+    /// Whether connections use TLS.
+    pub const fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// The database that connections select.
+    pub const fn database(&self) -> u32 {
+        self.database
+    }
+
+    /// Whether it has credentials, from its URL or from a provider.
+    pub const fn has_login(&self) -> bool {
+        self.login.is_some() || self.provider.is_some()
+    }
+
+    /// Another node of the same deployment: same credentials, TLS options and database. If `host` is an IP address, its
+    /// certificate may match either that address or the host name in the user's URL.
+    #[must_use]
+    pub fn at(&self, host: &str, port: u16) -> Self {
+        Self { address: Address::Tcp { host: host.to_owned(), port }, ..self.clone() }
+    }
+
+    /// This address and database with the credentials and TLS options of `other`: for a fleet member that the user did not
+    /// name. The result uses TLS if either does, unless it is a Unix socket.
     #[must_use]
     pub fn let_in_as(&self, other: &Self) -> Self {
-        let tls = self.tls.as_ref().map(|own| other.tls.as_ref().unwrap_or(own).clone());
-        Self { place: self.place.clone(), login: other.login.clone(), tls }
+        let tls = other.tls.as_ref().or(self.tls.as_ref()).filter(|_| !self.is_local());
+        // Fleet members are independent servers, so one's certificate is not valid for another.
+        let tls = tls.map(|tls| TlsOptions { origin: None, ..tls.clone() });
+        Self { address: self.address.clone(), database: self.database, tls, ..other.clone() }
+    }
+
+    /// The names that the server's certificate may have. The first is sent as SNI.
+    pub(super) fn certificate_names(&self) -> Vec<&str> {
+        let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
+        let origin = self.tls.as_ref().and_then(|tls| tls.origin.as_ref()).map(|(host, _)| host.as_str());
+        let origin = origin.filter(|origin| !is_ip(origin) && self.host().is_some_and(is_ip));
+        origin.into_iter().chain(self.host()).collect()
+    }
+
+    /// The version of [`Endpoint::credentials`]. Read it first, so that a change in between is not missed.
+    pub(super) fn credentials_version(&self) -> u64 {
+        self.provider.as_ref().map_or(0, |provider| provider.0.version())
+    }
+
+    /// The credentials to send now.
+    pub(super) fn credentials(&self) -> Option<Credentials> {
+        let Some(provider) = &self.provider else { return self.login.clone() };
+        let Credentials { username, password } = provider.0.credentials();
+        Some(Credentials { username: username.or_else(|| self.login.as_ref()?.username.clone()), password })
     }
 }
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.tls.is_some() { "valkeys" } else { "valkey" };
-        match &self.place {
-            Place::Tcp { host, port } if host.contains(':') => write!(f, "{scheme}://[{host}]:{port}"),
-            Place::Tcp { host, port } => write!(f, "{scheme}://{host}:{port}"),
-            Place::Unix(path) => write!(f, "unix://{}", path.display()),
+        let scheme = if self.has_tls() { "valkeys" } else { "valkey" };
+        match &self.address {
+            Address::Tcp { host, port } if host.contains(':') => write!(f, "{scheme}://[{host}]:{port}")?,
+            Address::Tcp { host, port } => write!(f, "{scheme}://{host}:{port}")?,
+            Address::Unix(path) => write!(f, "unix://{}", path.display())?,
+        }
+        match self.database {
+            0 => Ok(()),
+            database if self.is_local() => write!(f, "?db={database}"),
+            database => write!(f, "/{database}"),
         }
     }
 }
@@ -103,221 +194,5 @@ impl fmt::Display for Endpoint {
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Endpoint({self})")
-    }
-}
-
-impl FromStr for Endpoint {
-    type Err = WrongUrl;
-
-    fn from_str(url: &str) -> Result<Self, WrongUrl> {
-        let Some((scheme, rest)) = url.split_once("://") else {
-            // All of it may be a password.
-            return Err(WrongUrl { begins: String::new(), why: format!("{SCHEMES}, such as valkey://localhost:6379") });
-        };
-        let wrong = |why: String| WrongUrl { begins: format!("{}://", known(scheme)), why };
-        let (is_unix, has_tls) = match known(scheme) {
-            "unix" => (true, false),
-            "valkey" | "redis" => (false, false),
-            "valkeys" | "rediss" => (false, true),
-            _ => return Err(WrongUrl { begins: String::new(), why: SCHEMES.to_owned() }),
-        };
-        let (rest, options) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
-        if path.contains('@') || options.contains('@') || rest.contains('#') {
-            return Err(wrong(ENCODE.to_owned()));
-        }
-        let (login, place) =
-            authority.rsplit_once('@').map_or((None, authority), |(login, place)| (Some(login), place));
-        let login = login.map(read_login).transpose().map_err(wrong)?;
-        let mut options = Options::read(options).map_err(wrong)?;
-        let place = if is_unix {
-            read_path(place, path).map_err(wrong)?
-        } else {
-            options.database = options.database.or_else(|| path.strip_prefix('/').map(str::to_owned));
-            read_place(place).map_err(wrong)?
-        };
-        if options.database.as_deref().is_some_and(|database| !matches!(database, "" | "0")) {
-            return Err(wrong(DATABASE.to_owned()));
-        }
-        let tls = options.tls(has_tls).map_err(wrong)?;
-        Ok(Self { place, login, tls })
-    }
-}
-
-const SCHEMES: &str = "it begins with valkey://, valkeys:// (with TLS), redis://, rediss:// (with TLS) or unix://";
-const ENCODE: &str = "in a user or password, write / as %2F, ? as %3F, # as %23, @ as %40 and % as %25";
-const DATABASE: &str =
-    "only database 0 is used: leave the number out, and give each cache a prefix or a server of its own";
-
-/// The scheme as we write it, if there is such a scheme. What somebody wrote there instead may be anything.
-fn known(scheme: &str) -> &'static str {
-    let all = ["valkey", "valkeys", "redis", "rediss", "unix"];
-    all.into_iter().find(|known| scheme.eq_ignore_ascii_case(known)).unwrap_or("")
-}
-
-fn decoded(text: &str) -> Result<String, String> {
-    let text =
-        percent_decode_str(text).decode_utf8().map_err(|_| "it is no UTF-8 after its % signs are read".to_owned())?;
-    Ok(text.into_owned())
-}
-
-fn read_login(login: &str) -> Result<Login, String> {
-    let Some((user, password)) = login.split_once(':') else {
-        return Err("before the @ is a user and no password: write user:password@, or :password@ for the default user"
-            .to_owned());
-    };
-    let user = if user.is_empty() { "default" } else { user };
-    Ok(Login { user: decoded(user)?, password: decoded(password)? })
-}
-
-fn read_place(place: &str) -> Result<Place, String> {
-    let (host, port) = match place.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((host, port)) => {
-            host.parse::<Ipv6Addr>().map_err(|_| "between [ and ] is an IPv6 address, and this is none".to_owned())?;
-            (host, port.strip_prefix(':').or_else(|| port.is_empty().then_some("")))
-        }
-        None if place.contains(',') => return Err("a URL names one server: give a list of them".to_owned()),
-        None if place.matches(':').count() > 1 => {
-            return Err("an IPv6 address is written in brackets: [::1]:6379".to_owned());
-        }
-        None => place.split_once(':').map_or((place, Some("")), |(host, port)| (host, Some(port))),
-    };
-    let port = match port {
-        Some("") => PORT,
-        Some(port) => match port.parse() {
-            Ok(port) if port > 0 => port,
-            _ => return Err("after the host and a colon is a port, 1 to 65535".to_owned()),
-        },
-        None => return Err("after the ] is a colon and a port, or nothing".to_owned()),
-    };
-    let is_name = |host: &str| host.chars().all(|c| c.is_alphanumeric() || matches!(c, '-' | '.' | '_'));
-    if host.is_empty() || !(host.parse::<IpAddr>().is_ok() || is_name(host)) {
-        return Err("it has no host, or one that is no name and no address".to_owned());
-    }
-    Ok(Place::Tcp { host: host.to_owned(), port })
-}
-
-fn read_path(host: &str, path: &str) -> Result<Place, String> {
-    if !host.is_empty() {
-        return Err("a socket's path begins with a third slash: unix:///run/valkey.sock".to_owned());
-    }
-    let path = decoded(path)?;
-    if path.len() < 2 || path.contains('\0') {
-        return Err("it has no path: unix:///run/valkey.sock".to_owned());
-    }
-    Ok(Place::Unix(PathBuf::from(path)))
-}
-
-/// What follows the question mark.
-#[derive(Default)]
-struct Options {
-    database: Option<String>,
-    authorities: Option<PathBuf>,
-    certificate: Option<PathBuf>,
-    key: Option<PathBuf>,
-}
-
-impl Options {
-    fn read(text: &str) -> Result<Self, String> {
-        let mut options = Self::default();
-        for option in text.split('&').filter(|option| !option.is_empty()) {
-            let (name, value) = option.split_once('=').unwrap_or((option, ""));
-            let value = decoded(value)?;
-            let is_file = || if Path::new(&value).as_os_str().is_empty() { None } else { Some(PathBuf::from(&value)) };
-            match name {
-                "db" => options.database = Some(value),
-                "cacert" => options.authorities = is_file(),
-                "cert" => options.certificate = is_file(),
-                "key" => options.key = is_file(),
-                // Its name may be a password that was not encoded.
-                _ => return Err("after the ? are cacert=, cert= and key=, which name files, and db=0".to_owned()),
-            }
-        }
-        Ok(options)
-    }
-
-    fn tls(self, has_tls: bool) -> Result<Option<TlsFiles>, String> {
-        let own = match (self.certificate, self.key) {
-            (Some(certificate), Some(key)) => Some((certificate, key)),
-            (None, None) => None,
-            _ => return Err("cert= and key= belong together".to_owned()),
-        };
-        if !has_tls && (own.is_some() || self.authorities.is_some()) {
-            return Err("cacert=, cert= and key= are for TLS: write valkeys:// or rediss://".to_owned());
-        }
-        Ok(has_tls.then_some(TlsFiles { authorities: self.authorities, own }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn urls_say_where_and_who() {
-        for (url, shown, login) in [
-            ("valkey://cache", "valkey://cache:6379", None),
-            ("redis://10.0.0.1:7000/", "valkey://10.0.0.1:7000", None),
-            ("REDIS://:s%40c%2Fret@cache/0", "valkey://cache:6379", Some(("default", "s@c/ret"))),
-            ("valkeys://app:a:b@[fe80::1]", "valkeys://[fe80::1]:6379", Some(("app", "a:b"))),
-            (
-                "rediss://app:@cache-3.example:6380?cacert=%2Fca.pem",
-                "valkeys://cache-3.example:6380",
-                Some(("app", "")),
-            ),
-            ("unix:///run/valkey.sock?db=0", "unix:///run/valkey.sock", None),
-            ("unix://:secret@/run/a%20b", "unix:///run/a b", Some(("default", "secret"))),
-        ] {
-            let endpoint: Endpoint = url.parse().expect(url);
-            assert_eq!(
-                (endpoint.to_string(), format!("{endpoint:?}")),
-                (shown.to_owned(), format!("Endpoint({shown})"))
-            );
-            let found = endpoint.login.as_ref().map(|login| (login.user.as_str(), login.password.as_str()));
-            assert_eq!(found, login, "{url}");
-        }
-    }
-
-    #[test]
-    fn a_url_that_makes_no_sense_is_refused_and_never_shown() {
-        for (url, why) in [
-            ("sesame", "begins with valkey://"),
-            ("http://sesame", "begins with valkey://"),
-            ("sesame://cache", "begins with valkey://"),
-            ("valkey://", "no host"),
-            ("valkey://:sesame", "a port"),
-            ("valkey://:se/same@cache", "write / as %2F"),
-            ("valkey://:se?same@cache", "write / as %2F"),
-            ("valkey://:se#same@cache", "write / as %2F"),
-            ("valkey://sesame@cache", "no password"),
-            ("valkey://cache:70000", "1 to 65535"),
-            ("valkey://cache:0", "1 to 65535"),
-            ("valkey://::1:6379", "in brackets"),
-            ("valkey://[sesame]", "IPv6"),
-            ("valkey://[::1]sesame", "after the ]"),
-            ("valkey://ca che", "no name"),
-            ("valkey://cache/1", "only database 0"),
-            ("valkey://cache/sesame", "only database 0"),
-            ("unix:///run/a.sock?db=3", "only database 0"),
-            ("unix://run/valkey.sock", "third slash"),
-            ("unix://", "no path"),
-            ("valkey://cache?sesame=1", "after the ?"),
-            ("valkey://cache?cacert=/ca.pem", "write valkeys://"),
-            ("valkeys://cache?cert=/sesame.pem", "belong together"),
-            ("valkey://:%ff@cache", "UTF-8"),
-        ] {
-            let error = url.parse::<Endpoint>().expect_err(url);
-            assert!(error.to_string().contains(why), "{url}: {error}");
-            assert!(!format!("{error} {error:?}").contains("same"), "{url}: {error}");
-        }
-    }
-
-    #[test]
-    fn a_server_that_was_heard_of_lets_in_who_is_known() {
-        let known: Endpoint = "valkeys://app:secret@a?cacert=/ca.pem".parse().expect("a URL");
-        let heard_of: Endpoint = "valkeys://b:7000".parse().expect("a URL");
-        let both = heard_of.let_in_as(&known);
-        assert_eq!(both.to_string(), "valkeys://b:7000");
-        assert!(both.login.is_some() && both.login == known.login && both.tls == known.tls);
     }
 }

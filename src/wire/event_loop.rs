@@ -28,7 +28,10 @@ use super::loop_connection::LoopConnection;
 use super::pending::{Each, Pending};
 use super::server::Server;
 use super::settings::ServerInfo;
+use super::size_limit::Trial;
 use super::socket::Socket;
+use super::suspension;
+use super::timers::Timers;
 use crate::resp::Commands;
 use crate::system::fork::generation;
 use crate::system::lock::Mutex;
@@ -56,6 +59,7 @@ struct Own {
     opened: Arc<Waker>,
     connections: Mutex<BTreeMap<Token, Connected>>,
     last: AtomicUsize,
+    timers: Arc<Timers>,
 }
 
 #[derive(Clone)]
@@ -77,6 +81,7 @@ struct News {
 pub struct SentByLoop {
     connection: Arc<LoopConnection>,
     message: Arc<Pending>,
+    trial: Option<Trial>,
 }
 
 impl SentByLoop {
@@ -85,8 +90,13 @@ impl SentByLoop {
     /// # Errors
     /// When they will not come.
     pub async fn arrive(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
-        std::future::poll_fn(|task| self.connection.poll(&self.message, task.waker())).await?;
-        Ok(self.connection.facts())
+        let arrived = std::future::poll_fn(|task| self.connection.poll(&self.message, task.waker())).await;
+        let info = self.connection.info();
+        match (arrived, &self.trial) {
+            (Ok(()), _) => Ok(self.connection.server().shared_info_or(&info)),
+            (Err(why), Some(trial)) if self.has_left() => Err(trial.failed(why, &info)),
+            (Err(why), _) => Err(why),
+        }
     }
 
     /// Whether any of it may have reached the server.
@@ -96,7 +106,14 @@ impl SentByLoop {
 
     /// Lends the replies that have arrived.
     pub fn lend(&self, each: Each<'_>) {
-        self.message.lend(each);
+        let mut is_rejected = false;
+        let count = self.message.lend(&mut |index, reply| {
+            is_rejected |= self.trial.is_some() && Trial::is_rejection(reply);
+            each(index, reply);
+        });
+        if let Some(trial) = self.trial.as_ref().filter(|_| count == self.message.replies && !is_rejected) {
+            trial.accepted();
+        }
     }
 }
 
@@ -109,7 +126,8 @@ impl EventLoop {
         let poll = Poll::new()?;
         let opened = Arc::new(Waker::new(poll.registry(), OPENED)?);
         let poll = Mutex::new((poll, Events::with_capacity(EVENTS_MAX)));
-        let own = Own { poll, opened, connections: Mutex::default(), last: AtomicUsize::new(OPENED.0) };
+        let last = AtomicUsize::new(OPENED.0);
+        let own = Own { poll, opened, connections: Mutex::default(), last, timers: Arc::default() };
         Ok(Arc::new(Self { generation: generation(), own: Arc::new(own) }))
     }
 
@@ -151,18 +169,38 @@ impl EventLoop {
         commands: &Commands,
         patience: Duration,
     ) -> Result<SentByLoop, ConnectionError> {
-        let known = self.own.connections.lock().values().find_map(|known| {
-            let is_it = Arc::ptr_eq(known.connection.server(), server) && !known.connection.has_ended();
-            is_it.then(|| Arc::clone(&known.connection))
-        });
-        let connection = known.map_or_else(|| self.open(server, patience), Ok)?;
+        let (link, last_resume) = (server.link(), suspension::last_resume());
+        if link.is_down()
+            && let Some((_, why)) = link.known().down
+        {
+            return Err(why);
+        }
+        let trial = link.size_limit.check(commands, || server.facts())?;
+        let is_usable = |connection: &&Arc<LoopConnection>| {
+            Arc::ptr_eq(connection.server(), server) && connection.is_current(last_resume) && !connection.has_ended()
+        };
+        let known = self.own.connections.lock().values().map(|known| &known.connection).find(is_usable).cloned();
+        let connection = match known {
+            Some(connection) if trial.is_none() => connection,
+            _ => self.open(server, patience, trial.is_some())?,
+        };
         let message = connection.send(commands)?;
-        Ok(SentByLoop { connection, message })
+        Ok(SentByLoop { connection, message, trial })
+    }
+
+    /// A timer for a future that runs on this loop. [`EventLoop::write`] fires it, and includes it in the time that it returns.
+    pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + use<> {
+        self.own.timers.sleep_until(Instant::now() + duration)
     }
 
     /// Begins a connection. Until it is there, what is sent waits.
-    fn open(&self, server: &Arc<Server>, patience: Duration) -> Result<Arc<LoopConnection>, ConnectionError> {
-        let connection = Arc::new(LoopConnection::new(Arc::clone(server), patience));
+    fn open(
+        &self,
+        server: &Arc<Server>,
+        patience: Duration,
+        is_trial: bool,
+    ) -> Result<Arc<LoopConnection>, ConnectionError> {
+        let connection = Arc::new(LoopConnection::new(Arc::clone(server), patience, is_trial));
         let (opening, opened) = (Arc::clone(&connection), Arc::clone(&self.own.opened));
         let open = move || {
             opening.open();
@@ -197,11 +235,14 @@ impl EventLoop {
     pub fn write(&self) -> Option<Duration> {
         let now = Instant::now();
         let all: Vec<_> = self.own.connections.lock().iter().map(|(token, one)| (*token, one.clone())).collect();
-        let mut first = None::<Instant>;
+        let (mut first, last_resume) = (self.own.timers.fire(now), suspension::last_resume());
         for (token, Connected { connection, is_watched }) in all {
             connection.write(now, false);
             let until = connection.look_after(now);
             first = [first, until].into_iter().flatten().min();
+            if !connection.is_current(last_resume) && connection.is_drained() {
+                connection.end(ConnectionError::Lost("the connection was replaced".into()));
+            }
             if connection.has_ended() {
                 self.own.leave(token, &connection, is_watched);
             }

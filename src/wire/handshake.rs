@@ -1,146 +1,202 @@
-//! ```text
-//!   ->  HELLO 3 AUTH app .. SETNAME dccache | INFO server | SCRIPT LOAD .. | PING        all at once
-//!   <-  valkey 9.1.2, standalone, master    | run_id      | what it is called | PONG
-//! ```
-//! How a connection begins. What is no Valkey or Redis server that can hold a cache is refused here, with advice.
+//! The first round trip of a connection. It authenticates, selects the database, loads the scripts and learns what the server
+//! is. A server that cannot hold a cache is refused here, with advice.
+//!
+//! `CLIENT SETNAME`, `INFO` and `CONFIG GET` may fail: managed services and ACL rules often forbid them.
 
 use std::io::ErrorKind;
-use std::sync::Arc;
 use std::time::Instant;
 
+use super::certificates::explain;
 use super::connection_error::ConnectionError;
-use super::endpoint::Login;
+use super::credentials::Credentials;
 use super::inbox::Inbox;
 use super::server_error::{ServerError, ServerErrorKind, Trouble};
-use super::settings::{ServerInfo, Settings};
+use super::settings::{Accepts, Mode, ServerInfo, Settings};
 use super::stream::Stream;
 use crate::resp::{Commands, Reply};
 
-/// The oldest that will do: they have all that scripts of ours use.
-const OLDEST: [(&str, (u32, u32)); 2] = [("valkey", (7, 2)), ("redis", (7, 0))];
+/// A fleet's hinted handoff uses `HRANDFIELD`. Everything else needs only RESP3, which came with Redis 6.0.
+const FLEET_VERSION_MIN: (u32, u32) = (6, 2);
 
-/// What is said of one that is not heard.
-const SILENT: &str = "it took the connection and says nothing: it hangs, or is another service";
+/// The settings that limit the size of a value. Redis 6 takes one name per `CONFIG GET`.
+const SIZE_LIMITS: [&[u8]; 2] = [b"proto-max-bulk-len", b"client-query-buffer-limit"];
 
-/// And of one that does not want to hear. Also what stands before a server does that, while the server is away.
-const HUNG_UP: &str =
-    "it took the connection and hung up: it starts or ends, or speaks TLS (valkeys://), or is another service";
+const SILENT: &str = "it accepted the connection but does not reply: it hangs, or is another service";
 
-/// So much of what something else says is told.
+/// A proxy also does this while its server is away.
+const CLOSED: &str =
+    "it accepted the connection and closed it: it is restarting, or speaks TLS (valkeys://), or is another service";
+
+/// How much of another service's reply an error shows.
 const SHOWN_CHARS_MAX: usize = 60;
 
-pub(super) fn greet(
+/// What a command of the handshake is for.
+#[derive(Clone, Copy)]
+enum Step {
+    Hello,
+    Name,
+    Select,
+    Info,
+    SizeLimit,
+    Script,
+    Ping,
+}
+
+pub(super) fn handshake(
     stream: &Stream,
     inbox: &mut Inbox,
-    login: Option<&Login>,
+    login: Option<&Credentials>,
+    database: u32,
     settings: &Settings,
     deadline: Instant,
 ) -> Result<ServerInfo, ConnectionError> {
-    let commands = greeting(login, settings);
+    let (commands, steps) = pipeline(login, database, settings);
     stream.write(commands.bytes(), deadline).map_err(|cut| ConnectionError::of(&cut.error).before_sending())?;
-    let mut facts = ServerInfo::default();
-    for number in 0..commands.len() {
+    let mut info = ServerInfo::default();
+    for step in steps {
         let reply = next(stream, inbox, login, deadline)?;
-        let understood = match number {
-            0 => hello(reply, &mut facts),
-            1 => {
-                facts.run_id = reply.bytes().and_then(run_id);
-                Ok(())
-            }
-            _ if number + 1 == commands.len() => pong(reply),
-            _ => script(reply).map(|name| facts.scripts.push(name)),
-        };
-        understood.map_err(|refusal| refused(without_password(refusal, login)))?;
+        read(step, reply, settings.accepts, &mut info).map_err(|error| for_login(error, login))?;
     }
-    Ok(facts)
+    Ok(info)
 }
 
-fn greeting(login: Option<&Login>, settings: &Settings) -> Commands {
+/// The `AUTH` command for an open connection. If it fails, the connection stays authenticated as before.
+pub(super) fn auth(login: &Credentials) -> Commands {
     let mut commands = Commands::default();
-    commands.command(b"HELLO", if login.is_some() { 6 } else { 3 }).argument(b"3");
-    if let Some(Login { user, password }) = login {
-        commands.argument(b"AUTH").argument(user.as_bytes()).argument(password.as_bytes());
-    }
-    commands.argument(b"SETNAME").argument(settings.name.as_bytes());
-    commands.command(b"INFO", 1).argument(b"server");
-    for script in &settings.scripts {
-        commands.command(b"SCRIPT", 2).argument(b"LOAD").argument(script.as_bytes());
-    }
-    // A server that loads its data answers all of the above.
-    commands.command(b"PING", 0);
+    commands.command(b"AUTH", 2).argument(login.username().as_bytes()).argument(login.password.as_bytes());
     commands
 }
 
-fn refused(refusal: ServerError) -> ConnectionError {
-    ConnectionError::Refused(Arc::new(refusal))
+fn pipeline(login: Option<&Credentials>, database: u32, settings: &Settings) -> (Commands, Vec<Step>) {
+    let (mut commands, mut steps) = (Commands::default(), Vec::new());
+    let mut add = |step, name: &[u8], arguments: &[&[u8]]| {
+        steps.push(step);
+        commands.command(name, arguments.len());
+        for argument in arguments {
+            commands.argument(argument);
+        }
+    };
+    match login {
+        Some(login) => {
+            add(Step::Hello, b"HELLO", &[b"3", b"AUTH", login.username().as_bytes(), login.password.as_bytes()])
+        }
+        None => add(Step::Hello, b"HELLO", &[b"3"]),
+    }
+    add(Step::Name, b"CLIENT", &[b"SETNAME", settings.name.as_bytes()]);
+    add(Step::Info, b"INFO", &[b"server"]);
+    if settings.accepts != Accepts::Sentinel {
+        if database != 0 {
+            add(Step::Select, b"SELECT", &[database.to_string().as_bytes()]);
+        }
+        for name in SIZE_LIMITS {
+            add(Step::SizeLimit, b"CONFIG", &[b"GET", name]);
+        }
+        for script in &settings.scripts {
+            add(Step::Script, b"SCRIPT", &[b"LOAD", script.as_bytes()]);
+        }
+    }
+    // A server that is loading its dataset answers all of the above.
+    add(Step::Ping, b"PING", &[]);
+    (commands, steps)
 }
 
-/// Waits for the next reply. What comes first may be something else than a server of ours.
+fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
+    if let Reply::Error(error) = reply {
+        let error = ServerError::of(error);
+        let kind = match (step, error.kind) {
+            (Step::Hello, ServerErrorKind::UnknownCommand) => ServerErrorKind::TooOld,
+            (Step::Select, ServerErrorKind::Other | ServerErrorKind::UnknownCommand) => ServerErrorKind::Database,
+            (Step::Script, ServerErrorKind::Other | ServerErrorKind::UnknownCommand) => ServerErrorKind::NoScripting,
+            (Step::Hello | Step::Select | Step::Script, kind) => kind,
+            // A server that refuses only writes, or only PING, can still be read.
+            (Step::Ping, kind) if kind.trouble() == Trouble::Passing => kind,
+            _ => return Ok(()),
+        };
+        return Err(ServerError { kind, ..error });
+    }
+    match step {
+        Step::Hello => hello(reply, accepts, info)?,
+        Step::Info => info.run_id = reply.bytes().and_then(run_id),
+        Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(size_limit(reply)).min(),
+        Step::Script => info.scripts.push(text(reply)),
+        Step::Name | Step::Select | Step::Ping => {}
+    }
+    Ok(())
+}
+
+/// Waits for the next reply, which may come from another kind of service.
 fn next<'a>(
     stream: &Stream,
     inbox: &'a mut Inbox,
-    login: Option<&Login>,
+    login: Option<&Credentials>,
     deadline: Instant,
 ) -> Result<Reply<'a>, ConnectionError> {
-    let foreign = |said: String| refused(ServerError::found(ServerErrorKind::Foreign, said));
-    let place = loop {
+    let range = loop {
         match inbox.next() {
-            Ok(Some(place)) => break place,
+            Ok(Some(range)) => break range,
             Ok(None) => {}
             Err(_) => {
-                return Err(foreign(format!("it says {:?}", shown(inbox.rest(), login))));
+                let detail = format!("it replied {:?}", shown(inbox.rest(), login));
+                return Err(ServerError::found(ServerErrorKind::Foreign, detail).into());
             }
         }
         match inbox.fill(stream, deadline) {
-            Ok(0) => return Err(ConnectionError::Down(HUNG_UP.into())),
+            Ok(0) => return Err(ConnectionError::Down(CLOSED.into())),
             Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::TimedOut => return Err(ConnectionError::Down(SILENT.into())),
-            Err(error) if error.kind() == ErrorKind::ConnectionReset => {
-                return Err(ConnectionError::Down(HUNG_UP.into()));
+            Err(error) => {
+                return Err(match error.kind() {
+                    ErrorKind::TimedOut => ConnectionError::Down(SILENT.into()),
+                    ErrorKind::ConnectionReset => ConnectionError::Down(CLOSED.into()),
+                    // With TLS 1.3, a server rejects the client's certificate only after the TLS handshake.
+                    ErrorKind::InvalidData => explain(&error).into(),
+                    _ => ConnectionError::of(&error).before_sending(),
+                });
             }
-            // Over TLS, it says only now that it wants a certificate.
-            Err(error) if error.kind() == ErrorKind::InvalidData => {
-                return Err(refused(ServerError::found(ServerErrorKind::Certificate, error.to_string())));
-            }
-            Err(error) => return Err(ConnectionError::of(&error).before_sending()),
         }
     };
-    Ok(Reply::of(inbox.bytes(place)))
+    Ok(Reply::of(inbox.bytes(range)))
 }
 
-fn hello(reply: Reply<'_>, facts: &mut ServerInfo) -> Result<(), ServerError> {
-    let about = match reply {
-        Reply::Map(about) => about,
-        Reply::Error(error) => return Err(ServerError::of(error)),
-        _ => return Err(ServerError::found(ServerErrorKind::Foreign, "it does not say who it is")),
+fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
+    let Reply::Map(fields) = reply else {
+        return Err(ServerError::found(ServerErrorKind::Foreign, "its reply to HELLO is not a map"));
     };
     let (mut mode, mut role) = (String::new(), String::new());
-    for (key, value) in about.pairs() {
-        let text = || value.bytes().map(|text| String::from_utf8_lossy(text).into_owned()).unwrap_or_default();
+    for (key, value) in fields.pairs() {
         match (key.bytes().unwrap_or_default(), value) {
-            (b"server", _) => facts.software = text(),
-            (b"version", _) => facts.version = text(),
-            (b"id", Reply::Number(id)) => facts.connection_id = id,
-            (b"mode", _) => mode = text(),
-            (b"role", _) => role = text(),
+            (b"server", _) => info.software = text(value),
+            (b"version", _) => info.version = text(value),
+            (b"id", Reply::Number(id)) => info.connection_id = id,
+            (b"mode", _) => mode = text(value),
+            (b"role", _) => role = text(value),
             _ => {}
         }
     }
-    let refused = |kind| Err(ServerError::found(kind, format!("{} {}, {mode}, {role}", facts.software, facts.version)));
-    match (mode.as_str(), role.as_str()) {
-        ("cluster", _) => refused(ServerErrorKind::Cluster),
-        ("sentinel", _) => refused(ServerErrorKind::Sentinel),
-        (_, "replica" | "slave") => refused(ServerErrorKind::Replica),
-        _ if is_too_old(facts) => refused(ServerErrorKind::TooOld),
-        _ => Ok(()),
-    }
+    info.mode = match mode.as_str() {
+        "cluster" => Mode::Cluster,
+        "sentinel" => Mode::Sentinel,
+        _ => Mode::Standalone,
+    };
+    let kind = match (accepts, info.mode) {
+        (Accepts::Sentinel, Mode::Sentinel) | (Accepts::Deployment, Mode::Cluster) => return Ok(()),
+        (Accepts::Sentinel, _) => ServerErrorKind::NotSentinel,
+        (_, Mode::Sentinel) => ServerErrorKind::Sentinel,
+        (_, Mode::Cluster) => ServerErrorKind::Cluster,
+        _ if matches!(role.as_str(), "replica" | "slave") => ServerErrorKind::Replica,
+        (Accepts::Standalone, _) if is_too_old_for_fleet(info) => ServerErrorKind::TooOld,
+        _ => return Ok(()),
+    };
+    Err(ServerError::found(kind, format!("{} {}, {mode}, {role}", info.software, info.version)))
 }
 
-/// One that we do not know by name is taken at its word.
-fn is_too_old(facts: &ServerInfo) -> bool {
-    let mut numbers = facts.version.split('.').map(|number| number.parse().unwrap_or(0));
-    let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    OLDEST.iter().any(|(software, oldest)| *software == facts.software && version < *oldest)
+/// Other software has version numbers of its own, so only Redis is checked.
+fn is_too_old_for_fleet(info: &ServerInfo) -> bool {
+    let mut numbers = info.version.split('.').map(|number| number.parse().unwrap_or(0));
+    info.software == "redis" && (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < FLEET_VERSION_MIN
+}
+
+fn text(reply: Reply<'_>) -> String {
+    String::from_utf8_lossy(reply.bytes().unwrap_or_default()).into_owned()
 }
 
 fn run_id(info: &[u8]) -> Option<String> {
@@ -148,37 +204,28 @@ fn run_id(info: &[u8]) -> Option<String> {
     info.lines().find_map(|line| line.strip_prefix("run_id:")).map(str::to_owned)
 }
 
-fn script(reply: Reply<'_>) -> Result<String, ServerError> {
-    match reply {
-        Reply::Error(error) => Err(ServerError::of(error)),
-        name => Ok(String::from_utf8_lossy(name.bytes().unwrap_or_default()).into_owned()),
-    }
+fn size_limit(reply: Reply<'_>) -> Option<u64> {
+    let (Reply::Map(setting) | Reply::List(setting)) = reply else { return None };
+    text(setting.pairs().next()?.1).parse().ok().filter(|&bytes| bytes > 0)
 }
 
-/// Whether it can be used now. That writes are refused, or this very command, is for whoever writes to find.
-fn pong(reply: Reply<'_>) -> Result<(), ServerError> {
-    match reply {
-        Reply::Error(error) => Some(ServerError::of(error))
-            .filter(|refusal| refusal.kind.trouble() == Trouble::Passing)
-            .map_or(Ok(()), Err),
-        _ => Ok(()),
-    }
+/// The start of another service's reply. It may echo the request, so it is cut before `AUTH`.
+fn shown(reply: &[u8], login: Option<&Credentials>) -> String {
+    let auth = reply.windows(4).position(|word| word.eq_ignore_ascii_case(b"AUTH")).filter(|_| login.is_some());
+    let reply = String::from_utf8_lossy(&reply[..auth.unwrap_or(reply.len())]);
+    without_password(&reply, login).chars().take(SHOWN_CHARS_MAX).collect()
 }
 
-/// The beginning of what something else says. It may repeat what it was given, of which nothing from our AUTH on is told.
-fn shown(said: &[u8], login: Option<&Login>) -> String {
-    let ours = said.windows(4).position(|word| word.eq_ignore_ascii_case(b"AUTH")).filter(|_| login.is_some());
-    let said = String::from_utf8_lossy(&said[..ours.unwrap_or(said.len())]);
-    let said = login
-        .filter(|login| !login.password.is_empty())
-        .map_or_else(|| said.to_string(), |login| said.replace(&login.password, "***"));
-    said.chars().take(SHOWN_CHARS_MAX).collect()
+fn for_login(error: ServerError, login: Option<&Credentials>) -> ServerError {
+    let has_no_password = login.is_some_and(|login| login.password.is_empty());
+    let kind = if has_no_password && error.kind.is_authentication() { ServerErrorKind::NoPassword } else { error.kind };
+    ServerError { kind, said: without_password(&error.said, login) }
 }
 
-/// Some servers repeat what they were given.
-fn without_password(mut refusal: ServerError, login: Option<&Login>) -> ServerError {
-    if let Some(login) = login.filter(|login| !login.password.is_empty()) {
-        refusal.said = refusal.said.replace(&login.password, "***");
+/// Some servers echo the arguments of a command that they reject.
+fn without_password(text: &str, login: Option<&Credentials>) -> String {
+    match login {
+        Some(login) if !login.password.is_empty() => text.replace(&login.password, "***"),
+        _ => text.to_owned(),
     }
-    refusal
 }

@@ -1,14 +1,16 @@
-//! ```text
-//!   idle --first call--> connecting --> live --the server hung up--> idle
-//!                             |          |
-//!                          no way in    no answer in time
-//!                             +--> down <+    calls return at once; a thread knocks, ever more seldom, until it is live
-//! ```
-//! How this process is linked to a server.
+//! One process's shared connection to a server, and its circuit breaker.
 //!
-//! Promise: one call pays for a server that does not answer. Those after it are told at once.
+//! ```text
+//!   idle --first call--> connecting --> live --connection lost--> idle
+//!                             |          |
+//!                          failure    timeout
+//!                             +--> down <+    calls fail at once; a thread probes with back-off until it is live
+//! ```
+//!
+//! Invariant: one call waits for a server that does not answer. Later calls fail at once.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::connection::Connection;
@@ -16,37 +18,44 @@ use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
 use super::opening::open;
 use super::probe::Probe;
-use super::server_error::{ServerError, Trouble};
+use super::server_error::Trouble;
 use super::settings::{ServerInfo, Settings};
+use super::size_limit::SizeLimit;
+use super::suspension;
 use crate::system::lock::{Condvar, Mutex};
 
-/// The longest pause between two knocks, at a server that may be back by itself.
+/// The longest pause between probes of a server that may recover by itself.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// And at one that somebody must change: each knock is a line in a log there.
-const PAUSE_MAX_OF_SETUP: Duration = Duration::from_secs(10);
+/// The longest pause between probes of a misconfigured server, where each one may add a line to its log.
+const PAUSE_MAX_MISCONFIGURED: Duration = Duration::from_secs(10);
 
-/// What is the same in every process.
+/// What a forked child shares with its parent.
 pub(super) struct About {
     pub(super) endpoint: Endpoint,
     pub(super) settings: Settings,
+    /// See [`super::Server::epoch`].
+    pub(super) epoch: AtomicU64,
 }
 
 pub(super) struct Link {
     about: Arc<About>,
     state: Mutex<State>,
     changed: Condvar,
+    /// Whether the phase is [`Phase::Down`], readable without the lock.
+    is_down: AtomicBool,
+    pub(super) size_limit: Arc<SizeLimit>,
 }
 
 struct State {
     phase: Phase,
-    facts: Option<Arc<ServerInfo>>,
+    info: Option<Arc<ServerInfo>>,
     connections: u64,
 }
 
 enum Phase {
     Idle,
-    /// A call connects, and others wait for it.
+    /// One call connects, and the others wait for it.
     Connecting,
     Live(Arc<Connection>),
     Down {
@@ -56,111 +65,147 @@ enum Phase {
     },
 }
 
-/// What is known of it.
+/// A snapshot of a link's state.
 pub(super) struct Known {
     pub(super) down: Option<(Instant, ConnectionError)>,
-    pub(super) facts: Option<Arc<ServerInfo>>,
+    pub(super) info: Option<Arc<ServerInfo>>,
     pub(super) connections: u64,
 }
 
 impl Link {
     pub(super) fn new(about: Arc<About>) -> Arc<Self> {
-        let state = State { phase: Phase::Idle, facts: None, connections: 0 };
-        Arc::new(Self { about, state: Mutex::new(state), changed: Condvar::default() })
+        let state = Mutex::new(State { phase: Phase::Idle, info: None, connections: 0 });
+        let (changed, is_down) = (Condvar::default(), AtomicBool::new(false));
+        Arc::new(Self { about, state, changed, is_down, size_limit: Arc::default() })
     }
 
-    /// The connection, which is made if there is none.
-    pub(super) fn connection(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Connection>, ConnectionError> {
+    /// The shared connection, and whether the caller had to wait for it. Connecting takes `timeout` at most.
+    pub(super) fn connection(self: &Arc<Self>, timeout: Duration) -> Result<(Arc<Connection>, bool), ConnectionError> {
+        let last_resume = suspension::last_resume();
         let mut state = self.state.lock();
+        let mut deadline = None;
         loop {
             match &state.phase {
-                Phase::Live(connection) => return Ok(Arc::clone(connection)),
+                Phase::Live(connection) if connection.last_resume >= last_resume => {
+                    return Ok((Arc::clone(connection), deadline.is_some()));
+                }
                 Phase::Down { why, .. } => return Err(why.before_sending()),
-                Phase::Idle => break,
+                // A connection from before a suspension is replaced. It closes when its last caller is done.
+                Phase::Live(_) | Phase::Idle => break,
                 Phase::Connecting => {
-                    let left = deadline.saturating_duration_since(Instant::now());
+                    let now = Instant::now();
+                    let left = deadline.get_or_insert(now + timeout).saturating_duration_since(now);
                     if left.is_zero() {
-                        return Err(ConnectionError::Down("another call still connects to it".into()));
+                        return Err(ConnectionError::Down("connecting timed out".into()));
                     }
                     self.changed.wait_for(&mut state, left);
                 }
             }
         }
-        state.phase = Phase::Connecting;
-        drop(state);
-        let opened = self.open(deadline);
-        self.settle(opened)
+        let replaced = self.enter(&mut state, Phase::Connecting);
+        drop((state, replaced));
+        match self.open(timeout) {
+            Ok(connection) => {
+                self.go_live(&connection);
+                Ok((connection, true))
+            }
+            Err(why) => {
+                self.warn(&why);
+                self.enter(&mut self.state.lock(), self.down(&why, false));
+                self.changed.notify_all();
+                Err(why)
+            }
+        }
     }
 
-    fn open(&self, deadline: Instant) -> Result<Arc<Connection>, ConnectionError> {
-        let About { endpoint, settings } = &*self.about;
-        let opened = open(endpoint, settings, deadline.min(Instant::now() + settings.connect_timeout))?;
+    /// Opens a connection without making it the shared one.
+    pub(super) fn open(&self, timeout: Duration) -> Result<Arc<Connection>, ConnectionError> {
+        let About { endpoint, settings, .. } = &*self.about;
+        let opened = open(endpoint, settings, timeout)?;
         Ok(Arc::new(Connection::new(opened, settings.on_push.clone())))
     }
 
-    /// What became of connecting.
-    fn settle(
-        self: &Arc<Self>,
-        opened: Result<Arc<Connection>, ConnectionError>,
-    ) -> Result<Arc<Connection>, ConnectionError> {
-        match &opened {
-            Ok(connection) => self.live(connection),
-            Err(why) => {
-                self.tell(why);
-                let mut state = self.state.lock();
-                state.phase = self.down(why, false);
-                drop(state);
-                self.changed.notify_all();
-            }
+    /// Changes the phase, and returns the previous one.
+    fn enter(&self, state: &mut State, phase: Phase) -> Phase {
+        let replaces = matches!(phase, Phase::Live(_)) && state.connections > 0;
+        if replaces || matches!(state.phase, Phase::Live(_)) || matches!(phase, Phase::Down { .. }) {
+            self.next_epoch();
         }
-        opened
+        self.is_down.store(matches!(phase, Phase::Down { .. }), Ordering::Release);
+        std::mem::replace(&mut state.phase, phase)
     }
 
-    fn live(&self, connection: &Arc<Connection>) {
+    fn next_epoch(&self) {
+        self.about.epoch.fetch_add(1, Ordering::AcqRel);
+        self.size_limit.reset();
+    }
+
+    fn go_live(&self, connection: &Arc<Connection>) {
         let mut state = self.state.lock();
-        let before = std::mem::replace(&mut state.phase, Phase::Live(Arc::clone(connection)));
-        state.facts = Some(Arc::clone(connection.facts()));
+        let before = self.enter(&mut state, Phase::Live(Arc::clone(connection)));
+        state.info = Some(Arc::clone(connection.info()));
         state.connections += 1;
-        drop(state);
-        drop(before);
+        drop((state, before));
         self.changed.notify_all();
     }
 
-    pub(super) fn refuse(self: &Arc<Self>, refusal: Arc<ServerError>) {
-        let live = match &self.state.lock().phase {
-            Phase::Live(connection) => Arc::clone(connection),
-            _ => return,
-        };
-        live.end(ConnectionError::Refused(refusal));
-        self.notice(&live);
+    /// Ends the shared connection and starts a new epoch. The breaker stays as it is.
+    pub(super) fn reconnect(&self) {
+        let mut state = self.state.lock();
+        if !matches!(state.phase, Phase::Live(_)) {
+            return self.next_epoch();
+        }
+        let before = self.enter(&mut state, Phase::Idle);
+        drop(state);
+        if let Phase::Live(connection) = before {
+            connection.end(ConnectionError::Lost("the client is reconnecting".into()));
+        }
     }
 
-    /// Takes notice of a connection that has ended, if nobody did.
+    /// Opens the breaker for a failure that was seen outside the shared connection. A live shared connection is ended if
+    /// `ends_live`; otherwise it proves that the server is up, and nothing changes.
+    pub(super) fn trip(self: &Arc<Self>, why: &ConnectionError, ends_live: bool) {
+        let mut state = self.state.lock();
+        match &state.phase {
+            Phase::Live(_) if ends_live => {}
+            Phase::Idle => {}
+            _ => return,
+        }
+        let before = self.enter(&mut state, self.down(why, ends_live));
+        drop(state);
+        if let Phase::Live(connection) = before {
+            connection.end(why.clone());
+        }
+        self.warn(why);
+    }
+
+    /// Updates the phase if `connection` is the shared one and has ended.
     pub(super) fn notice(self: &Arc<Self>, connection: &Arc<Connection>) {
         let Some(why) = connection.ended() else { return };
         let mut state = self.state.lock();
         if !matches!(&state.phase, Phase::Live(live) if Arc::ptr_eq(live, connection)) {
             return;
         }
-        state.phase = match &why {
-            // It may be there again.
+        let phase = match &why {
+            // The next call can find out quickly whether the server is back.
             ConnectionError::Lost(_) => Phase::Idle,
             // The next call would have to wait as long as this one.
             why => self.down(why, true),
         };
+        self.enter(&mut state, phase);
         drop(state);
-        self.tell(&why);
+        self.warn(&why);
     }
 
-    /// Never with a lock: whoever is told may be waiting for it.
-    fn tell(&self, why: &ConnectionError) {
+    /// Never called under the lock: a log handler may be waiting for it.
+    fn warn(&self, why: &ConnectionError) {
         if !self.about.settings.is_quiet {
             log::warn!("{}: {}", self.about.endpoint, why.event());
         }
     }
 
-    /// Has a thread knock until the server opens. It begins with the lock held, so that it cannot be done before it is known of.
-    /// Without a thread the next call has to knock.
+    /// Starts the probe thread. The caller holds the lock, so the probe cannot succeed before the phase is set. If no thread
+    /// can be started, the next call connects instead.
     fn down(self: &Arc<Self>, why: &ConnectionError, at_once: bool) -> Phase {
         let link = Arc::downgrade(self);
         let probe = move || link.upgrade().and_then(|link| link.probe());
@@ -170,28 +215,36 @@ impl Link {
         }
     }
 
-    /// Tries to connect; how long to wait for the next time, if there is to be one.
+    /// Tries to connect. After a failure, returns the longest pause before the next attempt.
     fn probe(&self) -> Option<Duration> {
-        let now = match self.open(Instant::now() + self.about.settings.connect_timeout) {
+        let error = match self.open(self.about.settings.connect_timeout) {
             Ok(connection) => {
-                self.live(&connection);
+                self.go_live(&connection);
                 if !self.about.settings.is_quiet {
-                    log::info!("{}: the server is there again", self.about.endpoint);
+                    log::info!("{}: the server is up again", self.about.endpoint);
                 }
                 return None;
             }
-            Err(now) => now,
+            Err(error) => error,
         };
-        let needs_somebody =
-            matches!(&now, ConnectionError::Refused(refusal) if refusal.kind.trouble() != Trouble::Passing);
+        let is_misconfigured = match &error {
+            // A provider may have valid credentials at any moment.
+            ConnectionError::Refused(why) if why.kind.is_authentication() => self.about.endpoint.provider.is_none(),
+            ConnectionError::Refused(why) => why.kind.trouble() != Trouble::Passing,
+            _ => false,
+        };
         let before = match &mut self.state.lock().phase {
-            Phase::Down { why, .. } => Some(std::mem::replace(why, now.clone())),
+            Phase::Down { why, .. } => Some(std::mem::replace(why, error.clone())),
             _ => None,
         };
-        if before.is_some_and(|before| before != now) {
-            self.tell(&now);
+        if before.is_some_and(|before| before != error) {
+            self.warn(&error);
         }
-        Some(if needs_somebody { PAUSE_MAX_OF_SETUP } else { PAUSE_MAX })
+        Some(if is_misconfigured { PAUSE_MAX_MISCONFIGURED } else { PAUSE_MAX })
+    }
+
+    pub(super) fn is_down(&self) -> bool {
+        self.is_down.load(Ordering::Acquire)
     }
 
     pub(super) fn known(&self) -> Known {
@@ -200,6 +253,6 @@ impl Link {
             Phase::Down { since, why, .. } => Some((*since, why.before_sending())),
             _ => None,
         };
-        Known { down, facts: state.facts.clone(), connections: state.connections }
+        Known { down, info: state.info.clone(), connections: state.connections }
     }
 }

@@ -15,12 +15,14 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use super::connection_error::ConnectionError;
+use super::handshake::auth;
 use super::opening::{Opened, open};
 use super::pending::Pending;
 use super::reading::{Own, Reading};
 use super::server::Server;
 use super::settings::{STEP_BYTES, ServerInfo};
 use super::stream::Stream;
+use super::suspension;
 use crate::resp::Commands;
 use crate::system::lock::Mutex;
 
@@ -28,6 +30,11 @@ pub(super) struct LoopConnection {
     server: Arc<Server>,
     /// So long a server may say nothing that owes an answer.
     patience: Duration,
+    /// [`Server::epoch`] and [`suspension::last_resume`] at its creation. It takes no new requests once either has changed.
+    epoch: u64,
+    last_resume: u64,
+    /// It carries a single request: see `size_limit.rs`.
+    is_trial: bool,
     state: Mutex<State>,
 }
 
@@ -46,6 +53,8 @@ struct State {
     given: u64,
     /// Since when the server has neither answered nor taken much, while it owes an answer.
     quiet_since: Option<Instant>,
+    /// The version of the credentials that were sent last.
+    credentials_version: u64,
     ended: Option<ConnectionError>,
 }
 
@@ -61,7 +70,7 @@ struct Leaving {
 }
 
 impl LoopConnection {
-    pub(super) fn new(server: Arc<Server>, patience: Duration) -> Self {
+    pub(super) fn new(server: Arc<Server>, patience: Duration, is_trial: bool) -> Self {
         let state = State {
             open: None,
             reading: None,
@@ -71,9 +80,11 @@ impl LoopConnection {
             messages: 0,
             given: 0,
             quiet_since: None,
+            credentials_version: 0,
             ended: None,
         };
-        Self { server, patience, state: Mutex::new(state) }
+        let (epoch, last_resume) = (server.epoch(), suspension::last_resume());
+        Self { server, patience, epoch, last_resume, is_trial, state: Mutex::new(state) }
     }
 
     pub(super) const fn server(&self) -> &Arc<Server> {
@@ -83,18 +94,23 @@ impl LoopConnection {
     /// Connects. It waits for the server, so it has a thread of its own.
     pub(super) fn open(&self) {
         let about = self.server.about();
-        let deadline = Instant::now() + self.patience.min(about.settings.connect_timeout);
-        let opened = open(&about.endpoint, &about.settings, deadline).and_then(|opened| {
+        let (began, timeout) = (Instant::now(), about.settings.connect_timeout);
+        let opened = open(&about.endpoint, &about.settings, timeout).and_then(|opened| {
             opened.stream.socket.begin_not_to_wait().map_err(|error| ConnectionError::of(&error))?;
             Ok(opened)
         });
         match opened {
-            Ok(Opened { stream, inbox, facts }) => {
+            Ok(Opened { stream, inbox, info, credentials_version }) => {
                 let mut state = self.state.lock();
                 state.reading = Some(Reading::new(inbox));
-                state.open = Some((Arc::new(stream), Arc::new(facts)));
+                state.open = Some((Arc::new(stream), Arc::new(info)));
+                state.credentials_version = credentials_version;
             }
-            Err(why) => self.end(why.before_sending()),
+            Err(why) => {
+                // A quick refusal, such as at maxclients, is no reason to end a working shared connection.
+                self.trip(&why, began.elapsed() >= timeout);
+                self.end(why.before_sending());
+            }
         }
     }
 
@@ -103,15 +119,24 @@ impl LoopConnection {
         self.state.lock().open.as_ref().map(|(stream, _)| Arc::clone(stream))
     }
 
-    /// What the server said of itself. If the connection that all threads share was made to the same run of the server, it is
-    /// what it said there: whatever is known of it by that one, is true of this one.
-    pub(super) fn facts(&self) -> Arc<ServerInfo> {
-        let own = self.state.lock().open.as_ref().map(|(_, facts)| Arc::clone(facts)).unwrap_or_default();
-        self.server.facts().filter(|shared| shared.run_id == own.run_id).unwrap_or(own)
+    /// The information from this connection's handshake.
+    pub(super) fn info(&self) -> Arc<ServerInfo> {
+        self.state.lock().open.as_ref().map(|(_, info)| Arc::clone(info)).unwrap_or_default()
     }
 
     pub(super) fn has_ended(&self) -> bool {
         self.state.lock().ended.is_some()
+    }
+
+    /// Whether new requests may use it.
+    pub(super) fn is_current(&self, last_resume: u64) -> bool {
+        !self.is_trial && self.epoch == self.server.epoch() && self.last_resume == last_resume
+    }
+
+    /// Whether it is open and has no request queued or in flight.
+    pub(super) fn is_drained(&self) -> bool {
+        let state = self.state.lock();
+        state.sent.is_empty() && state.reading.as_ref().is_some_and(|reading| reading.sent().next().is_none())
     }
 
     /// Has commands leave with the next turn.
@@ -119,9 +144,17 @@ impl LoopConnection {
     /// # Errors
     /// When the connection has ended: nothing of them was sent.
     pub(super) fn send(&self, commands: &Commands) -> Result<Arc<Pending>, ConnectionError> {
+        let endpoint = self.server.endpoint();
+        let version = endpoint.credentials_version();
         let mut state = self.state.lock();
         if let Some(why) = &state.ended {
             return Err(why.before_sending());
+        }
+        if state.open.is_some() && std::mem::replace(&mut state.credentials_version, version) != version {
+            drop(state);
+            // The reply is discarded. If AUTH fails, the connection stays authenticated as before.
+            endpoint.credentials().map(|login| self.send(&auth(&login))).transpose()?;
+            return self.send(commands);
         }
         let pending = Arc::new(Pending::new(state.messages, commands.len()));
         state.messages += 1;
@@ -167,7 +200,7 @@ impl LoopConnection {
             }
             drop(state);
             if let Err(why) = leaving.go_on(&stream, outbox, now) {
-                return self.end(why);
+                return self.lose(why);
             }
             let mut state = self.state.lock();
             if leaving.taken - leaving.noted >= STEP_BYTES {
@@ -206,7 +239,7 @@ impl LoopConnection {
         state.reading = Some(reading);
         drop(state);
         if let Err(why) = read {
-            self.end(why);
+            self.lose(why);
         }
     }
 
@@ -216,8 +249,27 @@ impl LoopConnection {
         if now < until {
             return Some(until);
         }
-        self.end(ConnectionError::Timeout);
+        // A blocked event loop also oversleeps, but only a suspension excuses the server.
+        let was_suspended = self.last_resume != suspension::last_resume();
+        let why = if was_suspended { ConnectionError::timed_out(until) } else { ConnectionError::Timeout };
+        if why == ConnectionError::Timeout {
+            self.trip(&why, true);
+        }
+        self.end(why);
         None
+    }
+
+    /// Opens the server's breaker, unless this connection belongs to an earlier epoch.
+    fn trip(&self, why: &ConnectionError, ends_live: bool) {
+        if self.epoch == self.server.epoch() {
+            self.server.link().trip(why, ends_live);
+        }
+    }
+
+    /// Ends a connection that broke, perhaps on a request above a limit that was lowered.
+    fn lose(&self, why: ConnectionError) {
+        self.server.link().size_limit.reset();
+        self.end(why);
     }
 
     /// Ends it for all, with the first reason that there is.

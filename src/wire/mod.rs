@@ -1,24 +1,24 @@
+//! Connections to Valkey and Redis servers. This layer does not know what the commands mean.
+//!
 //! ```text
-//!   threads  A  B  C ..        send: written at once        receive: whoever waits reads for everyone
+//!   threads  A  B  C ..        `send` writes at once; in `receive`, one waiting thread reads for all
 //!             \ | /                    (connection.rs, reading.rs, pending.rs)
-//!            Server            one connection a process, a breaker, a thread that knocks while it is down
-//!               |                      (link.rs, probe.rs)
-//!        TLS or not, TCP or a Unix socket, hands shaken         (opening.rs, handshake.rs, tls.rs, socket.rs)
+//!            Server            one shared connection per process, a circuit breaker, a probe thread
+//!               |                      (link.rs, probe.rs, suspension.rs, size_limit.rs)
+//!        TCP or a Unix socket, TLS, the handshake       (opening.rs, socket.rs, tls.rs, certificates.rs, handshake.rs)
 //!               |
-//!        EventLoop         a connection of its own, which never waits    (event_loop.rs, loop_connection.rs)
+//!        EventLoop             a non-blocking connection of its own    (event_loop.rs, loop_connection.rs, timers.rs)
 //!             / | \
-//!   tasks    A  B  C ..        what they ask leaves together with the loop's next turn
+//!   tasks    A  B  C ..        their commands are written together in the loop's next turn
 //! ```
-//! Sockets to Valkey and Redis servers. What the commands mean is not known here.
 //!
-//! Promise: every wait ends by its deadline, or soon after a long answer has ceased to arrive. A call does its own work with the socket: alone it costs a write and a read, and
-//! no hop to another thread. An answer reaches who asked for it and nobody else, also after a time-out and in a forked child.
-//!
-//! One connection for all threads, and one for all tasks of an event loop: a server answers in order, so a second one would bring nothing but for values of many
-//! megabytes. No cluster mode, no Sentinel, no other database than 0.
+//! Invariants: every wait ends by its deadline, or soon after a long transfer has stalled. A reply reaches only the caller that
+//! asked for it, also after a timeout and in a forked child. An uncontended call costs one write and one read on its own thread.
 
+mod certificates;
 mod connection;
 mod connection_error;
+mod credentials;
 mod endpoint;
 mod event_loop;
 mod handshake;
@@ -33,16 +33,23 @@ mod reading;
 mod server;
 mod server_error;
 mod settings;
+mod size_limit;
 mod socket;
 mod stream;
+mod suspension;
+mod timers;
 mod tls;
+mod url;
+mod url_query;
 
 pub use connection_error::ConnectionError;
-pub use endpoint::{Endpoint, WrongUrl};
+pub use credentials::{CredentialProvider, Credentials};
+pub use endpoint::{Endpoint, Target};
 pub use event_loop::{EventLoop, SentByLoop};
 pub use server::{Sent, Server};
-pub use server_error::{ServerError, ServerErrorKind, Trouble};
-pub use settings::{Health, OnPush, STEP_BYTES, ServerInfo, Settings};
+pub use server_error::{ACL_RULE, ServerError, ServerErrorKind, Trouble};
+pub use settings::{Accepts, Health, Mode, OnPush, STEP_BYTES, ServerInfo, Settings};
+pub use url::{WrongUrl, mask_urls, parse_urls, split_urls};
 
 // Released names.
 #[doc(hidden)]

@@ -1,11 +1,7 @@
-//! ```text
-//!   send     -> the commands are on their way          receive  -> each reply, in order
-//!            -> Down, Refused: nothing was done                 -> Timeout, Lost: perhaps they were done
-//! ```
-//! One server, for all threads of a process.
+//! One server, shared by all threads of a process: `send` puts commands on their way, `receive` waits for the replies.
 //!
-//! Promise: a forked child begins anew, with a connection of its own. Of what its parent had it uses nothing, takes no lock,
-//! and frees nothing that another thread may have been in the middle of.
+//! Invariant: a forked child opens its own connection. It uses none of its parent's state, takes none of its locks, and frees
+//! nothing that another thread may have been changing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,14 +16,15 @@ use super::inherited;
 use super::link::{About, Known, Link};
 use super::pending::{Each, Pending};
 use super::server_error::{ServerError, ServerErrorKind};
-use super::settings::{Health, ServerInfo, Settings};
+use super::settings::{Accepts, Health, ServerInfo, Settings};
+use super::size_limit::Trial;
 use crate::resp::Commands;
 use crate::system::fork::generation;
 
-/// The time of one answer in so many is noted.
+/// The round-trip time is sampled once in this many requests.
 const MEASURED_EVERY: u64 = 64;
 
-/// What was refused is told of for so long: somebody may have changed it.
+/// How long [`Health::refused`] reports an error. An operator may have fixed it since.
 const REFUSED_FOR: Duration = Duration::from_secs(60);
 
 /// One Valkey or Redis server, shared by all threads of a process. It connects at the first call.
@@ -50,7 +47,7 @@ pub struct Server {
     here: ArcSwap<Here>,
 }
 
-/// What belongs to one process.
+/// The state that belongs to one process.
 struct Here {
     generation: u32,
     link: Arc<Link>,
@@ -58,19 +55,23 @@ struct Here {
     refused: ArcSwapOption<(Instant, Arc<ServerError>)>,
 }
 
-/// Commands that were sent. If their replies are not received, they are read and thrown away.
-#[must_use = "its replies are there to be received"]
+/// Commands that were sent. If it is dropped, their replies are discarded.
+#[must_use = "pass it to Server::receive"]
 pub struct Sent {
     generation: u32,
     connection: Arc<Connection>,
     message: Arc<Pending>,
     at: Instant,
+    /// The call's deadline, postponed by the time spent connecting; `None` if there was a connection.
+    postponed: Option<Instant>,
+    /// Set if the request has a connection of its own. Holds what [`Sent::facts`] returns.
+    trial: Option<Box<(Trial, Arc<ServerInfo>)>>,
 }
 
 impl Sent {
-    /// What the server had said of itself on this connection: an answer comes from that life of it.
+    /// The handshake's information about the server process that will reply.
     pub fn facts(&self) -> &Arc<ServerInfo> {
-        self.connection.facts()
+        self.trial.as_ref().map_or_else(|| self.connection.info(), |trial| &trial.1)
     }
 }
 
@@ -83,58 +84,83 @@ impl Here {
 }
 
 impl Server {
-    /// A server that is not connected yet.
+    /// A server that is not connected yet. Does no I/O.
     pub fn new(endpoint: Endpoint, settings: Settings) -> Self {
-        let about = Arc::new(About { endpoint, settings });
+        let about = Arc::new(About { endpoint, settings, epoch: AtomicU64::new(0) });
         Self { here: ArcSwap::new(Here::new(&about)), about }
     }
 
-    /// Where it is.
+    /// Its address and options.
     pub fn endpoint(&self) -> &Endpoint {
         &self.about.endpoint
     }
 
-    /// Connects, unless it is connected; what the server says of itself.
+    /// Connects unless it is connected, until `deadline` or [`Settings::connect_timeout`], whichever comes first.
     ///
     /// # Errors
-    /// When it cannot be reached or is of no use, or could not be a moment ago.
+    /// If the server is unreachable or unusable, or the breaker is open.
     pub fn connect(&self, deadline: Instant) -> Result<Arc<ServerInfo>, ConnectionError> {
-        self.here().link.connection(deadline).map(|connection| Arc::clone(connection.facts()))
+        let timeout = deadline.saturating_duration_since(Instant::now()).min(self.about.settings.connect_timeout);
+        self.here().link.connection(timeout).map(|(connection, _)| Arc::clone(connection.info()))
     }
 
-    /// Sends commands and waits for nothing but room for them, and for a connection if there is none.
+    /// Sends commands without waiting for their replies.
+    ///
+    /// If there is no connection, connecting may take [`Settings::connect_timeout`], and that time is added to `deadline`,
+    /// here and in [`Server::receive`]. A caller that goes on to other servers must give them a fresh deadline.
     ///
     /// # Errors
-    /// [`ConnectionError::Down`] and [`ConnectionError::Refused`]: nothing of them was sent.
+    /// [`ConnectionError::Down`] and [`ConnectionError::Refused`]: nothing was sent.
     pub fn send(&self, commands: &Commands, deadline: Instant) -> Result<Sent, ConnectionError> {
-        let here = self.here();
-        let at = Instant::now();
-        let mut is_second = false;
+        let (here, began) = (self.here(), Instant::now());
+        let connect_timeout = self.about.settings.connect_timeout;
+        let (mut at, mut postponed, mut is_retry) = (began, None, false);
         loop {
-            let connection = here.link.connection(deadline)?;
-            connection.look_after_quiet(at);
+            let (mut connection, mut has_waited) = here.link.connection(connect_timeout)?;
+            let mut trial = None;
+            // If no second connection can be opened, the request takes its chance on the shared one.
+            if let Some(unproven) = here.link.size_limit.check(commands, || Some(Arc::clone(connection.info())))?
+                && let Ok(own) = here.link.open(connect_timeout)
+            {
+                trial = Some(Box::new((unproven, self.shared_info_or(own.info()))));
+                (connection, has_waited) = (own, true);
+            }
+            if has_waited {
+                at = Instant::now();
+                postponed = Some(at + deadline.saturating_duration_since(began));
+            }
+            let deadline = postponed.unwrap_or(deadline);
+            connection.check_if_idle(at);
+            connection.reauthenticate(&self.about.endpoint, deadline);
             match connection.send(commands, deadline) {
-                Ok(message) => return Ok(Sent { generation: here.generation, connection, message, at }),
+                Ok(message) => {
+                    return Ok(Sent { generation: here.generation, connection, message, at, postponed, trial });
+                }
                 Err(why) => {
                     here.link.notice(&connection);
-                    // The server had hung up before: another connection may be had.
-                    if is_second || Instant::now() >= deadline {
+                    // The server had closed this connection earlier, so a new one may work.
+                    if is_retry || Instant::now() >= deadline {
                         return Err(why);
                     }
-                    is_second = true;
+                    is_retry = true;
                 }
             }
         }
     }
 
-    /// Waits for the replies to what was sent, and lends each to `each` with its number, in order. Whoever waits may be reading
-    /// for all threads, so `each` must be quick: it takes what it needs, waits for nobody and does not use this server.
+    /// Waits for the replies, and lends each to `each` with its index, in order. The calling thread may be reading for all
+    /// threads, so `each` must be quick, must not block and must not use this server.
     ///
     /// # Errors
-    /// When not all came by then. `each` may have been lent some. The connection has ended, for other threads as well.
+    /// If not all replies arrived; `each` may have seen some. The connection has ended, for other threads too, unless the
+    /// error is [`ServerErrorKind::TooLarge`].
     pub fn receive(&self, sent: Sent, deadline: Instant, each: Each<'_>) -> Result<(), ConnectionError> {
         if sent.generation != generation() {
-            return Err(ConnectionError::Lost("the process was forked before the answer came".into()));
+            return Err(ConnectionError::Lost("the process forked before the reply arrived".into()));
+        }
+        let deadline = sent.postponed.map_or(deadline, |postponed| postponed.max(deadline));
+        if let Some(trial) = &sent.trial {
+            return self.receive_trial(&sent, &trial.0, deadline, each);
         }
         let received = sent.connection.receive(&sent.message, sent.at, deadline, each);
         if received.is_err() {
@@ -146,44 +172,103 @@ impl Server {
         received
     }
 
-    /// Waits until then for what the server says unasked, which goes to [`Settings::on_push`].
-    ///
-    /// # Errors
-    /// When the connection has ended.
-    pub fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
-        let here = self.here();
-        let connection = here.link.connection(until)?;
-        let heard = connection.listen(until);
-        if heard.is_err() {
-            here.link.notice(&connection);
+    #[cold]
+    fn receive_trial(
+        &self,
+        sent: &Sent,
+        trial: &Trial,
+        deadline: Instant,
+        each: Each<'_>,
+    ) -> Result<(), ConnectionError> {
+        let mut is_rejected = false;
+        let received = sent.connection.receive(&sent.message, sent.at, deadline, &mut |index, reply| {
+            is_rejected |= Trial::is_rejection(reply);
+            each(index, reply);
+        });
+        match received {
+            Ok(()) if !is_rejected => trial.accepted(),
+            Ok(()) => {}
+            Err(_) if sent.connection.ended() == Some(ConnectionError::Timeout) => {
+                self.here().link.trip(&ConnectionError::Timeout, true);
+                return Err(ConnectionError::Timeout);
+            }
+            Err(why) => return Err(trial.failed(why, sent.connection.info())),
         }
-        heard
+        Ok(())
     }
 
-    /// Takes notice of what it refuses. One that became a replica, lost its primary or went into a cluster is down: calls are
-    /// told that at once, until a new connection finds it of use again.
+    /// Passes push messages to [`Settings::on_push`] until `until`.
+    ///
+    /// # Errors
+    /// If the connection has ended.
+    pub fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
+        let (here, connect_timeout) = (self.here(), self.about.settings.connect_timeout);
+        let (connection, _) = here.link.connection(connect_timeout)?;
+        connection.reauthenticate(&self.about.endpoint, until.max(Instant::now() + connect_timeout));
+        let listened = connection.listen(until);
+        if listened.is_err() {
+            here.link.notice(&connection);
+        }
+        listened
+    }
+
+    /// Reports an error reply. If the server became a replica, lost its primary or unexpectedly joined a cluster, the breaker
+    /// opens until a new connection finds the server usable. With [`Accepts::Deployment`], cluster errors are the caller's.
     pub fn refuse(&self, refusal: Arc<ServerError>) {
         match refusal.kind {
+            ServerErrorKind::Cluster if self.about.settings.accepts == Accepts::Deployment => {}
+            ServerErrorKind::TooLarge => {}
             ServerErrorKind::Replica | ServerErrorKind::MasterDown | ServerErrorKind::Cluster => {
-                self.here().link.refuse(refusal)
+                self.here().link.trip(&ConnectionError::Refused(refusal), true);
+            }
+            // The token has expired. The next handshake authenticates again, and reports it if that fails.
+            kind if kind.is_authentication() => {
+                self.about.endpoint.provider.iter().for_each(|provider| provider.0.refresh(Instant::now()));
+                self.reconnect();
             }
             _ => self.here().refused.store(Some(Arc::new((Instant::now(), refusal)))),
         }
     }
 
-    /// What it said of itself last; nothing if it was never reached. Waits for nothing.
+    /// Ends the shared connection, so that the next call resolves the host name and connects again. Event loops send nothing
+    /// more over their connections, and close them once the replies in flight have arrived. The breaker stays as it is.
+    pub fn reconnect(&self) {
+        self.here().link.reconnect();
+    }
+
+    /// A number that changes whenever the shared connection is lost or replaced, and in a forked child. Takes no lock.
+    pub fn epoch(&self) -> u64 {
+        self.about.epoch.load(Ordering::Acquire).wrapping_add(u64::from(generation()) << 48)
+    }
+
+    /// Whether the breaker is open, so that calls fail at once. Takes no lock.
+    pub fn is_down(&self) -> bool {
+        self.here().link.is_down()
+    }
+
+    /// The information from the shared connection's last handshake; `None` if there was none. Does not block.
     pub fn facts(&self) -> Option<Arc<ServerInfo>> {
-        self.here().link.known().facts
+        self.here().link.known().info
+    }
+
+    /// The shared connection's information if it reached the same server process as `own`, and otherwise `own`. Callers then
+    /// see one identity per server process, whichever connection carried their request.
+    pub(super) fn shared_info_or(&self, own: &Arc<ServerInfo>) -> Arc<ServerInfo> {
+        self.facts().filter(|shared| shared.run_id == own.run_id).unwrap_or_else(|| Arc::clone(own))
     }
 
     pub(super) const fn about(&self) -> &Arc<About> {
         &self.about
     }
 
-    /// How it is, as far as this process knows. Waits for nothing.
+    pub(super) fn link(&self) -> Arc<Link> {
+        Arc::clone(&self.here().link)
+    }
+
+    /// The server's state as this process knows it. Does not block.
     pub fn health(&self) -> Health {
         let here = self.here();
-        let Known { down, facts, connections } = here.link.known();
+        let Known { down, info: facts, connections } = here.link.known();
         let round_trip_ns = here.round_trip_ns.load(Ordering::Relaxed);
         let round_trip = (round_trip_ns > 0).then(|| Duration::from_nanos(round_trip_ns));
         let refused = here.refused.load_full().filter(|refused| refused.0.elapsed() < REFUSED_FOR);
@@ -195,16 +280,15 @@ impl Server {
         if here.generation == generation() {
             return here;
         }
-        leave(&here);
-        // Another thread of this child may do the same: the first one's stays.
+        leak(&here);
+        // If several threads of the child get here, the first one's state wins.
         self.here.compare_and_swap(&here, Here::new(&self.about));
         self.here.load()
     }
 }
 
-/// What a parent had stays where it is for as long as this process lives: threads that are not in it may have been in the
-/// middle of changing it.
-fn leave(here: &Arc<Here>) {
+/// Keeps the parent's state from being dropped in a child: the parent's other threads may have been changing it.
+fn leak(here: &Arc<Here>) {
     std::mem::forget(Arc::clone(here));
 }
 
@@ -212,7 +296,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         let here = self.here.load();
         if here.generation != generation() {
-            leave(&here);
+            leak(&here);
         }
     }
 }

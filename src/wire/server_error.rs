@@ -1,126 +1,157 @@
-//! ```text
-//!   -LOADING Valkey is loading the dataset in memory    ->  Loading, passes by itself
-//!   -OOM command not allowed when used memory > ..      ->  OutOfMemory, writes only: raise maxmemory, or ..
-//!   HTTP/1.1 400 Bad Request                            ->  Foreign, somebody must change something
-//! ```
-//! Why a server that answers is of no use, and what to do about it.
+//! Classifies a server's error replies and the handshake's findings, and gives advice for each.
 
 use std::fmt;
 
 use crate::model::shown::Shown;
 
-/// What a server refuses, or why we refuse it.
+/// The ACL rule that allows every command a cache needs. Order matters: `-@dangerous` removes `FLUSHALL`, `KEYS`, `CLIENT KILL`
+/// and the like from the categories before it. Redis 6 has the commands after it in other categories than later versions.
+pub const ACL_RULE: &str = "+@read +@write +@scripting +@connection -@dangerous +info +time +select +asking \
+                            +client|setname +client|tracking +cluster|slots";
+
+/// The ACL rule for a Sentinel's user.
+const SENTINEL_ACL_RULE: &str = "+ping +subscribe +sentinel|get-master-addr-by-name &+switch-master";
+
+/// Why a server rejects a command, or why the client rejects the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerErrorKind {
-    /// It reads its data from disk.
+    /// It is loading its dataset.
     Loading,
-    /// A script runs, and nothing else can.
+    /// A long script blocks it.
     Busy,
-    /// It is a replica without its primary.
+    /// It is a replica that has lost its primary.
     MasterDown,
-    /// It has as many connections as it may have.
+    /// It has reached `maxclients`.
     TooManyClients,
-    /// It is full, and evicts nothing.
+    /// It has reached `maxmemory` and cannot evict.
     OutOfMemory,
-    /// It cannot save to disk, and takes no writes until it can.
+    /// It refuses writes because it cannot save to disk.
     CannotSave,
-    /// The script is not known there: to be loaded again.
+    /// The script is not in its script cache.
     NoScript,
-    /// It wants a password, and the URL has none.
+    /// It requires a password, and none was given.
     NoPassword,
-    /// The user or the password is wrong.
+    /// The username or password is wrong.
     WrongPassword,
-    /// The user may not do that.
+    /// The ACL user lacks a permission.
     NoPermission,
-    /// It is a node of a cluster.
+    /// It is a cluster node: the reply is a redirect or another cluster error.
     Cluster,
-    /// It is a replica, or became one.
+    /// It is a replica.
     Replica,
-    /// It is a Sentinel.
+    /// It is a Sentinel, where a data node was expected.
     Sentinel,
-    /// It lets in nobody from outside without a password.
+    /// It runs in protected mode.
     Protected,
-    /// It is too old.
+    /// Its version is too old.
     TooOld,
-    /// It does not know the command: switched off there, or another kind of server.
+    /// It does not know the command.
     UnknownCommand,
-    /// It is no Valkey and no Redis.
+    /// It is neither Valkey nor Redis.
     Foreign,
-    /// The connection is not trusted, by it or by us.
+    /// The TLS handshake failed.
     Certificate,
-    /// An error of another kind.
+    /// Any other error.
     Other,
+    /// It refuses writes because it has fewer replicas than `min-replicas-to-write`.
+    NoReplicas,
+    /// The request exceeds its size limit.
+    TooLarge,
+    /// It refuses to select the URL's database.
+    Database,
+    /// It is a data node, where a Sentinel was expected.
+    NotSentinel,
+    /// It cannot load Lua scripts.
+    NoScripting,
 }
 
-/// What follows from a refusal.
+/// What an error means for later commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
-    /// It passes by itself: the server is down until then.
+    /// The server is unavailable for now, and recovers by itself.
     Passing,
-    /// Writes are refused and reads are not.
+    /// Writes fail, and reads work.
     Writes,
-    /// Somebody must change something.
+    /// An operator must change the configuration.
     Setup,
-    /// It is about this one command.
+    /// Only this command failed.
     Command,
 }
 
 impl ServerErrorKind {
-    /// What follows from it.
+    /// What it means for later commands.
     pub const fn trouble(self) -> Trouble {
         match self {
-            // Also a replica: another server may be about to take its primary's place, and this may be the one.
+            // A replica may be about to be promoted.
             Self::Loading | Self::Busy | Self::MasterDown | Self::TooManyClients | Self::Replica => Trouble::Passing,
-            Self::OutOfMemory | Self::CannotSave => Trouble::Writes,
-            Self::NoScript | Self::Other => Trouble::Command,
+            Self::OutOfMemory | Self::CannotSave | Self::NoReplicas => Trouble::Writes,
+            Self::NoScript | Self::TooLarge | Self::Other => Trouble::Command,
             _ => Trouble::Setup,
         }
     }
 
+    /// Whether other credentials could fix it.
+    pub const fn is_authentication(self) -> bool {
+        matches!(self, Self::NoPassword | Self::WrongPassword)
+    }
+
     const fn advice(self) -> &'static str {
         match self {
-            Self::Loading => "it reads its data from disk and will be there soon",
-            Self::Busy => "it is busy with a script: SCRIPT KILL ends one that writes nothing",
+            Self::Loading => "it is loading its dataset and will be available soon",
+            Self::Busy => "it is busy with a script: SCRIPT KILL stops one that has not written",
             Self::MasterDown => "it is a replica that has lost its primary: name the primary",
-            Self::TooManyClients => {
-                "it has as many connections as it may have: raise maxclients, or find who keeps them open"
-            }
+            Self::TooManyClients => "it has too many connections: raise maxclients, or find the client that leaks them",
             Self::OutOfMemory => {
                 "it is full and evicts nothing: set maxmemory-policy to allkeys-lru, or raise maxmemory"
             }
             Self::CannotSave => {
-                "it cannot save to disk and takes no writes: see its log, or set stop-writes-on-bgsave-error to no"
+                "it refuses writes because it cannot save to disk: see its log, or set stop-writes-on-bgsave-error to no"
             }
-            Self::NoScript => "it has forgotten a script",
-            Self::NoPassword => "it wants a password: write it into the URL, valkey://user:password@host",
-            Self::WrongPassword => "the user or the password is wrong, or the user is switched off",
-            Self::NoPermission => "the user may not do all that a cache does: give it the rule",
-            Self::Cluster => "it is a node of a cluster: name servers that stand by themselves (cluster-enabled no)",
-            Self::Replica => "it is a replica and takes no writes: name the primary",
-            Self::Sentinel => "it is a Sentinel, which keeps no data: name the server itself",
-            Self::Protected => "it lets in nobody from other machines: set a password there, and write it into the URL",
-            Self::TooOld => "it is too old: Valkey 7.2 or Redis 7.0 is needed, or newer",
-            Self::UnknownCommand => "it lacks a command: an old or another server, or one that was switched off there",
-            Self::Foreign => {
-                "what answers there is no Valkey and no Redis: look at host and port, and whether it speaks TLS"
+            Self::NoReplicas => {
+                "it refuses writes because too few replicas are connected: restore them, or lower min-replicas-to-write"
             }
-            Self::Certificate => {
-                "no trusted connection could be made: look at cacert=, cert= and key=, the host's name, and whether it speaks TLS"
+            Self::NoScript => "its script cache was flushed",
+            Self::NoScripting => "it cannot load Lua scripts, which the cache needs: enable SCRIPT LOAD and EVALSHA",
+            Self::NoPassword => "it requires a password: put it in the URL, as in valkey://user:password@host",
+            Self::WrongPassword => "the user or the password is wrong, or the user is disabled",
+            Self::NoPermission => "the ACL user lacks a permission",
+            Self::Cluster => {
+                "it is a cluster node, and a fleet needs standalone servers (cluster-enabled no): to use the cluster, name \
+                 only its nodes"
             }
-            Self::Other => "it answers with an error",
+            Self::Replica => "it is a read-only replica: name the primary",
+            Self::Sentinel => "it is a Sentinel: use a URL like redis+sentinel://host:26379/service",
+            Self::NotSentinel => {
+                "it is not a Sentinel: name the Sentinels' port (usually 26379), or use a redis:// URL"
+            }
+            Self::Database => {
+                "it refuses the database number in the URL: a cluster usually has only database 0, and a single server as \
+                 many as its `databases` setting"
+            }
+            Self::Protected => "it runs in protected mode: set a password on the server, and put it in the URL",
+            Self::TooOld => "it is too old or lacks RESP3: use Valkey, or Redis 6.0 or newer (6.2 for a fleet)",
+            Self::TooLarge => {
+                "the value is too large for the server: store less, or raise proto-max-bulk-len and \
+                 client-query-buffer-limit"
+            }
+            Self::UnknownCommand => "it lacks a command: the command is disabled, or this server does not support it",
+            Self::Foreign => "it is neither Valkey nor Redis: check the host and port, and whether it speaks TLS",
+            Self::Certificate => "TLS failed",
+            Self::Other => "it replied with an error",
         }
     }
 
-    /// The kind of an error, by its first word; what has none of its own, by how it goes on.
     fn of(error: &str) -> Self {
-        let (word, rest) = error.split_once(' ').unwrap_or((error, ""));
-        match word {
+        let (code, rest) = error.split_once(' ').unwrap_or((error, ""));
+        let has = |text| rest.contains(text);
+        match code {
             "LOADING" => Self::Loading,
             "BUSY" => Self::Busy,
             "MASTERDOWN" => Self::MasterDown,
             "OOM" => Self::OutOfMemory,
             "MISCONF" => Self::CannotSave,
+            "NOREPLICAS" => Self::NoReplicas,
             "NOSCRIPT" => Self::NoScript,
             "NOAUTH" => Self::NoPassword,
             "WRONGPASS" => Self::WrongPassword,
@@ -130,37 +161,36 @@ impl ServerErrorKind {
             "DENIED" => Self::Protected,
             "NOPROTO" => Self::TooOld,
             _ if rest.starts_with("max number of clients") => Self::TooManyClients,
-            _ if rest.starts_with("unknown command") || rest.starts_with("unknown subcommand") => Self::UnknownCommand,
-            // A script tells errors of its commands with a sentence of its own around them.
-            _ if rest.starts_with("ACL failure in script") || rest.starts_with("The user executing the script") => {
-                Self::NoPermission
+            _ if has("invalid bulk length") || has("exceeds maximum allowed size") || has("max request size") => {
+                Self::TooLarge
             }
-            _ if rest.contains("Unknown Redis command") || rest.contains("Unknown command") => Self::UnknownCommand,
+            _ if has("ACL failure in script") || has("The user executing the script") => Self::NoPermission,
+            _ if rest.starts_with("unknown command") || rest.starts_with("unknown subcommand") => Self::UnknownCommand,
+            _ if has("Unknown Redis command") || has("Unknown command") => Self::UnknownCommand,
+            // Redis 6 wraps the error of a script's command: "@user_script: 1: -OOM command not allowed".
+            _ if has("@user_script") => rest.split_once(": -").map_or(Self::Other, |(_, inner)| Self::of(inner)),
             _ => Self::Other,
         }
     }
 }
 
-/// What a server refuses, or why we refuse it, with advice in words.
+/// A server's error reply, or a finding of the handshake. `Display` includes advice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerError {
-    /// To decide by.
+    /// Its classification.
     pub kind: ServerErrorKind,
-    /// What was said or found there.
+    /// The server's own words, or the details of the finding.
     pub said: String,
 }
 
-/// The rights of a user for all commands of a cache.
-const RIGHTS: &str = "+@read +@write +@scripting +@connection +time +info";
-
-/// A server that does not know a command repeats what it was given, also a password.
-const REPEATS: &str = ", with args beginning with";
+/// After this text, an "unknown command" error echoes the arguments, which may include a password.
+const ECHO: &str = ", with args beginning with";
 
 impl ServerError {
-    /// What an error says that came as a reply.
+    /// Classifies an error reply.
     pub fn of(error: &[u8]) -> Self {
         let text = String::from_utf8_lossy(error);
-        let said = text.split(REPEATS).next().unwrap_or_default();
+        let said = text.split(ECHO).next().unwrap_or_default();
         Self { kind: ServerErrorKind::of(said), said: said.to_owned() }
     }
 
@@ -168,26 +198,38 @@ impl ServerError {
         Self { kind, said: said.into() }
     }
 
-    /// What is wrong and what to do about it, without what the server said.
+    /// The cause, and what to do about it.
     pub fn advice(&self) -> String {
         let advice = self.kind.advice();
-        if self.kind == ServerErrorKind::NoPermission { format!("{advice} {}", self.rule()) } else { advice.to_owned() }
+        match self.kind {
+            ServerErrorKind::NoPermission => format!("{advice}: give it {} (ACL SETUSER)", self.missing_permission()),
+            // The details name the cause and the option to change.
+            ServerErrorKind::Certificate => format!("{advice}: {}", Shown(&self.said)),
+            _ => advice.to_owned(),
+        }
     }
 
-    /// What gives a user the right that it lacks, as `ACL SETUSER` takes it.
-    fn rule(&self) -> String {
-        let command = self.said.split_once("run the '").and_then(|(_, rest)| rest.split_once('\''));
-        match command {
-            Some((command, _)) => format!("+{} (ACL SETUSER)", Shown(command)),
-            None if self.said.contains("key") => "~PREFIX*, with the prefix of the cache (ACL SETUSER)".to_owned(),
-            None => format!("{RIGHTS} (ACL SETUSER)"),
+    /// The rule is never built from the command in the error: on Redis 6, `+client` would also allow `CLIENT KILL`.
+    fn missing_permission(&self) -> String {
+        let has = |text| self.said.contains(text);
+        if has("'sentinel") || has("'subscribe'") || has("channel") {
+            format!("the rule {SENTINEL_ACL_RULE}")
+        } else if !has("run the '") && has("key") {
+            "the rule ~PREFIX*, with the prefix of the cache".to_owned()
+        } else if !has("run the '") && has("database") {
+            "access to the database in the URL".to_owned()
+        } else {
+            format!("the rule {ACL_RULE}")
         }
     }
 }
 
 impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.advice(), Shown(&self.said))
+        match self.kind {
+            ServerErrorKind::Certificate => f.write_str(&self.advice()),
+            _ => write!(f, "{} ({})", self.advice(), Shown(&self.said)),
+        }
     }
 }
 
@@ -198,12 +240,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_known_by_what_they_say() {
+    fn errors_are_classified_by_their_text() {
         for (error, kind, trouble) in [
             ("LOADING Valkey is loading the dataset in memory", ServerErrorKind::Loading, Trouble::Passing),
             ("OOM command not allowed when used memory > 'maxmemory'.", ServerErrorKind::OutOfMemory, Trouble::Writes),
+            ("NOREPLICAS Not enough good replicas to write.", ServerErrorKind::NoReplicas, Trouble::Writes),
+            (
+                "ERR Error running script (call to f_1): @user_script:1: @user_script: 1: -READONLY You can't write",
+                ServerErrorKind::Replica,
+                Trouble::Passing,
+            ),
             ("MOVED 866 127.0.0.1:7000", ServerErrorKind::Cluster, Trouble::Setup),
             ("ERR max number of clients reached", ServerErrorKind::TooManyClients, Trouble::Passing),
+            ("ERR Protocol error: invalid bulk length", ServerErrorKind::TooLarge, Trouble::Command),
             (
                 "ERR unknown command 'HELLO', with args beginning with: '3' ",
                 ServerErrorKind::UnknownCommand,
@@ -218,24 +267,23 @@ mod tests {
     }
 
     #[test]
-    fn a_right_that_is_missing_is_named_as_a_rule() {
+    fn a_missing_permission_is_answered_with_a_fixed_rule() {
         for (error, rule) in [
-            ("NOPERM User app has no permissions to run the 'script|load' command", "rule +script|load ("),
-            (
-                "ERR ACL failure in script: User app has no permissions to run the 'set' command script: on @user_script:1.",
-                "rule +set (",
-            ),
-            ("NOPERM this user has no permissions to access one of the keys used as arguments", "rule ~PREFIX*"),
-            ("ERR The user executing the script can't run this command or subcommand", "rule +@read +@write"),
+            ("NOPERM User app has no permissions to run the 'script|load' command", ACL_RULE),
+            ("NOPERM this user has no permissions to run the 'client' command or its subcommand", ACL_RULE),
+            ("ERR ACL failure in script: User keyholder has no permissions to run the 'set' command", ACL_RULE),
+            ("ERR The user executing the script can't run this command or subcommand", ACL_RULE),
+            ("NOPERM this user has no permissions to access one of the keys used as arguments", "~PREFIX*"),
+            ("NOPERM No permissions to access a channel", SENTINEL_ACL_RULE),
         ] {
             let refusal = ServerError::of(error.as_bytes());
             assert_eq!(refusal.kind, ServerErrorKind::NoPermission);
-            assert!(refusal.advice().contains(rule), "{refusal}");
+            assert!(refusal.advice().contains(&format!("give it the rule {rule}")), "{refusal}");
         }
     }
 
     #[test]
-    fn what_a_server_repeats_is_not_told() {
+    fn echoed_arguments_are_not_shown() {
         let refusal =
             ServerError::of(b"ERR unknown command 'HELLO', with args beginning with: '3' 'AUTH' 'app' 'sesame'");
         assert!(!format!("{refusal} {refusal:?}").contains("sesame"));

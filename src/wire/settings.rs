@@ -1,4 +1,4 @@
-//! What is the same for all connections to a server, and what is known of them.
+//! The settings of a server's connections, and what is known about the server.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,29 +8,54 @@ use super::connection_error::ConnectionError;
 use super::server_error::ServerError;
 use crate::resp::{List, REPLY_BYTES_MAX};
 
-/// Of a long message, or a long answer, each so many bytes that went or came give the call its time anew: what is large may take
-/// long, and what hangs is still found out in time.
+/// Each time this many bytes of a long request or reply are transferred, the call's timeout starts again. So a large value may
+/// take long, and a stalled transfer is still detected.
 pub const STEP_BYTES: usize = 256 * 1024;
 
-/// Is told what a server says unasked, by whichever thread reads it. It must be quick and may not use the server: everybody
-/// waits for it.
+/// Receives push messages, on the thread that reads them. It must be quick and must not use the server: other calls wait for it.
 pub type OnPush = Arc<dyn Fn(List<'_>) + Send + Sync>;
+
+/// The kinds of server that a handshake accepts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Accepts {
+    /// A standalone primary: a member of a fleet.
+    #[default]
+    Standalone,
+    /// A standalone primary, or a cluster node of any role.
+    Deployment,
+    /// A Sentinel. The handshake sends no scripts, `SELECT` or `CONFIG`.
+    Sentinel,
+}
+
+/// The mode that a server runs in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// A single server, or a proxy that looks like one.
+    #[default]
+    Standalone,
+    /// A node of a cluster.
+    Cluster,
+    /// A Sentinel.
+    Sentinel,
+}
 
 /// How to connect to a server.
 #[derive(Clone)]
 pub struct Settings {
-    /// What operators find these connections by, in `CLIENT LIST`. Without spaces.
+    /// The connections' name in `CLIENT LIST`. It must not contain spaces.
     pub name: String,
-    /// A connection is there, with TLS and all that is said first, within this time, or the server is down.
+    /// The time for DNS, TCP, TLS and the handshake together. It does not count against a call's deadline.
     pub connect_timeout: Duration,
-    /// Scripts that the server is to know: loaded on each new connection.
+    /// Scripts to load on each new connection.
     pub scripts: Vec<String>,
-    /// A longer reply ends the connection. Nothing is allocated because a reply says that it will be long.
+    /// A longer reply ends the connection. An announced length alone allocates nothing.
     pub reply_bytes_max: usize,
-    /// Is told what the server says unasked.
+    /// Receives push messages.
     pub on_push: Option<OnPush>,
-    /// What becomes of its connections is not logged: somebody else does that.
+    /// Turns off the logging of lost and restored connections.
     pub is_quiet: bool,
+    /// Any other kind of server is refused.
+    pub accepts: Accepts,
 }
 
 impl Default for Settings {
@@ -42,6 +67,7 @@ impl Default for Settings {
             reply_bytes_max: REPLY_BYTES_MAX,
             on_push: None,
             is_quiet: false,
+            accepts: Accepts::default(),
         }
     }
 }
@@ -53,32 +79,36 @@ impl fmt::Debug for Settings {
     }
 }
 
-/// What a server says of itself when one connects.
+/// What a server reports in the handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerInfo {
     /// `valkey` or `redis`.
     pub software: String,
     /// Such as `9.1.2`.
     pub version: String,
-    /// Another one each time that the server is started. Nothing if the user may not ask for it (`INFO`).
+    /// Changes at each restart. `None` if `INFO` is refused or has no `run_id`.
     pub run_id: Option<String>,
-    /// The connection's number there, as `CLIENT LIST` and `CLIENT TRACKING` know it.
+    /// The connection's `CLIENT ID`.
     pub connection_id: i64,
-    /// What each of [`Settings::scripts`] is called by `EVALSHA`.
+    /// The SHA-1 digest of each of [`Settings::scripts`], for `EVALSHA`.
     pub scripts: Vec<String>,
+    /// Standalone, cluster node or Sentinel.
+    pub mode: Mode,
+    /// The smaller of `proto-max-bulk-len` and `client-query-buffer-limit`. `None` if `CONFIG GET` is refused.
+    pub value_bytes_max: Option<u64>,
 }
 
-/// How a server is, as far as this process knows.
+/// A server's state as this process knows it.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// Since when it is down, and why.
+    /// Since when the breaker is open, and why.
     pub down: Option<(Instant, ConnectionError)>,
-    /// What it refused in the last minute, though it is there.
+    /// The latest error reply within the last minute that did not open the breaker.
     pub refused: Option<Arc<ServerError>>,
-    /// What it said of itself last; nothing if it was never reached.
+    /// The information from the last handshake; `None` if there was none.
     pub facts: Option<Arc<ServerInfo>>,
-    /// How long an answer took, measured now and then.
+    /// A recent sample of the round-trip time.
     pub round_trip: Option<Duration>,
-    /// How many connections there were.
+    /// How many shared connections were opened.
     pub connections: u64,
 }

@@ -21,13 +21,16 @@ use socket2::{SockAddr, Socket as Raw, TcpKeepalive, Type};
 #[cfg(windows)]
 use windows_sys::Win32::Networking::WinSock::{POLLRDNORM, POLLWRNORM, SOCKET, WSAPOLLFD, WSAPoll};
 
-use super::endpoint::Place;
+use super::endpoint::Address;
 use super::inherited::Entry;
 use crate::system::signals::begin;
 
 /// A connection on which nothing is said is asked by the kernel whether it is still there: firewalls forget those that are
 /// quiet, some after a minute.
 const KEEPALIVE: Duration = Duration::from_secs(30);
+
+/// The pause between unanswered keepalive probes. With the system's default, a dead connection is found after 11 minutes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The kernel waits for this at least: also a thread that comes late finds what has arrived.
 const WAIT_MIN: Duration = Duration::from_millis(1);
@@ -58,13 +61,13 @@ pub(super) struct Cut {
 }
 
 impl Socket {
-    pub(super) fn open(place: &Place, deadline: Instant) -> io::Result<Self> {
-        let raw = match place {
-            Place::Unix(path) => connect(&SockAddr::unix(path)?, deadline)?,
-            Place::Tcp { host, port } => {
+    pub(super) fn open(address: &Address, deadline: Instant) -> io::Result<Self> {
+        let raw = match address {
+            Address::Unix(path) => connect(&SockAddr::unix(path)?, deadline)?,
+            Address::Tcp { host, port } => {
                 let raw = connect_first(&resolve(host, *port, deadline)?, deadline)?;
                 raw.set_tcp_nodelay(true)?;
-                raw.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+                raw.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE_INTERVAL))?;
                 raw
             }
         };

@@ -1,25 +1,17 @@
-//! ```text
-//!   write:  words -> records -> socket      whoever writes does both, so records leave in the order in which they were made
-//!   read:   socket -> records -> words      whoever reads does both
-//!                     ^ one session, under a lock for as long as it computes, never while anybody waits
-//! ```
-//! TLS between a connection and its socket. What the protocol itself has to say (a new key) is sent along with the next words.
+//! TLS between a connection and its socket. `certificates.rs` decides which servers are trusted.
 //!
-//! Promise: certificates are always checked, and so is the host's name. There is no switch for that: name the authority that
-//! signed the server's certificate.
+//! The writing thread both encrypts and sends, so records leave in order. Protocol messages such as key updates go out with
+//! the next write.
+//!
+//! Invariant: the session's lock is held while it computes, never while a thread waits for the socket.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rustls::crypto::ring;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection};
 
-use super::endpoint::TlsFiles;
-use super::server_error::{ServerError, ServerErrorKind};
 use super::socket::{Cut, Socket};
 use crate::system::lock::Mutex;
 
@@ -28,43 +20,6 @@ const RECORD_BYTES: usize = 18 * 1024;
 
 /// What is made into records at once, while whoever reads has to wait for the session.
 const WRITE_BYTES: usize = 64 * 1024;
-
-fn untrusted(why: impl std::fmt::Display) -> ServerError {
-    ServerError::found(ServerErrorKind::Certificate, why.to_string())
-}
-
-/// How servers are trusted and how we show who we are: made once for all connections to a server, because it reads files.
-pub(super) fn configure(files: &TlsFiles) -> Result<Arc<ClientConfig>, ServerError> {
-    let unread = |path: &Path, why: rustls::pki_types::pem::Error| untrusted(format!("{}: {why}", path.display()));
-    let certificates = |path: &Path| -> Result<Vec<CertificateDer<'static>>, ServerError> {
-        let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        let all = read.map_err(|why| unread(path, why))?;
-        if all.is_empty() { Err(untrusted(format!("{}: it has no certificate", path.display()))) } else { Ok(all) }
-    };
-    let mut authorities = RootCertStore::empty();
-    match &files.authorities {
-        Some(path) => certificates(path)?.into_iter().try_for_each(|one| authorities.add(one)).map_err(untrusted)?,
-        None => drop(authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs)),
-    }
-    if authorities.is_empty() {
-        return Err(untrusted("this system has no list of authorities: name a file with cacert="));
-    }
-    #[expect(
-        deprecated,
-        reason = "it knows no post-quantum algorithms; what does takes minutes and a C++ toolchain to build"
-    )]
-    let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider);
-    let builder = builder.with_safe_default_protocol_versions().map_err(untrusted)?.with_root_certificates(authorities);
-    let config = match &files.own {
-        Some((certificate, key)) => {
-            let own_key = PrivateKeyDer::from_pem_file(key).map_err(|why| unread(key, why))?;
-            builder.with_client_auth_cert(certificates(certificate)?, own_key).map_err(untrusted)?
-        }
-        None => builder.with_no_client_auth(),
-    };
-    Ok(Arc::new(config))
-}
 
 /// One connection's session.
 pub(super) struct Session(Mutex<Inner>);
@@ -80,9 +35,13 @@ struct Inner {
 
 impl Session {
     /// Shakes hands.
-    pub(super) fn open(config: Arc<ClientConfig>, host: &str, socket: &Socket, deadline: Instant) -> io::Result<Self> {
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let tls = ClientConnection::new(config, name).map_err(io::Error::other)?;
+    pub(super) fn open(
+        config: Arc<ClientConfig>,
+        name: ServerName<'static>,
+        socket: &Socket,
+        deadline: Instant,
+    ) -> io::Result<Self> {
+        let tls = ClientConnection::new(config, name).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))?;
         let mut inner = Inner { tls, arrived: vec![0; RECORD_BYTES], from: 0, to: 0 };
         loop {
             let records = inner.records()?;

@@ -50,7 +50,7 @@ def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], addr
     [
         (":open-it@", "the user or the password is wrong"),
         ("ali:open-it@", "the user or the password is wrong"),
-        ("", "it wants a password: write it into the URL"),
+        ("", "it requires a password: put it in the URL"),
     ],
 )
 def test_a_wrong_password_is_told_and_not_named(
@@ -66,7 +66,7 @@ def test_a_wrong_password_is_told_and_not_named(
 
 @pytest.mark.parametrize(
     ("scheme", "says"),
-    [("valkey", "no Valkey and no Redis: look at host and port"), ("valkeys", "whether it speaks TLS")],
+    [("valkey", "neither Valkey nor Redis: check the host and port"), ("valkeys", "whether it speaks TLS")],
 )
 def test_what_is_no_valkey_and_no_redis_is_told(scheme: str, says: str, caplog: pytest.LogCaptureFixture) -> None:
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as web:
@@ -92,21 +92,21 @@ def test_what_is_no_valkey_and_no_redis_is_told(scheme: str, says: str, caplog: 
         "valkey://:sesame@",
         "valkey://:sesame@localhost:port",
         "valkey://:sesame@localhost:65536",
-        "valkey://:sesame@localhost/1",
+        "valkey://:sesame@localhost/one",
         "valkey://:sesame@localhost?sesame=1",
-        "valkey://:sesame/sesame@localhost",
-        "valkey://:sesame#sesame@localhost",
+        "valkey://:sesame/sesame@localhost:port",
+        "valkey://:sesame#sesame@localhost#top",
         "unix://sesame",
     ],
 )
 def test_a_url_that_makes_no_sense_is_refused_and_not_repeated(url: str) -> None:
-    with pytest.raises(ValueError, match=r"names no server: .*; nothing was connected") as raised:
+    with pytest.raises(ValueError, match=r"invalid URL.*; nothing was connected") as raised:
         Cache.connect(["unix:///nowhere", url], unsigned=True)
     assert "sesame" not in str(raised.value)
 
 
 def test_a_wrong_url_is_told_before_what_else_is_missing() -> None:
-    with pytest.raises(ValueError, match="names no server"):
+    with pytest.raises(ValueError, match="invalid URL"):
         Cache.connect("localhost:6379")
 
 

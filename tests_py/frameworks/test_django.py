@@ -145,7 +145,7 @@ def test_values_on_a_network_are_signed_with_a_key_made_of_the_secret_one() -> N
 
 
 def test_a_place_that_makes_no_sense_is_told_at_the_first_call() -> None:
-    with pytest.raises(ValueError, match="names no server"):
+    with pytest.raises(ValueError, match="invalid URL"):
         Cache("http://host", {}).get("key")
     with pytest.raises(TypeError, match="colour"):
         Cache("", {"OPTIONS": {"colour": 1}}).get("key")

@@ -101,7 +101,7 @@ def _check_options(options: dict[str, Any]) -> None:
         Cache.connect("unix://", **options)
     except ValueError as error:
         # Options are validated before the URL, which is invalid on purpose.
-        if "names no server" not in str(error):
+        if "unix://" not in str(error):
             raise
 
 

@@ -155,8 +155,9 @@ impl RespTransport {
 
     /// A server that the ring document names.
     fn server(&self, address: &str) -> Option<Arc<Server>> {
-        let known = self.servers.load().values().find(|server| server.endpoint().to_string() == address).cloned();
-        known.or_else(|| Some(Arc::new(Server::new(self.endpoint(address)?, self.settings.clone()))))
+        let endpoint = self.endpoint(address)?;
+        let known = self.servers.load().values().find(|server| *server.endpoint() == endpoint).cloned();
+        known.or_else(|| Some(Arc::new(Server::new(endpoint, self.settings.clone()))))
     }
 
     /// Where it is, and with which password. One that the user did not name is let in as the first that was.
@@ -191,7 +192,7 @@ impl RespTransport {
                 // No server was ever there, and a task does not wait for one: the beat in the background does.
                 None if EventLoop::present().is_some() => return Err(TransportError::Down),
                 None => {
-                    let facts = server.connect(deadline).map_err(unanswered)?;
+                    let facts = server.connect(Instant::now() + self.settings.connect_timeout).map_err(unanswered)?;
                     self.scripts.get_or_init(|| facts.scripts.clone())
                 }
             };
@@ -296,8 +297,8 @@ impl Transport for RespTransport {
         };
         for batch in &batches {
             let message = self.send(batch, ((0..batch.requests.len()).collect(), false), false, with_grace(deadline));
-            // What is long to send, or to read, takes none of the others' time.
-            if message.is_long && message.sent.is_ok() {
+            // A long request or reply, or connecting, takes none of the other servers' time.
+            if message.is_long && message.sent.is_ok() || deadline < Instant::now() + self.timeout / 2 {
                 deadline = Instant::now() + self.timeout;
             }
             messages.push(message);

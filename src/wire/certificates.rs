@@ -1,0 +1,255 @@
+//! The TLS configuration of a connection: which certificates are trusted, and the client's own.
+//!
+//! Verification is rustls's, with two additions that OpenSSL, and so redis-py, also has: a trusted certificate may itself be
+//! the server's, and a private certificate without subject alternative names is matched by its common name.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use super::endpoint::{TlsOptions, Verification};
+use super::server_error::{ServerError, ServerErrorKind};
+
+/// Builds the configuration for a server whose certificate must match one of `names`, and returns the name to send as SNI.
+/// The files are read each time, because certificates are renewed while a process runs.
+pub(super) fn configure(
+    options: &TlsOptions,
+    names: &[&str],
+) -> Result<(Arc<ClientConfig>, ServerName<'static>), ServerError> {
+    #[expect(
+        deprecated,
+        reason = "the provider with post-quantum algorithms needs minutes and a C++ toolchain to build"
+    )]
+    let provider = Arc::new(ring::default_provider());
+    let names = names.iter().map(|&name| ServerName::try_from(name.to_owned()));
+    let names = names.collect::<Result<Vec<_>, _>>().map_err(failed)?;
+    let sni = names.first().cloned().ok_or_else(|| failed("TLS needs a host name"))?;
+    let mut verifier = Verifier {
+        verification: options.verification,
+        names,
+        roots: RootCertStore::empty(),
+        trusted: Vec::new(),
+        has_private_ca: options.ca_file.is_some() || options.ca_folder.is_some(),
+        algorithms: provider.signature_verification_algorithms,
+    };
+    if options.verification == Verification::Off {
+        warn_once(options);
+    } else {
+        verifier.load(options)?;
+    }
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(failed)?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let config = match &options.identity {
+        Some((certificate, key)) => {
+            let key =
+                PrivateKeyDer::from_pem_file(key).map_err(|why| unreadable(key, "unencrypted private key", &why))?;
+            builder.with_client_auth_cert(read_certificates(certificate)?, key).map_err(failed)?
+        }
+        None => builder.with_no_client_auth(),
+    };
+    Ok((Arc::new(config), sni))
+}
+
+fn failed(why: impl std::fmt::Display) -> ServerError {
+    ServerError::found(ServerErrorKind::Certificate, why.to_string())
+}
+
+fn unreadable(path: &Path, wanted: &str, why: &pem::Error) -> ServerError {
+    match why {
+        pem::Error::NoItemsFound => failed(format!("{} contains no {wanted} in PEM format", path.display())),
+        why => failed(format!("cannot read {}: {why}", path.display())),
+    }
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerError> {
+    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let read = read.and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) });
+    read.map_err(|why| unreadable(path, "certificate", &why))
+}
+
+/// Warns once per process and URL that verification is off.
+fn warn_once(options: &TlsOptions) {
+    static WARNED: ArcSwapOption<BTreeSet<(String, u16)>> = ArcSwapOption::const_empty();
+    let Some(origin) = &options.origin else { return };
+    let before = WARNED.rcu(|warned| {
+        let mut warned = warned.as_deref().cloned().unwrap_or_default();
+        warned.insert(origin.clone());
+        Some(Arc::new(warned))
+    });
+    if before.is_none_or(|before| !before.contains(origin)) {
+        let (host, port) = origin;
+        log::warn!(
+            "{host}:{port}: ssl_cert_reqs=none turns off certificate verification, so an attacker on the network can pose \
+             as the server; to verify it, name its certificate with ssl_ca_certs= instead"
+        );
+    }
+}
+
+#[derive(Debug)]
+struct Verifier {
+    verification: Verification,
+    names: Vec<ServerName<'static>>,
+    roots: RootCertStore,
+    /// The certificates that `roots` was built from.
+    trusted: Vec<CertificateDer<'static>>,
+    has_private_ca: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Verifier {
+    fn load(&mut self, options: &TlsOptions) -> Result<(), ServerError> {
+        if let Some(path) = &options.ca_file {
+            self.trusted = read_certificates(path)?;
+        }
+        if let Some(folder) = &options.ca_folder {
+            self.trusted.extend(rustls_native_certs::load_certs_from_paths(None, Some(folder)).certs);
+        }
+        if !options.replaces_system_cas {
+            self.trusted.extend(rustls_native_certs::load_native_certs().certs);
+        }
+        self.roots.add_parsable_certificates(self.trusted.iter().cloned());
+        if self.roots.is_empty() {
+            return Err(failed("no usable CA certificates were found: name a file with ssl_ca_certs= or cacert="));
+        }
+        Ok(())
+    }
+
+    fn verify_name(&self, parsed: &ParsedCertificate<'_>, common_name: Option<&[u8]>) -> Result<(), Error> {
+        let verify = |name: &ServerName<'_>| match (verify_server_name(parsed, name), name) {
+            (
+                Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. })),
+                ServerName::DnsName(host),
+            ) if !presented.iter().any(|name| name.starts_with("DnsName"))
+                && common_name.is_some_and(|name| name.eq_ignore_ascii_case(host.as_ref().as_bytes())) =>
+            {
+                Ok(())
+            }
+            (result, _) => result,
+        };
+        let results = self.names.iter().map(verify);
+        results.reduce(Result::or).unwrap_or_else(|| Err(CertificateError::NotValidForName.into()))
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.verification == Verification::Off {
+            return Ok(ServerCertVerified::assertion());
+        }
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let is_pinned = self.trusted.iter().any(|trusted| trusted.as_ref() == certificate.as_ref());
+        // The validity period is checked before either of the two errors that a pinned certificate may have.
+        match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all) {
+            Err(Error::InvalidCertificate(why)) if why == CertificateError::UnknownIssuer || is_ca(&why) => {
+                if !is_pinned {
+                    return Err(CertificateError::UnknownIssuer.into());
+                }
+            }
+            result => result?,
+        }
+        if self.verification == Verification::Full {
+            let common_name = if is_pinned || self.has_private_ca { common_name(certificate) } else { None };
+            self.verify_name(&parsed, common_name.as_deref())?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match self.verification {
+            // The signature of an unverified certificate proves nothing, and rustls cannot parse X.509 version 1.
+            Verification::Off => Ok(HandshakeSignatureValid::assertion()),
+            _ => verify_tls12_signature(message, certificate, signature, &self.algorithms),
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match self.verification {
+            Verification::Off => Ok(HandshakeSignatureValid::assertion()),
+            _ => verify_tls13_signature(message, certificate, signature, &self.algorithms),
+        }
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// Whether the certificate was rejected for having `CA:TRUE`, which `openssl req -x509` sets. rustls has no variant for it.
+fn is_ca(why: &CertificateError) -> bool {
+    matches!(why, CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity"))
+}
+
+/// The common name in a certificate's subject.
+fn common_name(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
+    const COMMON_NAME_OID: &[u8] = &[0x55, 0x04, 0x03];
+    // A trust anchor is the only view of a subject that rustls offers.
+    let mut store = RootCertStore::empty();
+    store.add(certificate.clone()).ok()?;
+    let mut subject: &[u8] = &store.roots.first()?.subject;
+    loop {
+        let (set, rest) = der_value(subject)?;
+        let (oid, value) = der_value(der_value(set)?.0)?;
+        if oid == COMMON_NAME_OID {
+            return Some(der_value(value)?.0.to_vec());
+        }
+        subject = rest;
+    }
+}
+
+/// The content of the first DER value in `bytes`, and what follows it. The parts of a name are shorter than 256 bytes.
+fn der_value(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    match bytes {
+        [_, len @ 0..=0x7f, rest @ ..] | [_, 0x81, len, rest @ ..] => rest.split_at_checked(usize::from(*len)),
+        _ => None,
+    }
+}
+
+/// Explains a failed TLS handshake by its cause.
+pub(super) fn explain(error: &std::io::Error) -> ServerError {
+    use rustls::AlertDescription::{BadCertificate, CertificateRequired, UnknownCA};
+    let cause = match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
+        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            "the server's certificate is not signed by a trusted CA: name the CA, or the self-signed certificate itself, \
+             with ssl_ca_certs="
+        }
+        Some(Error::InvalidCertificate(
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+        )) => "the server's certificate is for another host: connect by a name in it, or add ssl_check_hostname=false",
+        Some(Error::InvalidCertificate(why)) if format!("{why:?}").contains("UnsupportedCertVersion") => {
+            "the server's certificate is X.509 version 1: issue it again with a subjectAltName"
+        }
+        Some(Error::AlertReceived(BadCertificate | CertificateRequired | UnknownCA)) => {
+            "the server requires a client certificate that it trusts: name one with ssl_certfile= and ssl_keyfile="
+        }
+        Some(Error::InvalidMessage(_)) => "the reply is not TLS: check the port, and whether it speaks TLS",
+        _ => return failed(error),
+    };
+    failed(format!("{cause}; {error}"))
+}
