@@ -15,7 +15,8 @@ use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
-use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, Response, Transport};
+use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, Response};
+use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::fleet;
 use distributed_consistent_cache::simulation::fleet::direct::Direct;
 use distributed_consistent_cache::simulation::fleet::server::Memory;
@@ -206,7 +207,7 @@ fn a_clear_parts_what_was_known_before_it_from_what_was_written_since() {
         ))
     };
     let put = |timestamp, written_ms| put_after(None, timestamp, written_ms);
-    let clear = |written_ms| Request::Clear(Header::clear(at(0), written_ms));
+    let clear = |written_ms| Request::Clear(0, Header::clear(at(0), written_ms));
     let forget = |timestamp, written_ms| Request::Forget(b"key".into(), header(timestamp, written_ms));
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 10)]), Some(header(1, 0).version));
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 22)]), None);

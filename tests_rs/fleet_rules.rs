@@ -10,7 +10,8 @@ use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Header;
-use distributed_consistent_cache::remote::protocol::request::{LeaseKind, Request, Transport};
+use distributed_consistent_cache::remote::protocol::request::{LeaseKind, Request};
+use distributed_consistent_cache::remote::protocol::transport::Transport;
 use distributed_consistent_cache::simulation::fleet::direct::Direct;
 use distributed_consistent_cache::simulation::fleet::server::Memory;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -76,7 +77,7 @@ fn the_hint_of_a_cleared_remove_does_not_hide_what_was_put_since() {
 fn a_touch_that_read_before_it_heard_of_a_clear_brings_nothing_back() {
     for (servers, client, cleared) in either() {
         evict(&servers, cleared);
-        tell(&servers, cleared, Request::Clear(Header::clear(at(0), client.backend.now_ms() + 1)));
+        tell(&servers, cleared, Request::Clear(0, Header::clear(at(0), client.backend.now_ms() + 1)));
         block_on(servers.sleep(10));
         block_on(client.touch(key("key"), Lifetime::new(client.backend.now_ms(), Some(Duration::from_secs(60)))))
             .expect("open");

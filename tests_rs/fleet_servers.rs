@@ -19,9 +19,8 @@ use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
-use distributed_consistent_cache::remote::protocol::request::{
-    LeaseKind, PutRequest, Request, Response, ServerBatch, Subject, Transport, TransportError,
-};
+use distributed_consistent_cache::remote::protocol::request::{LeaseKind, PutRequest, Request, Response, Subject};
+use distributed_consistent_cache::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 use distributed_consistent_cache::remote::transport::RespTransport;
 use distributed_consistent_cache::simulation::fleet::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
@@ -68,7 +67,9 @@ fn ask(chance: &mut Chance) -> Request<'static> {
             if chance.permille(500) { Subject::Own(1, member_id) } else { Subject::Other(member_id) },
             chance.below(2) + 1,
         ),
-        12 if chance.permille(200) => Request::Clear(Header::clear(header.version.timestamp, header.written_ms >> 1)),
+        12 if chance.permille(200) => {
+            Request::Clear(0, Header::clear(header.version.timestamp, header.written_ms >> 1))
+        }
         12 => Request::Sweep(names.iter().map(|name| name.to_vec()).collect()),
         7 if chance.permille(500) => Request::Hints(member_id),
         7 => {
@@ -95,6 +96,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 only,
                 by_clock: chance.permille(200),
                 cleared,
+                uses_metadata: true,
                 missed,
             })
         }
@@ -127,7 +129,7 @@ fn scripts_do_what_their_model_does_also_where_numbers_are_large() {
                 requests.push(Request::Renew { key, held, header: Header { written_ms: 1, ..held }, keep_ms: None });
             }
             let responses = |batches: Vec<ServerBatch<'_>>| {
-                let heard = batches.into_iter().next().expect("one").heard;
+                let heard = batches.into_iter().next().expect("one").reply;
                 heard.map(|heard| heard.responses.iter().map(shown).collect::<Vec<_>>())
             };
             let said = responses(block_on(real.execute(vec![ServerBatch::new(0, requests.clone())])));
@@ -220,7 +222,7 @@ fn one_of_three_servers_is_killed_and_nothing_is_lost_and_it_comes_back_empty_an
     drop(servers_left.pop());
     assert!(has_all(&other));
     let nobody = block_on(other.backend.transport().execute(vec![ServerBatch::new(99, vec![Request::Topology])]));
-    assert_eq!(nobody[0].heard.as_ref().err(), Some(&TransportError::Down));
+    assert_eq!(nobody[0].reply.as_ref().err(), Some(&TransportError::Down));
 }
 
 #[test]

@@ -28,7 +28,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("near", &["model", "system", "telemetry", "store", "ring", "embedded/protocol", "embedded/node"]),
     ("remote/protocol", &["model", "wire"]),
     ("remote/transport", &["model", "system", "resp", "wire", "remote/protocol"]),
-    ("remote/backend", &["model", "telemetry", "values", "store", "near", "remote/protocol"]),
+    ("remote/backend", &["model", "system", "telemetry", "values", "store", "wire", "near", "remote/protocol"]),
     ("remote/fleet", &["model", "telemetry", "ring", "remote/protocol", "remote/backend"]),
     (
         "remote",
@@ -41,6 +41,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ),
     ("monitor", &["store", "observe", "model", "system", "telemetry"]),
     ("api", &["store", "snapshot", "model", "system", "telemetry", "values", "embedded", "remote"]),
+    ("remote/deployment", &["model", "system", "telemetry", "remote/protocol", "remote/backend"]),
     ("remote/client", &["model", "store", "near", "remote/protocol", "remote/backend"]),
     ("py/pickle", &["model", "system", "values", "py"]),
     ("py/views", &["observe", "model", "telemetry", "embedded/cluster", "remote", "py"]),
@@ -115,8 +116,11 @@ fn only_the_engine_chooses_a_backend() {
     let files = files();
     for (file, used) in &arrows(&files) {
         let name = file.join("/");
-        let may_name_one = ["remote/engine", "remote/connect", "remote/fleet", "simulation"];
-        let backend = used.iter().map(|other| other.join("/")).find(|other| other.starts_with("remote/fleet"));
+        let may_name_one = ["remote/selection", "remote/connect", "remote/fleet", "remote/deployment", "simulation"];
+        let backend = used
+            .iter()
+            .map(|other| other.join("/"))
+            .find(|other| other.starts_with("remote/fleet") || other.starts_with("remote/deployment"));
         assert!(backend.is_none() || may_name_one.iter().any(|room| name.starts_with(room)), "{name} uses {backend:?}");
     }
 }
@@ -236,6 +240,7 @@ fn code_of(path: &Path) -> String {
     text.lines()
         .filter(|line| !line.trim_start().starts_with("//"))
         .fold(String::new(), |code, line| code + line + "\n")
+        .replace("pub(in crate::", "pub(in ")
 }
 
 /// Reads `a::b::{c, d::e}`: every path in it. Also that of an expression, up to its end.

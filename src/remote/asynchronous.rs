@@ -26,7 +26,10 @@ use crate::values::lent::BorrowedValue;
 use crate::values::{Packed, ValueCodec};
 
 /// The largest stored value. Valkey and Redis allow 512 MiB, including our header.
-pub(super) const VALUE_BYTES_MAX: u64 = (512 << 20) - 1024;
+pub(super) const VALUE_BYTES_MAX: u64 = (512 << 20) - REQUEST_OVERHEAD_BYTES;
+
+/// What a put's command needs besides the key and the value: the header, the prefix and the script's arguments.
+const REQUEST_OVERHEAD_BYTES: u64 = 1024;
 
 /// A value may take this fraction of a server's `maxmemory`. The server holds it several times during the write, and would
 /// evict everything else for a larger one.
@@ -187,6 +190,8 @@ impl Servers {
         let memories = roster.servers.iter().filter(|of| owners.contains(&of.id())).filter_map(|of| of.memory.as_ref());
         let least = memories.map(|memory| memory.bytes_max).filter(|&bytes_max| bytes_max > 0).min();
         let bytes_max = least.map_or(VALUE_BYTES_MAX, |least| VALUE_BYTES_MAX.min(least / MEMORY_DIVISOR));
+        let limits = owners.iter().filter_map(|&id| self.backend().transport().health(id)?.facts?.value_bytes_max);
+        let bytes_max = limits.map(|limit| limit.saturating_sub(REQUEST_OVERHEAD_BYTES)).fold(bytes_max, u64::min);
         if bytes > bytes_max {
             return Err(Error::ValueTooLarge { key: Some(short(key.bytes())), bytes, bytes_max });
         }
@@ -197,7 +202,10 @@ impl Servers {
     pub(super) async fn write_one(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         self.check_size(write.key, write.value_bytes())?;
         // The replica that decides may have evicted a value that others still have.
-        if write.only == Condition::IfAbsent && self.client.header(write.key).await?.is_some() {
+        if write.only == Condition::IfAbsent
+            && self.backend().is_fleet()
+            && self.client.header(write.key).await?.is_some()
+        {
             // The caller's next read must find that value, not a cached miss.
             self.client.invalidate(write.key);
             return Ok(Outcome { newest: false, was_live: true, reached: 0 });

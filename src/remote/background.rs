@@ -15,6 +15,9 @@ use crate::system::signals::begin;
 
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
+/// The shortest time between two heartbeats when failing calls ask for early ones.
+const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
+
 /// After `close`, calls in flight have this long to finish before the connections are dropped.
 const CLOSE_GRACE: Duration = Duration::from_millis(100);
 
@@ -22,15 +25,15 @@ impl Servers {
     /// Starts the background thread unless it is running. If no thread can be started, a warning is logged and calls send
     /// heartbeats themselves.
     pub fn start(self: &Arc<Self>) {
-        let mut background = self.background.lock();
+        let initial: Vec<_> = self.status().iter().map(|server| (server.id, server.state)).collect();
+        let mut background = self.backend().shared().background.lock();
         if background.is_some() || self.backend().shared().settings.read_only {
             return;
         }
-        let (stop, stopped) = channel();
+        let (wake, woken) = channel();
         let servers = Arc::downgrade(self);
-        let initial: Vec<_> = self.status().iter().map(|server| (server.id, server.state)).collect();
-        match begin("cache-fleet", move || run(&servers, &initial, &stopped)) {
-            Ok(_) => *background = Some(stop),
+        match begin("cache-fleet", move || run(&servers, &initial, &woken)) {
+            Ok(_) => *background = Some(wake),
             Err(error) => log::warn!("cannot start the heartbeat thread, so calls send heartbeats themselves: {error}"),
         }
     }
@@ -54,7 +57,7 @@ impl Servers {
             block_on(self.client.measure_near());
             *last_repair = Some(Instant::now());
         }
-        if !were_all_in_sync {
+        if !were_all_in_sync && backend.is_fleet() {
             // Start using a repaired server now, not a second later.
             block_on(backend.heartbeat());
         }
@@ -81,15 +84,19 @@ fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
     servers.upgrade().filter(|servers| !servers.backend().shared().is_closed())
 }
 
-fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], stopped: &Receiver<()>) {
+fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) {
     let mut last_repair = None;
     while let Some(servers) = open(weak) {
+        servers.backend().shared().take_heartbeat_request();
         servers.tick(initial, &mut last_repair);
+        let ticked = Instant::now();
         // A lagging server must be noticed before near-cache entries exceed their staleness bound.
         let pause = servers.client.near().map_or(HEARTBEAT, |near| HEARTBEAT.min(near.settings().staleness / 2));
         drop(servers);
-        if !matches!(stopped.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
-            break;
+        match woken.recv_timeout(pause) {
+            Ok(()) => std::thread::sleep(EARLY_HEARTBEAT.min(pause).saturating_sub(ticked.elapsed())),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => break,
         }
     }
     std::thread::sleep(CLOSE_GRACE);

@@ -4,12 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::backend::{Backend, HEARTBEAT_MS, Settings, Shared};
+use super::deployment::{Config, Deployment, Seeds};
 use super::engine::Servers;
 use super::fleet::Fleet;
 use super::fleet::topology::Topology;
+use super::protocol::keyspace::Keyspace;
 use super::protocol::member::State;
-use super::status::warn_if_smaller;
-use super::transport::{RespTransport, endpoint};
+use super::selection::Selection;
+use super::status::warn_if_unused;
+use super::transport::RespTransport;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::ManualClock;
@@ -17,7 +20,7 @@ use crate::model::shown::Quoted;
 use crate::near;
 use crate::store::{ShouldContinue, throttled};
 use crate::system::block_on::block_on;
-use crate::wire::Endpoint;
+use crate::wire::{self, Accepts, Endpoint, Target, parse_urls};
 
 /// The options of a cache on servers.
 #[derive(Clone, Debug)]
@@ -69,12 +72,67 @@ impl Default for Options {
     }
 }
 
+/// One attempt to connect, with TLS and the handshake, may take four timeouts but at least this long, unless `connect_timeout`
+/// is shorter. It is enough for a TLS server 200 ms away.
+const ATTEMPT_MIN: Duration = Duration::from_secs(1);
+
+/// Both backends for these targets. Neither is connected yet.
+fn backends(targets: &[Target], replicas: u8, options: &Options) -> Result<Selection, Error> {
+    let address = |endpoint: &Endpoint| Arc::<str>::from(endpoint.to_string());
+    let servers =
+        targets.iter().filter_map(|target| if let Target::Server(server) = target { Some(server) } else { None });
+    let given: Vec<Endpoint> = servers.cloned().collect();
+    let (seeds, template, sentinels) = match (targets, &given[..]) {
+        ([Target::Sentinel { sentinels, service, primary }], _) => {
+            let seeds = Seeds::Sentinel {
+                service: service.as_str().into(),
+                sentinels: sentinels.iter().map(address).collect(),
+            };
+            (seeds, primary, sentinels.clone())
+        }
+        ([_], [server]) => (Seeds::Server(address(server)), server, Vec::new()),
+        (_, [first, ..]) if given.len() == targets.len() => {
+            (Seeds::Cluster(given.iter().map(address).collect()), first, Vec::new())
+        }
+        _ => {
+            let why =
+                "a Sentinel URL stands alone: list all Sentinels in it, as in redis+sentinel://host1,host2/service";
+            return Err(Error::Url { why: why.to_owned() });
+        }
+    };
+    let tombstone_ms = u64::try_from(options.remember_removes.as_millis()).unwrap_or(u64::MAX);
+    let addresses: Vec<String> =
+        given.iter().chain(given.is_empty().then_some(template)).map(Endpoint::to_string).collect();
+    let topology = Topology::first(&addresses, replicas, tombstone_ms)?;
+
+    let attempt = ATTEMPT_MIN.max(options.timeout.saturating_mul(4));
+    let connect_timeout = options.connect_timeout.map_or(attempt, |limit| limit.min(attempt));
+    let transport = || {
+        let settings = wire::Settings { connect_timeout, accepts: Accepts::Deployment, ..wire::Settings::default() };
+        RespTransport::new(given.clone(), &options.prefix, options.timeout, settings).only_local(options.only_local)
+    };
+    let shared = Shared::new(Settings {
+        write_quorum: options.write_quorum,
+        read_quorum: options.read_quorum,
+        read_only: options.only_looks,
+        clock: options.clock.clone(),
+        near: options.near.filter(|_| !options.only_looks),
+    });
+    let timeout_ms = u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX / 2000);
+    let config = Config { seeds, keyspace: Keyspace::new(&options.prefix), tombstone_ms, timeout_ms };
+    let deployment =
+        Deployment::new(transport().for_deployment(template.clone(), sentinels), Arc::clone(&shared), config);
+    let fleet = Fleet::new(transport(), Arc::clone(&shared), topology);
+    Ok(Selection::new(shared, deployment, fleet, given.len() > 1))
+}
+
 fn invalid(argument: &'static str, value: impl ToString, expected: impl Into<String>) -> Error {
     Error::Invalid { argument, value: value.to_string(), expected: expected.into() }
 }
 
 impl Servers {
-    /// Connects to the listed servers and adopts the member list that they hold. If none has one, the list becomes the fleet.
+    /// Connects to a single server, a Sentinel service, a cluster, or a fleet of independent servers. Each string holds one or
+    /// more URLs.
     ///
     /// # Errors
     /// [`Error::Url`] or [`Error::Invalid`] for a bad URL or option. [`Error::Unreachable`] if no server answers within
@@ -92,8 +150,21 @@ impl Servers {
         options: Options,
         should_continue: ShouldContinue<'_>,
     ) -> Result<Arc<Self>, Error> {
-        let named = urls.iter().map(endpoint).collect::<Result<Vec<_>, _>>()?;
-        let count = u8::try_from(named.len()).unwrap_or(u8::MAX);
+        let parse = |urls: &String| parse_urls(urls).map_err(|why| Error::Url { why: why.to_string() });
+        let targets = urls.iter().map(parse).collect::<Result<Vec<_>, _>>()?.concat();
+        Self::connect_to(targets, options, should_continue)
+    }
+
+    /// Connects like [`Servers::connect_while`], to parsed URLs.
+    ///
+    /// # Errors
+    /// Those of [`Servers::connect_while`].
+    pub fn connect_to(
+        targets: Vec<Target>,
+        options: Options,
+        should_continue: ShouldContinue<'_>,
+    ) -> Result<Arc<Self>, Error> {
+        let count = u8::try_from(targets.len()).unwrap_or(u8::MAX);
         let replicas = options.replicas.unwrap_or(count.clamp(1, 2));
         if !(1..=count).contains(&replicas) {
             return Err(invalid("replicas", replicas, format!("from 1 to {count}")));
@@ -101,29 +172,18 @@ impl Servers {
         if options.timeout < Duration::from_millis(1) {
             return Err(invalid("timeout", format!("{} s", options.timeout.as_secs_f64()), "at least a millisecond"));
         }
-        let addresses: Vec<String> = named.iter().map(Endpoint::to_string).collect();
-        let remember_ms = u64::try_from(options.remember_removes.as_millis()).unwrap_or(u64::MAX);
-        let topology = Topology::first(&addresses, replicas, remember_ms)?;
-        let wire = crate::wire::Settings {
-            connect_timeout: options
-                .connect_timeout
-                .unwrap_or(Duration::MAX)
-                .min((options.timeout * 4).max(Duration::from_secs(1))),
-            ..crate::wire::Settings::default()
-        };
-        let transport =
-            RespTransport::new(named, &options.prefix, options.timeout, wire).only_local(options.only_local);
-        let Options { write_quorum, read_quorum, only_looks: read_only, clock, near, .. } = options;
-        let near = near.filter(|_| !read_only);
-        let shared = Shared::new(Settings { write_quorum, read_quorum, read_only, clock, near });
-        let servers = Arc::new(Self::new(block_on(Fleet::connect(transport, shared, topology)), options.default_ttl));
+        let servers = Arc::new(Self::new(backends(&targets, replicas, &options)?, options.default_ttl));
+        let read_only = options.only_looks;
+        block_on(servers.backend().heartbeat());
         if let Some(patience) = options.connect_timeout {
             servers.wait_for_a_server(patience, should_continue)?;
         }
         // No invalidations arrive yet, so near-cache entries expire quickly.
         servers.backend().trust_near(|_| None);
         if !read_only {
-            warn_if_smaller(&servers.backend().roster(), count, replicas);
+            if let Some(fleet) = servers.backend().fleet().filter(|_| servers.backend().is_fleet()) {
+                warn_if_unused(&fleet.unused_addresses(), fleet.replicas(), replicas);
+            }
             servers.start();
             servers.wait_until_in_sync(should_continue)?;
         } else if servers.backend().roster().epoch == 0 {
@@ -158,7 +218,7 @@ impl Servers {
     fn wait_until_in_sync(&self, should_continue: ShouldContinue<'_>) -> Result<(), Error> {
         let (began, mut should_continue) = (Instant::now(), throttled(should_continue));
         let all_need_resync = || self.backend().roster().servers.iter().all(|server| server.state < State::Behind);
-        while all_need_resync() && began.elapsed() < Duration::from_millis(HEARTBEAT_MS) {
+        while self.backend().is_fleet() && all_need_resync() && began.elapsed() < Duration::from_millis(HEARTBEAT_MS) {
             std::thread::sleep(Duration::from_millis(1));
             if !should_continue() {
                 return Err(Error::Closed);

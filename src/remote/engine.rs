@@ -6,7 +6,6 @@
 //! Invariant: a forked child continues with its own connections and threads, and closing never waits for a server.
 
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -15,11 +14,11 @@ use super::backend::{Backend, Lookup, ServerState, WriteOutcome};
 use super::client::Client;
 use super::client::check::Checked;
 use super::events::ServerEvents;
-use super::fleet::Fleet;
 use super::invalidation::Trackers;
+use super::selection::Selection;
 pub use super::status::ServerStatus;
 use super::status::same_as;
-use super::transport::{RespTransport, endpoint};
+use super::transport::endpoint;
 use crate::model::dictionary::Dictionary;
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
@@ -40,7 +39,7 @@ use crate::wire::ConnectionError;
 
 /// A cache on Valkey or Redis servers. Any number of threads may share it.
 pub struct Servers {
-    pub(super) client: Client<Fleet<RespTransport>>,
+    pub(super) client: Client<Selection>,
     pub(super) default_ttl: Option<Duration>,
     pub(super) counters: Counters,
     pub(super) events: Arc<Events>,
@@ -50,14 +49,12 @@ pub struct Servers {
     pub(super) trackers: Trackers,
     /// The compression dictionaries of a snapshot that is being restored.
     pub(super) snapshot_dictionaries: ArcSwap<Vec<Dictionary>>,
-    /// Dropping the sender stops the background thread.
-    pub(super) background: Mutex<Option<Sender<()>>>,
     /// The server states that were last reported as events. A forked child continues from them.
     pub(super) reported: Mutex<Option<ServerEvents>>,
 }
 
 impl Servers {
-    pub(super) fn new(backend: Fleet<RespTransport>, default_ttl: Option<Duration>) -> Self {
+    pub(super) fn new(backend: Selection, default_ttl: Option<Duration>) -> Self {
         Self {
             client: Client { backend },
             default_ttl,
@@ -68,13 +65,12 @@ impl Servers {
             services: Services::default(),
             trackers: Trackers::default(),
             snapshot_dictionaries: ArcSwap::default(),
-            background: Mutex::new(None),
             reported: Mutex::new(None),
         }
     }
 
     #[inline]
-    pub(super) const fn backend(&self) -> &Fleet<RespTransport> {
+    pub(super) const fn backend(&self) -> &Selection {
         &self.client.backend
     }
 
@@ -105,6 +101,7 @@ impl Servers {
                 address: server.member.address.clone(),
                 same_as: same.map(|same| same.member.address.clone()),
                 state: server.state,
+                problem: server.problem.clone(),
                 health: self.backend().transport().health(server.id()),
                 memory: server.memory.clone(),
                 missed: server.missed,
@@ -114,30 +111,45 @@ impl Servers {
         roster.servers.iter().map(status).collect()
     }
 
-    /// Adds a server and returns its number.
+    /// Adds a server and returns its number. A single server becomes a fleet.
     ///
     /// # Errors
-    /// [`Error::Url`], [`Error::Unreachable`] if it does not answer or cannot be used, and [`Error::Quorum`] if too few servers
-    /// stored the change. The change may then still take effect.
+    /// [`Error::Url`], [`Error::Unreachable`] if it does not answer or cannot be used, [`Error::Invalid`] under Sentinel or in a
+    /// cluster, and [`Error::Quorum`] if too few servers stored the change. The change may then still take effect.
     pub fn add(&self, url: &str) -> Result<NodeId, Error> {
-        let address = endpoint(url)?.to_string();
-        let unreachable = |why: ConnectionError| Error::Unreachable { why: format!("{address}: {why}") };
-        let run = self.backend().transport().reach(&address).map_err(unreachable)?;
-        let same = self.backend().roster().servers.into_iter().find(|server| run != 0 && server.run == run);
-        if let Some(same) = same.filter(|same| same.member.address != address) {
-            return Err(Error::Unreachable { why: format!("{address}: {}", same_as(&same.member.address)) });
+        let (endpoint, backend) = (endpoint(url)?, self.backend());
+        let shown = endpoint.to_string();
+        block_on(backend.ready())?;
+        let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&shown))?;
+        let unreachable = |why: ConnectionError| Error::Unreachable { why: format!("{shown}: {why}") };
+        let (address, run) = fleet.transport().introduce(endpoint).map_err(unreachable)?;
+        let same = backend.roster().servers.into_iter().find(|server| run != 0 && server.run == run);
+        match same {
+            Some(same) if same.member.address == address && !backend.is_fleet() => return Ok(same.id()),
+            Some(same) if same.member.address != address => {
+                return Err(Error::Unreachable { why: format!("{address}: {}", same_as(&same.member.address)) });
+            }
+            _ => {}
         }
-        block_on(self.client.backend.add_server(&address, 1))?;
+        block_on(backend.found_fleet());
+        block_on(fleet.add_server(&address, 1))?;
         let joined = self.status().into_iter().find(|server| server.address == address).map(|server| server.id);
         joined.ok_or_else(|| Error::Unreachable { why: format!("{address}: another process has removed it again") })
     }
 
-    /// Removes a server. Its keys move to the other servers in the background.
+    /// Removes a server of a fleet. Its keys move to the other servers in the background.
     ///
     /// # Errors
     /// [`Error::NoSuchNode`], [`Error::Invalid`] for the last server, and [`Error::Quorum`] as for [`Servers::add`].
     pub fn remove(&self, server: NodeId) -> Result<(), Error> {
-        block_on(self.client.backend.remove_server(server))
+        let backend = self.backend();
+        block_on(backend.ready())?;
+        let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&server.to_string()))?;
+        if !backend.is_fleet() {
+            // A single server is the last one: this only finds the right error.
+            return fleet.view().topology.without(server).map(drop);
+        }
+        block_on(fleet.remove_server(server))
     }
 
     /// Compares the replicas of all keys. Changes nothing.
@@ -155,7 +167,7 @@ impl Servers {
 
     /// Starts or ends a simulated outage of all servers, for users' tests. Returns whether there was one before.
     pub fn cut_off(&self, is_cut_off: bool) -> bool {
-        let was_cut_off = self.backend().transport().cut_off(is_cut_off);
+        let was_cut_off = self.backend().cut_off(is_cut_off);
         block_on(self.backend().heartbeat());
         self.backend().shared().flush_near();
         was_cut_off
@@ -164,12 +176,13 @@ impl Servers {
     /// Calls `each` with every lock, so that `fork` can hold them all.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(self.trackers.lock());
+        each(self.backend().lock());
         self.client.near().inspect(|near| near.locks(each));
         self.services.locks(each);
         self.recent.locks(each);
         self.counters.locks(each);
         self.events.locks(each);
-        each(raw(&self.background));
+        each(raw(&self.backend().shared().background));
         each(raw(&self.reported));
     }
 
@@ -181,7 +194,7 @@ impl Servers {
         self.services.in_child();
         self.recent.in_child(alone);
         self.events.in_child(alone);
-        *self.background.lock() = None;
+        *self.backend().shared().background.lock() = None;
     }
 
     /// Counts a read from the servers, and lends a hit to `visit`.
@@ -222,4 +235,11 @@ impl Servers {
         self.counters.wrote(first, write.value.is_some(), outcome.newest);
         Ok(outcome.into())
     }
+}
+
+/// The error for changing the members of a cluster or of a Sentinel service.
+fn managed_by_servers(server: &str) -> Error {
+    let expected =
+        "added to or removed from a fleet: change a Cluster or a Sentinel service with the servers' own tools";
+    Error::Invalid { argument: "server", value: server.to_owned(), expected: expected.to_owned() }
 }

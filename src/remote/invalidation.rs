@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::backend::Backend;
+use super::backend::{Backend, ServerState};
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{Member, MemberId};
-use super::transport::RespTransport;
+use super::transport::{RespTransport, run_of};
 use crate::model::hybrid_clock::steady_now_us;
 use crate::model::key::Key;
 use crate::near::Near;
@@ -26,7 +26,7 @@ use crate::resp::{Commands, List, Reply};
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::signals::begin;
 use crate::system::warn_once::warn_once;
-use crate::wire::{ConnectionError, Server, ServerError, ServerInfo};
+use crate::wire::{ConnectionError, Server, ServerError, ServerInfo, Trouble};
 
 /// The wait before reconnecting a listener.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -40,6 +40,9 @@ type OnProgress = Arc<dyn Fn() -> bool + Send + Sync>;
 /// The state that a listener thread shares with the cache.
 #[derive(Default)]
 struct Tracker {
+    /// The server's address and run when the listener was started.
+    address: String,
+    run: u64,
     /// Every invalidation up to this time has arrived. 0 while some may be missing.
     tracked_us: AtomicU64,
     is_stopped: AtomicBool,
@@ -56,18 +59,21 @@ impl Trackers {
         let (roster, transport) = (backend.roster(), backend.transport());
         let mut trackers = self.0.lock();
         trackers.retain(|member_id, tracker| {
-            let stays = roster.servers.iter().any(|server| server.member.member_id == *member_id);
+            // A new run behind the same address is a restart or a failover. After a failover, the old listener is still
+            // connected to the old primary.
+            let is_same = |of: &ServerState| (of.member.member_id, of.run) == (*member_id, tracker.run);
+            let stays = roster.servers.iter().any(|of| is_same(of) && of.member.address == tracker.address);
             tracker.is_stopped.store(!stays, Ordering::Relaxed);
             stays
         });
-        for Member { member_id, address, .. } in roster.servers.iter().map(|server| &server.member) {
+        for ServerState { member: Member { member_id, address, .. }, run, .. } in roster.up() {
             if trackers.contains_key(member_id) {
                 continue;
             }
             let (keyspace, target) = (transport.keyspace().clone(), Arc::clone(near));
             let on_push = move |push: List<'_>| apply_push(&target, &keyspace, push);
             let Some(server) = transport.listener(address, Arc::new(on_push)) else { continue };
-            let tracker = Arc::<Tracker>::default();
+            let tracker = Arc::new(Tracker { address: address.clone(), run: *run, ..Tracker::default() });
             let listener = Listener {
                 near: Arc::clone(near),
                 tracker: Arc::clone(&tracker),
@@ -77,7 +83,9 @@ impl Trackers {
             };
             match begin(format!("cache-near-{}", member_id.id), move || listener.run()) {
                 Ok(_) => drop(trackers.insert(*member_id, tracker)),
-                Err(error) => log::warn!("changes are not heard of, so that little is kept near: {error}"),
+                Err(error) => {
+                    log::warn!("cannot start the invalidation listener, so near-cache entries expire early: {error}")
+                }
             }
         }
     }
@@ -120,9 +128,15 @@ impl Listener {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
             };
+            // The main connection reports a server that is loading or has become a replica.
+            if error.kind.trouble() == Trouble::Passing {
+                std::thread::sleep(RETRY_PAUSE);
+                continue;
+            }
+            let (server, expiry) = (self.server.endpoint(), self.near.settings().staleness / 2);
             warn_once(&format!(
-                "{}: changes cannot be heard of, so little is kept near: {error}",
-                self.server.endpoint()
+                "{server}: CLIENT TRACKING is unavailable, so near-cache entries expire after {} s: {error}",
+                expiry.as_secs_f64()
             ));
             std::thread::sleep(REFUSED_PAUSE);
         }
@@ -134,6 +148,11 @@ impl Listener {
         commands.command(b"CLIENT", 5).argument(b"TRACKING").argument(b"ON").argument(b"BCAST");
         commands.argument(b"PREFIX").argument(self.keyspace.prefix());
         let connection = self.request(&commands)?;
+        if self.tracker.run != 0 && run_of(&connection) != self.tracker.run {
+            // The address led to another server than the one that the client reads from.
+            self.server.reconnect();
+            return Err(ConnectionError::Down("the listener reached another server".into()));
+        }
         // Entries read until now may have changed without an invalidation.
         self.near.invalidate_all();
         Ok(connection)
@@ -143,8 +162,8 @@ impl Listener {
     fn listen(&self, connection: &Arc<ServerInfo>) -> Result<(), ConnectionError> {
         let mut ping = Commands::default();
         ping.command(b"PING", 0);
-        let pause = self.near.settings().staleness / 8;
-        let pause = pause.clamp(Duration::from_millis(10), Duration::from_millis(250));
+        let pause = self.near.settings().staleness / 4;
+        let pause = pause.clamp(Duration::from_millis(10), Duration::from_millis(500));
         loop {
             let sent_us = steady_now_us();
             if !Arc::ptr_eq(&self.request(&ping)?, connection) {
@@ -165,7 +184,8 @@ impl Listener {
         let (connection, mut refused) = (Arc::clone(sent.facts()), None);
         self.server.receive(sent, deadline, &mut |_, reply| {
             if let Reply::Error(error) = reply {
-                refused = Some(ServerError::of(error));
+                // A server that cannot write answers PING with that error, but still sends invalidations.
+                refused = Some(ServerError::of(error)).filter(|error| error.kind.trouble() != Trouble::Writes);
             }
         })?;
         refused.map_or(Ok(connection), |error| Err(ConnectionError::Refused(Arc::new(error))))

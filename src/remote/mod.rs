@@ -4,7 +4,9 @@
 //!   engine.rs, store.rs, asynchronous.rs    `Servers`: counters, events, background threads; sync and async methods
 //!   client/                                 the near cache, and the operations that are the same on every backend
 //!   backend/                                the `Backend` trait: where a key lives and how it is replicated
+//!     deployment/                           a single server, Sentinel or a Cluster; the servers replicate
 //!     fleet/                                independent servers; the clients replicate
+//!     selection.rs                          which of the two a cache uses
 //!   protocol/                               requests, records, key names, scripts, and the `Transport` trait
 //!     transport/                            RESP over sockets; the simulator has its own transports
 //! ```
@@ -18,6 +20,7 @@ pub mod backend;
 mod background;
 pub mod client;
 pub mod connect;
+pub mod deployment;
 pub mod engine;
 mod events;
 pub mod executor;
@@ -28,6 +31,7 @@ mod observe;
 pub mod protocol;
 pub mod restore;
 pub mod save;
+mod selection;
 mod status;
 mod store;
 pub mod transport;

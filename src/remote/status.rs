@@ -1,12 +1,6 @@
-//! ```text
-//!   beat: memory, what others missed  |  connection: version, round trip, what it refused      ->  ServerStatus
-//!   no limit, noeviction  |  NOPERM .. 'set'  |  READONLY, MOVED, too old  ->  what to do, in words  ->  the log, once
-//! ```
-//! How a server is, for people: what it says of itself, and what is wrong with how it is set up.
-//!
-//! Promise: a process logs each advice once for each server, however often it is found.
+//! A server's state for operators, with advice about its configuration. Used by `servers()`, the reports and the log.
 
-use super::backend::Roster;
+use super::backend::Problem;
 use super::protocol::member::State;
 use super::protocol::request::{AHEAD_MAX_MS, Memory};
 use crate::model::ids::NodeId;
@@ -14,75 +8,80 @@ use crate::model::shown::Shown;
 use crate::system::warn_once::warn_once;
 use crate::wire::{ConnectionError, Health, ServerError, ServerErrorKind, Trouble};
 
-/// What is known of a server.
+/// A server's state, as this process last saw it.
 #[derive(Clone, Debug)]
 pub struct ServerStatus {
-    /// Its number in the ring document.
+    /// Its number.
     pub id: NodeId,
-    /// Where it is, without a password.
+    /// Its URL, without credentials.
     pub address: String,
-    /// The other name under which the fleet has it, if it does.
+    /// Another address in the fleet that leads to the same server.
     pub same_as: Option<String>,
-    /// What its word is worth.
+    /// How far its data can be trusted.
     pub state: State,
-    /// How it is reached, and what it says of itself.
+    /// What the backend has found wrong with it.
+    pub problem: Option<Problem>,
+    /// The state of its connection.
     pub health: Option<Health>,
-    /// What it said of its memory, if it did.
+    /// Its memory, if it reports that.
     pub memory: Option<Memory>,
-    /// Writes that it missed, and that others keep for it; `None` when it is not known how many.
+    /// Writes that it missed and that other servers hold hints for. `None` if the number is unknown.
     pub missed: Option<u64>,
-    /// How far its clock is ahead of the fleet's, in microseconds.
+    /// How far its clock is ahead of the other servers', in microseconds.
     pub ahead_us: i64,
 }
 
 impl ServerStatus {
-    /// What it refused: to let us in, or something that was asked of it lately.
-    fn refusals(&self) -> impl Iterator<Item = &ServerError> {
+    /// The errors that it gave in the handshake or to a recent request.
+    fn errors(&self) -> impl Iterator<Item = &ServerError> {
         let health = self.health.as_ref();
         let down = health.and_then(|health| match &health.down {
-            Some((_, ConnectionError::Refused(refusal))) => Some(refusal),
+            Some((_, ConnectionError::Refused(error))) => Some(error),
             _ => None,
         });
-        down.into_iter().chain(health.and_then(|health| health.refused.as_ref())).map(|refusal| &**refusal)
+        down.into_iter().chain(health.and_then(|health| health.refused.as_ref())).map(|error| &**error)
     }
 
-    /// Whether it answers, and it makes no sense to ask it again.
+    /// Whether it answers but cannot be used until an operator acts.
     pub(super) fn is_misconfigured(&self) -> bool {
-        self.refusals().any(|refusal| refusal.kind.trouble() == Trouble::Setup)
+        self.problem.as_ref().is_some_and(Problem::is_permanent)
+            || self.errors().any(|error| error.kind.trouble() == Trouble::Setup)
     }
 
-    /// What is wrong with how it is set up, in words that say what to do.
+    /// What is wrong with its configuration, and what to do about it.
     pub fn advice(&self) -> Vec<String> {
-        let refusals = self.refusals().filter(|refusal| needs_somebody(refusal.kind)).map(ServerError::advice);
-        let same = self.same_as.as_deref().map(same_as);
+        let errors = self.errors().filter(|error| needs_operator(error.kind)).map(ServerError::advice);
+        let (problem, same) = (self.problem.as_ref().map(Problem::to_string), self.same_as.as_deref().map(same_as));
         let found = self.memory.as_ref().and_then(of_memory).into_iter().chain(of_clock(self.ahead_us));
-        refusals.chain(same).chain(found.map(str::to_owned)).collect()
+        errors.chain(problem).chain(same).chain(found.map(str::to_owned)).collect()
     }
 
-    /// Whether it answered when it was last asked.
+    /// Whether it answered the last request.
     pub fn is_up(&self) -> bool {
         self.state > State::Down
     }
 
-    /// Why it is not there, in words; empty if it is.
+    /// Why it is not in use. Empty if it is.
     pub fn trouble(&self) -> String {
         match self.health.as_ref().and_then(|health| health.down.as_ref()) {
             Some((_, why)) => why.to_string(),
             None if self.state <= State::Unheard => {
-                self.refusals().next().map_or_else(|| "it has not answered yet".to_owned(), ServerError::to_string)
+                let error = self.errors().next().map(ServerError::to_string);
+                let why = error.or_else(|| self.problem.as_ref().map(Problem::to_string));
+                why.unwrap_or_else(|| "it has not answered yet".to_owned())
             }
             None => String::new(),
         }
     }
 }
 
-/// What is wrong with one server that has two names.
+/// The advice for a server that is in the fleet under two addresses.
 pub(super) fn same_as(other: &str) -> String {
     format!("it is the same server as {}, so that two copies there are one: name each server once", Shown(other))
 }
 
-/// Whether somebody has to change something there.
-const fn needs_somebody(kind: ServerErrorKind) -> bool {
+/// Whether an error stays until an operator changes something.
+const fn needs_operator(kind: ServerErrorKind) -> bool {
     !matches!(
         kind,
         ServerErrorKind::Loading | ServerErrorKind::Busy | ServerErrorKind::NoScript | ServerErrorKind::Other
@@ -103,14 +102,19 @@ fn of_clock(ahead_us: i64) -> Option<&'static str> {
     (ahead_us.unsigned_abs() > AHEAD_MAX_MS * 1000).then_some(if ahead_us < 0 { behind } else { ahead })
 }
 
-/// Warns if the existing fleet has fewer servers or replicas than this client asked for.
-pub(super) fn warn_if_smaller(found: &Roster, servers: u8, replicas: u8) {
-    if found.servers.len() < usize::from(servers) || found.replicas < replicas {
+/// Warns about given servers that the existing fleet does not use, and about fewer replicas than this client asked for.
+pub(super) fn warn_if_unused(unused: &[String], found_replicas: u8, replicas: u8) {
+    for address in unused {
         log::warn!(
-            "a cache with this prefix is there already and stays as it is: servers {}, replicas {} (asked for: \
-             {servers}, {replicas}). add_server adds a server; for other replicas take a new prefix",
-            found.servers.len(),
-            found.replicas
+            "{}: not used, because the existing fleet with this prefix does not list it. Add it with add_server or \
+             `dccache fleet add`",
+            Shown(address)
+        );
+    }
+    if found_replicas < replicas {
+        log::warn!(
+            "the existing fleet with this prefix keeps its replicas={found_replicas} (asked for: {replicas}). For another \
+             number, use a new prefix"
         );
     }
 }

@@ -194,7 +194,7 @@ impl Store for Servers {
     fn close(&self) {
         self.backend().shared().close();
         self.events.close();
-        drop(self.background.lock().take());
+        drop(self.backend().shared().background.lock().take());
         self.services.end();
     }
 

@@ -122,6 +122,20 @@ impl Endpoint {
         }
     }
 
+    /// Its port; `None` for a Unix socket.
+    pub const fn port(&self) -> Option<u16> {
+        match self.address {
+            Address::Tcp { port, .. } => Some(port),
+            Address::Unix(_) => None,
+        }
+    }
+
+    /// This endpoint with the credentials of `other`.
+    #[must_use]
+    pub fn with_login_of(self, other: &Self) -> Self {
+        Self { login: other.login.clone(), provider: other.provider.clone(), ..self }
+    }
+
     /// Whether connections use TLS.
     pub const fn has_tls(&self) -> bool {
         self.tls.is_some()

@@ -236,6 +236,11 @@ impl Server {
         self.here().link.reconnect();
     }
 
+    /// Has event loops close their connections once the replies in flight have arrived. For a server that is no longer used.
+    pub fn retire(&self) {
+        self.about.epoch.fetch_add(1, Ordering::AcqRel);
+    }
+
     /// A number that changes whenever the shared connection is lost or replaced, and in a forked child. Takes no lock.
     pub fn epoch(&self) -> u64 {
         self.about.epoch.load(Ordering::Acquire).wrapping_add(u64::from(generation()) << 48)

@@ -83,7 +83,7 @@ class Cache(BaseCache):
         return []
 
     def clear(self) -> bool:
-        return self._call("clear", fallback=False) is None
+        return self._call("clear", fallback=False) is not False
 
     def inc(self, key: str, delta: int = 1) -> int | None:
         total: int | None = self._call("incr", key, delta, ttl=self._ttl(None))

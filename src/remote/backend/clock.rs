@@ -55,6 +55,11 @@ impl Clock {
         now_us.saturating_add_signed(self.ahead_us.load(Ordering::Relaxed))
     }
 
+    /// How far the servers' clocks are ahead of this process's.
+    pub(in crate::remote) fn ahead_us(&self) -> i64 {
+        self.ahead_us.load(Ordering::Relaxed)
+    }
+
     /// The next timestamp.
     pub(super) fn stamp(&self, now_us: u64) -> Timestamp {
         let time_us = self.time_us(now_us);

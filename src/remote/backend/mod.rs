@@ -8,6 +8,7 @@
 mod clock;
 pub mod counts;
 mod outcome;
+mod problem;
 mod roster;
 pub mod scan;
 mod shared;
@@ -16,7 +17,8 @@ pub mod writes;
 
 use super::protocol::member::MemberId;
 use super::protocol::record::{Header, Record};
-use super::protocol::request::{AHEAD_MAX_MS, Transport};
+use super::protocol::request::AHEAD_MAX_MS;
+use super::protocol::transport::Transport;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::ids::{NodeId, PartitionId};
@@ -24,6 +26,7 @@ use crate::model::key::Key;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
 pub use outcome::{Fetch, Lookup, ReadOutcome, Repaired, Replica, WriteOptions, WriteOutcome, foreign_key};
+pub use problem::Problem;
 pub use roster::{Roster, ServerState};
 pub use shared::{Settings, Shared};
 

@@ -1,5 +1,6 @@
 //! A snapshot of a backend's servers, for status reports, scans and invalidation listeners. Not for the hot path.
 
+use super::Problem;
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
@@ -28,6 +29,8 @@ pub struct ServerState {
     pub member: Member,
     /// How far its data can be trusted.
     pub state: State,
+    /// What the backend has found wrong with it.
+    pub problem: Option<Problem>,
     /// A hash of its `run_id`, which changes when it restarts. 0 if unknown.
     pub run: u64,
     /// Its memory, if it reports that.

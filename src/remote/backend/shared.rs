@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Sender;
 
 use super::clock::Clock;
 use super::counts::Counts;
@@ -9,6 +10,7 @@ use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::ManualClock;
 use crate::near::{self, Near};
+use crate::system::lock::Mutex;
 
 /// The settings that each client chooses for itself.
 #[derive(Clone, Debug)]
@@ -41,6 +43,9 @@ pub struct Shared {
     pub near: Option<Arc<Near>>,
     pub(in crate::remote) clock: Clock,
     is_closed: AtomicBool,
+    /// Wakes the background thread. Dropping it stops the thread.
+    pub(in crate::remote) background: Mutex<Option<Sender<()>>>,
+    wants_heartbeat: AtomicBool,
 }
 
 impl Shared {
@@ -51,6 +56,8 @@ impl Shared {
             near: settings.near.map(|near| Arc::new(Near::new(near))),
             clock: Clock::new(settings.clock.clone()),
             is_closed: AtomicBool::new(false),
+            background: Mutex::new(None),
+            wants_heartbeat: AtomicBool::new(false),
             settings,
         })
     }
@@ -58,6 +65,18 @@ impl Shared {
     /// Invalidates the whole near cache.
     pub fn flush_near(&self) {
         self.near.as_ref().inspect(|near| near.invalidate_all());
+    }
+
+    /// Asks the background thread for an early heartbeat, after a redirect or a failure. Does not wait for it.
+    pub fn request_heartbeat(&self) {
+        if !self.wants_heartbeat.swap(true, Ordering::Relaxed) {
+            self.background.lock().as_ref().inspect(|background| _ = background.send(()));
+        }
+    }
+
+    /// Whether an early heartbeat was requested since the last call.
+    pub fn take_heartbeat_request(&self) -> bool {
+        self.wants_heartbeat.swap(false, Ordering::Relaxed)
     }
 
     /// Makes every later call fail with [`Error::Closed`]. The servers keep their data.

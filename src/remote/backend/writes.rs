@@ -8,9 +8,13 @@ use crate::model::value::Form;
 use crate::model::write::Write;
 use crate::remote::protocol::record::Header;
 use crate::values::layout::tags_of;
+use crate::wire::{ServerError, ServerErrorKind};
 
 /// How often a write is sent again after it met a clear, or a version that it should replace.
 pub const RETRIES_MAX: u32 = 8;
+
+/// How often a clear is repeated when it loses to a concurrent clear.
+pub const CLEAR_TRIES: u32 = 4;
 
 /// The header of a write's record.
 pub fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
@@ -45,6 +49,16 @@ pub fn no_room(server: NodeId, key: Key<'_>) -> Error {
     let key = short(key.bytes());
     let why = format!("it has no room for {key}: set maxmemory-policy to allkeys-lru, or raise maxmemory");
     Error::Server { server, why }
+}
+
+/// The error for a write that a server answered with an error.
+pub fn rejected(server: NodeId, write: &Write<'_>, error: &ServerError) -> Error {
+    if error.kind != ServerErrorKind::TooLarge {
+        return Error::Server { server, why: error.to_string() };
+    }
+    // The server does not say what its limit is, only that this exceeds it.
+    let bytes = (write.key.bytes().len() + write.value_bytes()) as u64;
+    Error::ValueTooLarge { key: Some(short(write.key.bytes())), bytes, bytes_max: bytes.saturating_sub(1) }
 }
 
 /// The error for a server that rejected a correct timestamp as too far ahead.

@@ -13,7 +13,7 @@ use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::remote::backend::scan::Scan;
 use crate::remote::backend::{Backend, Replica};
-use crate::remote::protocol::request::Transport;
+use crate::remote::protocol::transport::Transport;
 
 /// The report names at most this many keys that differ.
 const NAMED_MAX: usize = 10;

@@ -10,7 +10,8 @@
 use super::Fleet;
 use crate::model::ids::NodeId;
 use crate::remote::protocol::member::State;
-use crate::remote::protocol::request::{Request, Response, ServerBatch, Transport};
+use crate::remote::protocol::request::{Request, Response};
+use crate::remote::protocol::transport::{ServerBatch, Transport};
 
 /// The requests of one round trip, grouped by server.
 #[derive(Default)]
@@ -56,7 +57,7 @@ impl<T: Transport> Fleet<T> {
         let FanOut { batches, indexes } = fan_out;
         let batches = self.transport.execute(batches).await;
         let mut replies = Vec::with_capacity(batches.len());
-        for (ServerBatch { server: from, requests, heard: reply }, indexes) in batches.into_iter().zip(indexes) {
+        for (ServerBatch { server: from, requests, reply, .. }, indexes) in batches.into_iter().zip(indexes) {
             // If a response is missing, the others cannot be matched to their requests.
             let reply = reply.ok().filter(|reply| reply.responses.len() == requests.len());
             self.note_reply(from, reply.as_ref());

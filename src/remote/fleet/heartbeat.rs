@@ -18,9 +18,9 @@ use crate::model::error::Error;
 use crate::model::hash::point;
 use crate::model::ids::NodeId;
 use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS};
-use crate::remote::protocol::member::State;
-use crate::remote::protocol::member::{Member, MemberId, Rank};
-use crate::remote::protocol::request::{BatchReply, Heartbeat, Request, Response, ServerBatch, Transport};
+use crate::remote::protocol::member::{Member, MemberId, Rank, State};
+use crate::remote::protocol::request::{Heartbeat, Request, Response};
+use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
 
 impl<T: Transport> Fleet<T> {
     /// Runs before each call: sends a heartbeat if the last one is too old.
@@ -51,7 +51,8 @@ impl<T: Transport> Fleet<T> {
         let batch_for =
             |member_id: &MemberId| ServerBatch::new(member_id.id, vec![Request::Heartbeat(Arc::clone(&member_ids))]);
         let batches = self.transport.execute(member_ids.iter().map(batch_for).collect()).await;
-        let replies: Vec<_> = batches.into_iter().map(|batch| (batch.server, heartbeat_of(batch))).collect();
+        let mut replies: Vec<_> = batches.into_iter().map(|batch| (batch.server, heartbeat_of(batch))).collect();
+        let newer = self.newer_topology(&mut replies).await;
         self.view.rcu(|view| {
             let mut view = View::clone(view);
             for (from, reply) in &replies {
@@ -71,7 +72,10 @@ impl<T: Transport> Fleet<T> {
         self.after_clear(view.cleared);
         self.spread_clear(&replies);
         let ranks: Vec<_> = replies.iter().filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology))).collect();
-        self.sync_topology(&ranks).await;
+        match newer {
+            Some(topology) => self.adopt(topology),
+            None => self.spread_topology(&ranks).await,
+        }
         // Mark the view fresh only now. Until then other threads send their own heartbeat, and so do not use an older
         // membership record.
         self.view.rcu(|view| {
@@ -106,32 +110,22 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Sends the latest clear marker to the servers that lack it.
-    fn spread_clear(&self, replies: &[(NodeId, Option<TimedHeartbeat>)]) {
+    fn spread_clear(&self, replies: &[HeartbeatReply]) {
         let Some(cleared) = self.view().cleared.filter(|_| !self.shared.settings.read_only) else { return };
         let is_behind = |heartbeat: &Heartbeat| heartbeat.cleared.is_none_or(|known| !known.clears(&cleared));
         let behind =
             replies.iter().filter(|(_, reply)| reply.as_ref().is_some_and(|(heartbeat, ..)| is_behind(heartbeat)));
-        let batches: Vec<_> = behind.map(|&(id, _)| ServerBatch::new(id, vec![Request::Clear(cleared)])).collect();
+        let batches: Vec<_> = behind.map(|&(id, _)| ServerBatch::new(id, vec![Request::Clear(0, cleared)])).collect();
         if !batches.is_empty() {
             self.transport.send_no_reply(batches);
         }
     }
 
-    /// Adopts the newest membership record, or sends ours to the servers that have an older one.
-    async fn sync_topology(&self, ranks: &[(NodeId, Rank)]) {
+    /// Sends our membership record to the servers that have an older one.
+    async fn spread_topology(&self, ranks: &[(NodeId, Rank)]) {
         let view = self.view();
         let our_rank = view.topology.rank();
-        let Some(&(newest, rank)) = ranks.iter().max_by_key(|(_, rank)| rank) else { return };
-        if rank > our_rank {
-            let batches = self.transport.execute(vec![ServerBatch::new(newest, vec![Request::Topology])]).await;
-            for response in batches.into_iter().filter_map(|batch| batch.heard.ok()).flat_map(|reply| reply.responses) {
-                if let Response::Topology(Some(text)) = response {
-                    self.adopt(Topology::parse(&text));
-                }
-            }
-            return;
-        }
-        if self.shared.settings.read_only {
+        if self.shared.settings.read_only || ranks.iter().any(|&(_, rank)| rank > our_rank) {
             return;
         }
         if our_rank.0 == 0 {
@@ -151,8 +145,10 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Switches to this membership record if it is newer than the current one.
-    pub(super) fn adopt(&self, topology: Option<Topology>) {
-        let Some(topology) = topology.filter(|topology| topology.rank() > self.view().topology.rank()) else { return };
+    fn adopt(&self, topology: Topology) {
+        if topology.rank() <= self.view().topology.rank() {
+            return;
+        }
         self.transport.set_members(&topology.members);
         let now_us = self.transport.now_us();
         self.view.rcu(|view| match topology.rank() > view.topology.rank() {
@@ -174,12 +170,14 @@ impl<T: Transport> Fleet<T> {
         let batch_for =
             |member: &Member| ServerBatch::new(member.member_id.id, vec![Request::StoreTopology(Arc::clone(&text))]);
         let batches = members.iter().map(batch_for).collect();
-        let replies = self.transport.execute(batches).await.into_iter().filter_map(|batch| batch.heard.ok());
+        let replies = self.transport.execute(batches).await.into_iter().filter_map(|batch| batch.reply.ok());
         let mut stored = 0;
         for response in replies.flat_map(|reply| reply.responses) {
             if let Response::Topology(Some(kept)) = response {
                 stored += usize::from(kept == text);
-                self.adopt(Topology::parse(&kept));
+                if let Some(kept) = Topology::parse(&kept).filter(|kept| self.shares_a_member(kept)) {
+                    self.adopt(kept);
+                }
             }
         }
         stored
@@ -189,8 +187,11 @@ impl<T: Transport> Fleet<T> {
 /// A heartbeat response, the id of its connection, and the round-trip time in microseconds.
 type TimedHeartbeat = (Heartbeat, u64, u64);
 
+/// A server, and its heartbeat response if it gave one.
+pub(super) type HeartbeatReply = (NodeId, Option<TimedHeartbeat>);
+
 fn heartbeat_of(batch: ServerBatch<'_>) -> Option<TimedHeartbeat> {
-    let reply = batch.heard.ok()?;
+    let reply = batch.reply.ok()?;
     match reply.responses.into_iter().next()? {
         Response::Heartbeat(heartbeat) => Some((*heartbeat, reply.link, reply.took_us)),
         _ => None,

@@ -18,7 +18,8 @@ use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 use crate::remote::backend::Backend;
 use crate::remote::protocol::member::{Part, State};
-use crate::remote::protocol::request::{LeaseKind, Request, Response, Transport};
+use crate::remote::protocol::request::{LeaseKind, Request, Response};
+use crate::remote::protocol::transport::Transport;
 
 /// How often a change is tried if it gets no lease or no majority. The pause grows with each try.
 const TRIES_MAX: u64 = 12;

@@ -3,11 +3,12 @@
 //!
 //! ```text
 //!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
-//!   view.rs          the membership record (topology.rs, membership.rs) and each member's last heartbeat
+//!   view.rs          the membership record (topology.rs, membership.rs, discovery.rs) and each member's last heartbeat
 //!   batch.rs         one message per server
 //! ```
 
 mod batch;
+mod discovery;
 mod heartbeat;
 mod membership;
 mod operations;
@@ -21,17 +22,21 @@ mod write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 
-use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
+use super::backend::{
+    Backend, Fetch, Problem, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome,
+};
 use super::protocol::member::MemberId;
 use super::protocol::record::{Header, Record};
-use super::protocol::request::{Request, Response, Transport};
+use super::protocol::request::{Request, Response};
+use super::protocol::transport::Transport;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
 use crate::model::write::Write;
+use discovery::ForeignRecord;
 use repair::RepairState;
 use topology::Topology;
 use view::View;
@@ -43,28 +48,44 @@ pub struct Fleet<T> {
     view: ArcSwap<View>,
     /// Identifies this process as the holder of the repair and membership leases.
     ticket: AtomicU64,
+    /// A record that the last heartbeat found and did not follow.
+    foreign: ArcSwapOption<ForeignRecord>,
+    /// The given addresses that are not members.
+    unused: ArcSwap<Vec<String>>,
     repair: RepairState,
     /// How many keys are reconciled at once. Adapts to the size of the values.
     reconcile_batch_len: AtomicUsize,
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Contacts the servers in `list` and adopts the membership record that they hold. If none has one, `list` becomes the
-    /// fleet. Unreachable servers are tried again with each heartbeat.
-    pub async fn connect(transport: T, shared: Arc<Shared>, list: Topology) -> Self {
+    /// A fleet that has not been contacted yet. Its heartbeats adopt the membership record that the servers in `list` hold. If
+    /// none has one, `list` becomes the fleet.
+    pub fn new(transport: T, shared: Arc<Shared>, list: Topology) -> Self {
         let list = Topology { number: 0, ..list };
         transport.set_members(&list.members);
-        let fleet = Self {
+        Self {
             ticket: AtomicU64::new(transport.ticket()),
             view: ArcSwap::from_pointee(View::new(list, transport.now_us())),
             transport,
             shared,
+            foreign: ArcSwapOption::empty(),
+            unused: ArcSwap::default(),
             repair: RepairState::default(),
             reconcile_batch_len: AtomicUsize::new(1),
-        };
-        fleet.heartbeat().await;
+        }
+    }
+
+    /// Sends the first heartbeats. Unreachable servers are tried again with each later one.
+    pub async fn join(&self) {
+        self.heartbeat().await;
         // The first heartbeat finds the membership record. The second reaches the members that it names.
-        fleet.heartbeat().await;
+        self.heartbeat().await;
+    }
+
+    /// A new fleet, after [`Fleet::join`].
+    pub async fn connect(transport: T, shared: Arc<Shared>, list: Topology) -> Self {
+        let fleet = Self::new(transport, shared, list);
+        fleet.join().await;
         fleet
     }
 
@@ -92,7 +113,13 @@ impl<T: Transport> Backend for Fleet<T> {
     }
 
     fn roster(&self) -> Roster {
-        self.view().roster()
+        let mut roster = self.view().roster();
+        if let Some(foreign) = &*self.foreign.load() {
+            for server in roster.servers.iter_mut().filter(|server| foreign.holders.contains(server.id())) {
+                server.problem = Some(Problem::ForeignFleet(foreign.addresses.clone()));
+            }
+        }
+        roster
     }
 
     fn replicas(&self) -> u8 {

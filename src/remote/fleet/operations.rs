@@ -8,13 +8,11 @@ use super::view::View;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::key::Key;
-use crate::remote::backend::{Backend, Replica};
+use crate::remote::backend::{Backend, Replica, writes};
 use crate::remote::protocol::member::{Part, State};
 use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{LeaseKind, Request, Response, Transport};
-
-/// How often a clear is repeated when it loses to a concurrent clear.
-const CLEAR_TRIES: u32 = 4;
+use crate::remote::protocol::request::{LeaseKind, Request, Response};
+use crate::remote::protocol::transport::Transport;
 
 impl<T: Transport> Fleet<T> {
     /// Asks every owner that is up for the header of each key.
@@ -71,10 +69,10 @@ impl<T: Transport> Fleet<T> {
 
     /// Stores a clear marker on every server that is up. A server that is down gets it later from any client's heartbeat.
     pub(super) async fn clear_members(&self) -> Result<(), Error> {
-        for _ in 0..CLEAR_TRIES {
+        for _ in 0..writes::CLEAR_TRIES {
             let (view, mut fan_out, clear) = (self.view(), FanOut::default(), self.next_clear());
             for member in view.members().iter().filter(|member| member.state > State::Down) {
-                fan_out.add(member.member_id.id, 0, Request::Clear(clear));
+                fan_out.add(member.member_id.id, 0, Request::Clear(0, clear));
             }
             let stored = self.execute(fan_out).await.into_iter().filter_map(|reply| match reply.response {
                 Some(Response::Cleared(marker)) => Some((reply.from, marker)),

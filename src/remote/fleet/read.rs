@@ -24,7 +24,8 @@ use crate::model::node_set::NodeSet;
 use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, foreign_key};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::Record;
-use crate::remote::protocol::request::{PutRequest, Request, Response, Transport};
+use crate::remote::protocol::request::{PutRequest, Request, Response};
+use crate::remote::protocol::transport::Transport;
 use crate::telemetry::counters::Miss;
 
 /// The state of one key's read.

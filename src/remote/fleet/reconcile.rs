@@ -23,7 +23,8 @@ use crate::model::node_set::NodeSet;
 use crate::remote::backend::Backend;
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response, Transport};
+use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
+use crate::remote::protocol::transport::Transport;
 
 /// Limits of one batch, in keys and (approximately) in value bytes. The values pass through this process, and other
 /// clients of the servers wait behind them.

@@ -23,7 +23,8 @@ use crate::model::node_set::NodeSet;
 use crate::remote::backend::scan::Scan;
 use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Repaired};
 use crate::remote::protocol::member::{MemberId, Part, State};
-use crate::remote::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, ServerBatch, Subject, Transport};
+use crate::remote::protocol::request::{HINTS_MAX, LeaseKind, Request, Response, Subject};
+use crate::remote::protocol::transport::{ServerBatch, Transport};
 
 /// The TTL of the repair lease. It is renewed every second, so repair pauses this long after its holder dies.
 const LEASE_MS: u64 = 3_000;
@@ -202,7 +203,7 @@ impl<T: Transport> Fleet<T> {
         let batches =
             resyncs.iter().map(|&(id, subject, ticket)| ServerBatch::new(id, vec![Request::Begin(subject, ticket)]));
         let replies = self.transport.execute(batches.collect()).await;
-        resyncs.into_iter().zip(replies).filter(|(_, batch)| batch.heard.is_ok()).map(|(resync, _)| resync).collect()
+        resyncs.into_iter().zip(replies).filter(|(_, batch)| batch.reply.is_ok()).map(|(resync, _)| resync).collect()
     }
 
     /// After a scan, marks as in sync the servers that received all their keys.
@@ -259,7 +260,7 @@ impl<T: Transport> Fleet<T> {
             let by = member.member_id.id;
             if let Some(cleared) = view.cleared.filter(|_| member.heartbeat.cleared != view.cleared) {
                 // Otherwise it would keep hints for cleared keys.
-                self.request(by, Request::Clear(cleared)).await;
+                self.request(by, Request::Clear(0, cleared)).await;
             }
             for member_id in self.hinted_members(&view, by) {
                 // A server that lost count of its hints deletes none of them, and reports that in its next heartbeat.
@@ -304,7 +305,7 @@ impl<T: Transport> Fleet<T> {
     /// Sends one request to one server. Returns `None` if it does not respond.
     pub(super) async fn request(&self, id: NodeId, request: Request<'_>) -> Option<Response> {
         let batch = self.transport.execute(vec![ServerBatch::new(id, vec![request])]).await.into_iter().next()?;
-        let reply = batch.heard.ok();
+        let reply = batch.reply.ok();
         self.note_reply(id, reply.as_ref());
         reply?.responses.into_iter().next()
     }

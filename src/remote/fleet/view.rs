@@ -15,10 +15,10 @@ use crate::model::hash::KeyHash;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::remote::backend::skew::{self, ClockOffset};
 use crate::remote::backend::{Roster, ServerState};
-use crate::remote::protocol::member::Member;
-use crate::remote::protocol::member::{MemberId, State};
+use crate::remote::protocol::member::{Member, MemberId, State};
 use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{BatchReply, Heartbeat, Response};
+use crate::remote::protocol::request::{Heartbeat, Response};
+use crate::remote::protocol::transport::BatchReply;
 use crate::ring::Ring;
 
 /// What this client knows about one server.
@@ -164,6 +164,7 @@ impl View {
         let server = |(member, known): (&Member, &MemberState)| ServerState {
             member: member.clone(),
             state: known.state,
+            problem: None,
             run: known.heartbeat.run,
             memory: known.heartbeat.memory.clone(),
             missed: self.missed(member.member_id.id).try_fold(0, |most: u64, (_, keys)| Some(most.max(keys?))),

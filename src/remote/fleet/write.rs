@@ -23,7 +23,8 @@ use crate::remote::backend::writes::{self, RETRIES_MAX};
 use crate::remote::backend::{Backend, WriteOptions, WriteOutcome, foreign_key};
 use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response, Transport};
+use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
+use crate::remote::protocol::transport::Transport;
 
 /// Where a write is sent next.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +58,8 @@ struct PendingWrite<'a> {
     tries: u32,
     /// An owner did not respond, and may have applied the write.
     silent: bool,
-    full: Option<NodeId>,
+    /// Why an owner that responded did not store it.
+    rejection: Option<Error>,
     /// An owner whose clock is far behind the write's timestamp.
     ahead: Option<NodeId>,
     result: Option<Result<WriteOutcome, Error>>,
@@ -79,7 +81,7 @@ impl<'a> PendingWrite<'a> {
             newer: None,
             tries: 0,
             silent: false,
-            full: None,
+            rejection: None,
             ahead: None,
             result: None,
         }
@@ -130,6 +132,7 @@ impl<'a> PendingWrite<'a> {
                 only,
                 by_clock: is_checked && !view.is_slow(server),
                 cleared: view.cleared,
+                uses_metadata: true,
                 missed: missed.clone(),
             };
             fan_out.add(server, index, Request::Put(put));
@@ -167,7 +170,12 @@ impl<'a> PendingWrite<'a> {
             Some(Response::Put(PutResult::NoRoom)) => {
                 self.accepted.remove(reply.from);
                 self.missed.insert(reply.from);
-                self.full = Some(reply.from);
+                self.rejection = Some(writes::no_room(reply.from, self.write.key));
+            }
+            Some(Response::Failed(error)) => {
+                self.accepted.remove(reply.from);
+                self.missed.insert(reply.from);
+                self.rejection = Some(writes::rejected(reply.from, &self.write, &error));
             }
             Some(Response::NotOurs) => self.result = Some(Err(foreign_key(reply.from, self.write.key))),
             Some(Response::Put(PutResult::Ahead)) => self.ahead = Some(reply.from),
@@ -233,8 +241,8 @@ impl<'a> PendingWrite<'a> {
     }
 
     fn rejection_error(&self, options: &WriteOptions, ahead: Option<NodeId>) -> Error {
-        if let Some(server) = self.full {
-            return writes::no_room(server, self.write.key);
+        if let Some(rejection) = &self.rejection {
+            return rejection.clone();
         }
         match ahead {
             Some(server) if !self.silent => writes::clock_behind(server),

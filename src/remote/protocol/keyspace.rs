@@ -1,43 +1,46 @@
-//! ```text
-//!   user:1      ->  shop:user:1            ~draft  ->  shop:~~draft
-//!   the ledger  ->  shop:~ledger           hints   ->  shop:~hints:1.1
-//! ```
-//! What keys are called on a server: all begin with the prefix, so that one rule of an ACL allows them, and those that begin with
-//! a tilde after it are ours.
+//! Key names on a server.
 //!
-//! Promise: no key of a user has the name of one of ours, and two keys never have one name.
+//! ```text
+//!   user:1        ->  shop:user:1          ~draft  ->  shop:~~draft
+//!   metadata key  ->  shop:~ledger         hints   ->  shop:~hints:1.1
+//! ```
+//!
+//! Every name starts with the prefix, so one ACL pattern covers the cache. Our own keys have one tilde after the prefix.
+//!
+//! Invariant: two keys never share a name, and no user's key has the name of one of ours.
 
 use super::member::MemberId;
-use super::request::LeaseKind;
+use super::request::{LeaseKind, MetadataKey, Request};
+use super::slot::{Slot, slot_of, tag_for};
 use crate::model::hash::KeyPrint;
 
-/// What the names of our own keys begin with, after the prefix.
+/// The first byte of our own keys, after the prefix.
 const OURS: u8 = b'~';
 
-/// Where the servers of a cache keep what belongs to it.
+/// The key names of one cache.
 #[derive(Clone, Debug)]
-pub(in crate::remote) struct Keyspace {
+pub struct Keyspace {
     prefix: Vec<u8>,
 }
 
 impl Keyspace {
-    /// Names that begin with this.
-    pub(in crate::remote) fn new(prefix: &str) -> Self {
+    /// The names that start with `prefix`.
+    pub fn new(prefix: &str) -> Self {
         Self { prefix: prefix.as_bytes().to_vec() }
     }
 
-    /// What they all begin with.
-    pub(in crate::remote) fn prefix(&self) -> &[u8] {
+    /// The prefix.
+    pub fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// The parts of a key's name.
-    pub(in crate::remote) fn of<'a>(&'a self, key: &'a [u8]) -> [&'a [u8]; 3] {
+    /// The parts of the name of a user's key.
+    pub fn of<'a>(&'a self, key: &'a [u8]) -> [&'a [u8]; 3] {
         [&self.prefix, if key.first() == Some(&OURS) { &[OURS] } else { &[] }, key]
     }
 
-    /// The key that has this name; nothing if it is one of ours, or of somebody else.
-    pub(in crate::remote) fn key<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
+    /// The user's key with this name. `None` for our own keys and for those of other programs.
+    pub fn key<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
         let key = name.strip_prefix(&self.prefix[..])?;
         match key {
             [OURS, OURS, ..] => Some(&key[1..]),
@@ -46,8 +49,8 @@ impl Keyspace {
         }
     }
 
-    /// A pattern of SCAN that finds all of them.
-    pub(in crate::remote) fn pattern(&self) -> Vec<u8> {
+    /// The `SCAN` pattern that matches all names.
+    pub fn pattern(&self) -> Vec<u8> {
         let escaped = self.prefix.iter().flat_map(|&byte| match byte {
             b'*' | b'?' | b'[' | b']' | b'\\' | b'^' | b'-' => vec![b'\\', byte],
             _ => vec![byte],
@@ -59,28 +62,50 @@ impl Keyspace {
         [&self.prefix, &[OURS][..], name.as_bytes()].concat()
     }
 
-    /// What the server knows of itself and of others.
-    pub(in crate::remote) fn metadata(&self) -> Vec<u8> {
-        self.ours("ledger")
+    /// The hash that holds a server's clear marker and, in a fleet, its sync state and hint counts.
+    pub fn metadata(&self, number: MetadataKey) -> Vec<u8> {
+        if number == 0 { self.ours("ledger") } else { self.ours(&format!("ledger:{number}")) }
     }
 
-    /// The ring document.
-    pub(in crate::remote) fn ring(&self) -> Vec<u8> {
+    /// The membership record.
+    pub fn ring(&self) -> Vec<u8> {
         self.ours("ring")
     }
 
-    /// Who is on an errand.
-    pub(in crate::remote) fn lease(&self, kind: LeaseKind) -> Vec<u8> {
+    /// The key that holds a lease.
+    pub fn lease(&self, kind: LeaseKind) -> Vec<u8> {
         match kind {
             LeaseKind::Fill(KeyPrint(print)) => self.ours(&format!("fills:{print:032x}")),
+            LeaseKind::FillInSlot(print, slot) => [&self.lease(LeaseKind::Fill(print))[..], &tag_for(slot)].concat(),
             LeaseKind::Repair => self.ours("repairs"),
             LeaseKind::Change => self.ours("changes"),
         }
     }
 
-    /// The keys that a server missed.
-    pub(in crate::remote) fn hints(&self, member_id: MemberId) -> Vec<u8> {
+    /// The hash of the hints for a member.
+    pub fn hints(&self, member_id: MemberId) -> Vec<u8> {
         self.ours(&format!("hints:{member_id}"))
+    }
+
+    /// The slot of a user's key.
+    pub fn slot(&self, key: &[u8]) -> Slot {
+        slot_of(&self.of(key))
+    }
+
+    /// The slot of the key that a deployment's request names. `None` if it names no key.
+    pub fn slot_of_request(&self, request: &Request<'_>) -> Option<Slot> {
+        match request {
+            Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
+                Some(self.slot(key))
+            }
+            Request::Put(put) => Some(self.slot(&put.key)),
+            Request::Lease { kind, .. } => Some(slot_of(&[&self.lease(*kind)])),
+            Request::Clear(number, _)
+            | Request::ReadClear(number)
+            | Request::SetSweep(number, _)
+            | Request::ProbeWrite(number) => Some(slot_of(&[&self.metadata(*number)])),
+            _ => None,
+        }
     }
 }
 
@@ -89,17 +114,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_told_apart_and_read_back() {
+    fn user_keys_round_trip_and_never_collide_with_ours() {
         let names = Keyspace::new("a*[1]:");
         let keys: [&[u8]; 6] = [b"", b"user:1", b"~", b"~~x", b"~ledger", b"\0\xFF"];
         for key in keys {
             let name = names.of(key).concat();
             assert_eq!(names.key(&name), Some(key));
-            assert_ne!(name, names.metadata());
+            assert_ne!(name, names.metadata(0));
         }
         let member_id = MemberId { id: 1, since: 7 };
         for ours in [
-            names.metadata(),
+            names.metadata(0),
             names.ring(),
             names.lease(LeaseKind::Repair),
             names.hints(member_id),

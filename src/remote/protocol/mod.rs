@@ -3,8 +3,10 @@
 //!
 //! Invariant: key names and record bytes are a released format (`docs/compatibility.md`).
 
-pub(super) mod keyspace;
+pub mod keyspace;
 pub mod member;
 pub mod record;
 pub mod request;
 pub(super) mod script;
+pub mod slot;
+pub mod transport;

@@ -1,353 +1,378 @@
-//! ```text
-//!   conversation  --[ Exchange: a server, what is asked of it ]-->  Carrier  -->  server: one script or command an ask
-//!                 <-[ the same, with an answer to each, or why there is none ]--
-//! ```
-//! What the fleet wants of a server, in its own words, and how that reaches one. A carrier turns it into commands, or is a
-//! model in virtual time that answers the same.
+//! The requests that a backend sends to a server, and their responses. A transport turns each into one command or script.
 //!
-//! Promise: each [`Request`] is one step on its server: it is done as a whole or not at all, and nothing comes between.
+//! Invariant: each [`Request`] is atomic on its server.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::sync::Arc;
 
-use super::member::{Member, MemberId, Rank};
+use super::member::{MemberId, Rank};
 use super::record::{Header, Record};
+use super::slot::Slot;
 use crate::model::hash::KeyPrint;
-use crate::model::ids::NodeId;
 use crate::model::write::Condition;
 use crate::wire::ServerError;
 
-/// Bytes of a key or of a value: those of a caller, or of an answer that is passed on.
+/// A key or a value, borrowed from the caller or taken from a response.
 pub type Bytes<'a> = Cow<'a, [u8]>;
 
-/// A server remembers so many keys that one other missed. When there are more, that one missed everything: to compare all
-/// it has takes some seconds, and more hints than this would take longer one by one.
+/// A server keeps at most this many hints for another. Beyond that, a full comparison is faster than delivering them.
 pub const HINTS_MAX: u64 = 10_000;
 
-/// A timestamp of a clock that is further ahead of the server's is refused there: one wrong clock silences nobody.
+/// A server rejects a clock timestamp further ahead than this, so that one wrong clock cannot block other writers.
 pub const AHEAD_MAX_MS: u64 = 5_000;
 
-/// A record for a server.
+/// The number of a metadata key. Number 0 is the usual one. In a cluster, each primary has one in a slot that it owns.
+pub type MetadataKey = u16;
+
+/// A conditional write of one record.
 #[derive(Clone, Debug)]
 pub struct PutRequest<'a> {
-    /// Under which key.
+    /// The key.
     pub key: Bytes<'a>,
-    /// The record; a tombstone for a remove.
+    /// The record, or a tombstone for a remove.
     pub record: Record<'a>,
-    /// How long the server is to keep it, from now on; `None` for ever.
+    /// The server-side TTL. `None` keeps the record until it is evicted.
     pub keep_ms: Option<u64>,
-    /// On which condition.
+    /// The condition.
     pub only: Condition,
-    /// The timestamp is a clock's, and refused if it is more than [`AHEAD_MAX_MS`] ahead of the server's.
+    /// The timestamp is a clock's, so the server rejects it if it is more than [`AHEAD_MAX_MS`] ahead.
     pub by_clock: bool,
-    /// The last clear that the sender knows: a server that missed it hears of it in the same step.
+    /// The latest clear that the client knows of.
     pub cleared: Option<Header>,
-    /// Owners that did not get it: the server keeps a hint for each, in the same step.
+    /// The script also reads the server's own clear marker, and updates it from `cleared`. A deployment cannot do that,
+    /// because the marker may be in another slot.
+    pub uses_metadata: bool,
+    /// Owners that did not get the write. The server stores a hint for each. Needs `uses_metadata`.
     pub missed: Vec<MemberId>,
 }
 
 impl<'a> PutRequest<'a> {
-    /// A copy of what another server has.
+    /// A copy of a record that another replica has.
     pub const fn copy(key: Bytes<'a>, record: Record<'a>, keep_ms: Option<u64>, cleared: Option<Header>) -> Self {
-        Self { key, record, keep_ms, only: Condition::Copy, by_clock: false, cleared, missed: Vec::new() }
+        let only = Condition::Copy;
+        Self { key, record, keep_ms, only, by_clock: false, cleared, uses_metadata: true, missed: Vec::new() }
     }
 }
 
-/// A key and the write of it that a server missed.
+/// A key and the header of the write that a server missed.
 pub type Hint = (Vec<u8>, Header);
 
-/// What is asked of a server.
+/// A request to one server. Each variant names its usual response. Any may also get [`Response::Failed`], and in a cluster any
+/// that names a key may get a redirect.
 #[derive(Clone, Debug)]
 pub enum Request<'a> {
-    /// What is held under this key? [`Response::Record`].
+    /// Reads a key's record: [`Response::Record`].
     Read(Bytes<'a>),
-    /// The same without the value. [`Response::Head`].
+    /// Reads a key's header: [`Response::Head`].
     Head(Bytes<'a>),
-    /// Keep this if it is newer than what is held. [`Response::Put`].
+    /// Stores a record if it is newer than the stored one: [`Response::Put`].
     Put(PutRequest<'a>),
-    /// Forget what is held under this key if it is not newer than this, and this not from before a clear. [`Response::Done`].
-    Forget(Bytes<'a>, Header),
-    /// Give the value under this key the second header, if it still has the first. [`Response::Renewed`].
+    /// Replaces a record's header if it is still `held`: [`Response::Renewed`].
     Renew {
-        /// Under which key.
+        /// The key.
         key: Bytes<'a>,
-        /// What it has.
+        /// The expected header.
         held: Header,
-        /// What it is given.
+        /// The new header.
         header: Header,
-        /// How long the server is to keep it, from now on; `None` for ever.
+        /// The new server-side TTL.
         keep_ms: Option<u64>,
     },
-    /// All that was written up to this is gone. [`Response::Cleared`] with the last clear that the server knows.
-    Clear(Header),
-    /// Give back the memory of those of these keys that have what was cleared. [`Response::Done`].
-    Sweep(Vec<Vec<u8>>),
-    /// How are you, and what do you know of these others? [`Response::Heartbeat`].
-    Heartbeat(Arc<[MemberId]>),
-    /// Which keys are there, from here on? [`Response::Keys`].
-    Scan(u64),
-    /// Some of the keys that this one missed. [`Response::Hints`].
-    Hints(MemberId),
-    /// It has these now: forget the hints that are not newer. [`Response::Done`].
-    Brought(MemberId, Vec<Hint>),
-    /// All that this one missed is about to be brought: what it misses from now on is noted anew. Of the server itself: it
-    /// is about to be filled. [`Response::Done`].
-    Begin(Subject, u64),
-    /// What was begun with this ticket is done, if nothing was lost meanwhile. [`Response::Done`].
-    End(Subject, u64),
-    /// The ring document. [`Response::Topology`].
-    Topology,
-    /// Keep this ring document if it is newer. [`Response::Topology`] with the one that is kept.
-    StoreTopology(Arc<str>),
-    /// Nobody else is to do this for so many milliseconds. [`Response::Lease`].
+    /// Takes, renews or releases a lease: [`Response::Lease`].
     Lease {
-        /// What.
+        /// What the lease is for.
         kind: LeaseKind,
-        /// Who asks.
+        /// The client's ticket.
         holder: u64,
-        /// For how long. 0 gives it back.
+        /// The duration. 0 releases the lease.
         ms: u64,
     },
+    /// Stores a clear marker if it is newer: [`Response::Cleared`] with the marker that is stored afterwards.
+    Clear(MetadataKey, Header),
+    /// One page of keys from this cursor on: [`Response::Keys`].
+    Scan(u64),
+    /// Reads the membership record: [`Response::Topology`].
+    Topology,
+
+    /// Fleet: deletes a record that is not newer than this header, unless the header predates a clear. [`Response::Done`].
+    Forget(Bytes<'a>, Header),
+    /// Fleet: deletes those of these keys whose records were cleared. [`Response::Done`].
+    Sweep(Vec<Vec<u8>>),
+    /// Fleet: the server's state, and its hints for these members. [`Response::Heartbeat`].
+    Heartbeat(Arc<[MemberId]>),
+    /// Fleet: some of the hints for a member. [`Response::Hints`].
+    Hints(MemberId),
+    /// Fleet: deletes delivered hints, unless they have been replaced by newer ones. [`Response::Done`].
+    Brought(MemberId, Vec<Hint>),
+    /// Fleet: starts a full resync under a ticket. Writes missed from now on get new hints. [`Response::Done`].
+    Begin(Subject, u64),
+    /// Fleet: completes the resync with this ticket, unless the server has lost the ticket since. [`Response::Done`].
+    End(Subject, u64),
+    /// Fleet: stores a membership record if it is newer. [`Response::Topology`] with the one that is stored afterwards.
+    StoreTopology(Arc<str>),
+
+    /// Deployment: the server's mode and role. [`Response::Hello`].
+    Hello,
+    /// Deployment: the server's clock. [`Response::Time`].
+    Time,
+    /// Deployment: the server's memory. [`Response::Memory`].
+    Memory,
+    /// Deployment: reads a clear marker and the progress of its sweep. [`Response::ClearState`].
+    ReadClear(MetadataKey),
+    /// Deployment: deletes a record that this clear covers. [`Response::Done`].
+    Purge(Bytes<'a>, Header),
+    /// Deployment: stores the progress of a sweep. [`Response::Done`].
+    SetSweep(MetadataKey, Sweep),
+    /// Deployment: a write that changes nothing, to find out whether the server accepts writes. [`Response::Done`].
+    ProbeWrite(MetadataKey),
+    /// Cluster: the slot map as this node sees it. [`Response::Slots`].
+    Slots,
+    /// Sentinel: the configuration epoch of a service, which grows with each failover. [`Response::PrimaryEpoch`].
+    PrimaryEpoch(Arc<str>),
+    /// Sentinel: the address of a service's primary. [`Response::PrimaryAddress`].
+    PrimaryAddress(Arc<str>),
 }
 
-/// What one process does at a time.
+/// A job that one client does at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaseKind {
-    /// It computes the value of this key, which all miss.
+    /// Computing the value of a key.
     Fill(KeyPrint),
-    /// It compares what servers have.
+    /// Computing the value of a key in a cluster. The lease is stored in the key's slot.
+    FillInSlot(KeyPrint, Slot),
+    /// Repairing replicas, or sweeping after a clear.
     Repair,
-    /// It makes the next ring document.
+    /// Changing the membership record.
     Change,
 }
 
-/// Whose memory is compared with the others'.
+/// The server that a resync is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// The server's own, which may have lost something: it runs this time under this number, in this seat.
+    /// The server itself, which may have lost data: its current run and its member id.
     Own(u64, MemberId),
-    /// That of another, which missed more than hints can tell.
+    /// Another member, which missed more writes than hints can hold.
     Other(MemberId),
 }
 
-/// What was held when a record came.
+/// The result of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PutResult {
-    /// This, or nothing. The record was kept if it is newer.
+    /// The header that the key had. The record was stored if it is newer.
     Before(Option<Header>),
-    /// The server has no room. A value that was older is gone: no answer is better than an old one.
+    /// The server is full. An older value was deleted, because a miss is better than a stale value.
     NoRoom,
     /// The timestamp is too far ahead of the server's clock. Nothing changed.
     Ahead,
-    /// The condition does not hold: the key has this. Nothing changed.
+    /// The condition failed on this header. Nothing changed.
     Unmet(Option<Header>),
-    /// This clear is newer than the record, or than the timestamp that a clock gave it. Nothing changed.
+    /// This clear is newer than the record, or than its clock timestamp. Nothing changed.
     Cleared(Header),
 }
 
-/// What a server missed, as another tells.
+/// The writes that a member missed, as another server reports them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Missed {
-    /// Who.
+    /// The member.
     pub member_id: MemberId,
-    /// So many keys; `None` when it is not known any more which.
+    /// The number of hints, or `None` if hints were lost.
     pub keys: Option<u64>,
 }
 
-/// How a server is.
+/// A fleet member's answer to a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Heartbeat {
     /// Its clock, in microseconds since 1970.
     pub time_us: u64,
-    /// Which run of the server this is: a restart has another, and may have older memory.
+    /// A hash of its `run_id`. It changes with a restart, after which the data may be older.
     pub run: u64,
-    /// In which run and seat it was last known to have all that it should.
+    /// The run and member id under which it last completed a resync.
     pub filled: Option<(u64, MemberId)>,
-    /// Since when, in seconds since 1970 by its own clock.
+    /// When it completed that resync, in seconds since 1970 by its own clock.
     pub whole_since_s: u64,
-    /// What others missed of what it took.
+    /// The writes that it took and other members missed.
     pub missed: Vec<Missed>,
-    /// The last clear that it knows.
+    /// Its clear marker.
     pub cleared: Option<Header>,
-    /// The rank of its ring document; 0 when it has none.
+    /// The rank of its membership record, or zeros if it has none.
     pub topology: Rank,
-    /// It need not evict to keep more.
+    /// It can store more without evicting.
     pub has_room: bool,
-    /// What it says of its memory; nothing when the user may not ask.
+    /// Its memory, unless `INFO` is refused.
     pub memory: Option<Memory>,
 }
 
-/// The memory of a server.
+/// A server's memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// Bytes that it uses.
+    /// `used_memory`, in bytes.
     pub bytes_used: u64,
-    /// Bytes that it may use (`maxmemory`); 0 for as many as there are.
+    /// `maxmemory`, in bytes. 0 means no limit.
     pub bytes_max: u64,
-    /// What it does when these are used (`maxmemory-policy`).
+    /// `maxmemory-policy`.
     pub policy: String,
 }
 
 impl Memory {
-    /// Whether it can keep more without evicting: a twentieth is left.
+    /// Whether at least 5 % is free.
     pub const fn has_room(&self) -> bool {
         self.bytes_max == 0 || self.bytes_used <= self.bytes_max - self.bytes_max / 20
     }
 }
 
-/// What a server answers.
+/// What a server says about itself in `HELLO`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// It is a node of a cluster.
+    pub is_cluster: bool,
+    /// It is not a replica.
+    pub is_primary: bool,
+    /// A hash of its `run_id`, or 0 if that is unavailable.
+    pub run: u64,
+}
+
+/// The progress of deleting the records that a clear invalidated on one server. Any client can continue it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sweep {
+    /// The `written_ms` of the clear.
+    pub cleared_ms: u64,
+    /// The `SCAN` cursor to continue from. 0 when the sweep is complete.
+    pub cursor: u64,
+}
+
+/// The contents of a metadata key that a deployment uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClearState {
+    /// The clear marker.
+    pub cleared: Option<Header>,
+    /// The latest sweep.
+    pub sweep: Option<Sweep>,
+}
+
+/// A node's answer to `CLUSTER SLOTS`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SlotReport {
+    /// The first slot, the last slot and the primary's address of each range.
+    pub ranges: Vec<(Slot, Slot, Arc<str>)>,
+    /// The addresses of the replicas.
+    pub replicas: Vec<Arc<str>>,
+}
+
+/// A server's response to one request.
 #[derive(Clone, Debug)]
 pub enum Response {
-    /// To [`Request::Read`].
+    /// The key's record, if it has one.
     Record(Option<Record<'static>>),
-    /// To [`Request::Head`].
+    /// The key's header, if it has one.
     Head(Option<Header>),
-    /// To [`Request::Put`].
+    /// The result of a put.
     Put(PutResult),
-    /// To [`Request::Heartbeat`].
+    /// A fleet member's state.
     Heartbeat(Box<Heartbeat>),
-    /// To [`Request::Scan`]: keys, and where to go on; 0 at the end. A key may come twice.
+    /// A page of keys and the next cursor, which is 0 at the end. A key may be returned twice.
     Keys(Vec<Vec<u8>>, u64),
-    /// To [`Request::Hints`].
+    /// Some hints.
     Hints(Vec<Hint>),
-    /// To [`Request::Topology`] and [`Request::StoreTopology`].
+    /// The text of the membership record, if there is one.
     Topology(Option<Arc<str>>),
-    /// To [`Request::Clear`].
+    /// The stored clear marker.
     Cleared(Header),
-    /// To [`Request::Renew`]: whether it still had the first header, and has the second now.
+    /// Whether the header was replaced.
     Renewed(bool),
-    /// To [`Request::Lease`]: whether the asker has it.
+    /// Whether the client holds the lease.
     Lease(bool),
-    /// It is done, or there was nothing to do.
+    /// The server's mode and role.
+    Hello(Hello),
+    /// The server's clock, in microseconds since 1970.
+    Time(u64),
+    /// The server's memory, if it reports that.
+    Memory(Option<Memory>),
+    /// A clear marker and its sweep.
+    ClearState(ClearState),
+    /// A node's slot map.
+    Slots(Box<SlotReport>),
+    /// A service's configuration epoch.
+    PrimaryEpoch(u64),
+    /// The address of a service's primary, or `None` if the Sentinel does not monitor the service.
+    PrimaryAddress(Option<Arc<str>>),
+    /// The request was applied, or there was nothing to do.
     Done,
-    /// What the key has is no record of this cache. Nothing changed.
+    /// The key holds something that is not a record of this cache. Nothing changed.
     NotOurs,
-}
-
-/// What came back from a server.
-#[derive(Clone, Debug)]
-pub struct BatchReply {
-    /// Changes whenever the connections to the server were made anew. A server that restarted is never on an old link: what
-    /// it says counts in full only by the link by which it told how it is.
-    pub link: u64,
-    /// From sending to the last answer, in microseconds.
-    pub took_us: u64,
-    /// One for each ask, in their order.
-    pub responses: Vec<Response>,
-}
-
-/// Why nothing came back.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TransportError {
-    /// It cannot be reached. Nothing was done.
-    Down,
-    /// No answer came in time. What was asked may have been done, or may be done yet.
-    Silent,
-    /// It refuses, and says why. Nothing was done.
-    Refused(Arc<ServerError>),
-}
-
-impl fmt::Display for TransportError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Down => f.write_str("it cannot be reached"),
-            Self::Silent => f.write_str("it does not answer in time"),
-            Self::Refused(refusal) => refusal.fmt(f),
-        }
-    }
-}
-
-/// One message to one server, and what came of it.
-#[derive(Clone, Debug)]
-pub struct ServerBatch<'a> {
-    /// To whom.
-    pub server: NodeId,
-    /// What is asked.
-    pub requests: Vec<Request<'a>>,
-    /// What came back, once it was carried.
-    pub heard: Result<BatchReply, TransportError>,
-}
-
-impl<'a> ServerBatch<'a> {
-    /// A message that is yet to be carried.
-    pub const fn new(server: NodeId, requests: Vec<Request<'a>>) -> Self {
-        Self { server, requests, heard: Err(TransportError::Down) }
-    }
-}
-
-/// Carries messages to servers. One that blocks needs no runtime: its futures are ready when they are looked at again, so that
-/// whoever waits can end a conversation between two messages.
-pub trait Transport {
-    /// Sends all these messages at once, and waits for all answers within one timeout.
-    fn execute<'a>(&'a self, batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>>;
-
-    /// Sends without waiting: nobody wants to know what comes of it.
-    fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>);
-
-    /// These are the servers, and the numbers by which they are called.
-    fn set_members(&self, members: &[Member]);
-
-    /// Waits.
-    fn sleep(&self, ms: u64) -> impl Future<Output = ()>;
-
-    /// The time by this process's clock, in microseconds since 1970. It may be wrong, but it never goes back, and it goes on
-    /// while the process is stopped or the machine sleeps.
-    fn now_us(&self) -> u64;
-
-    /// A number that nobody else has.
-    fn ticket(&self) -> u64;
+    /// `MOVED`: the slot now belongs to the node at this address. Nothing changed.
+    Moved(Slot, Arc<str>),
+    /// `ASK`: the key's slot is migrating, and this request must go to the node at this address. Nothing changed.
+    Ask(Arc<str>),
+    /// `TRYAGAIN`, `CLUSTERDOWN` or `LOADING`: the request may work after a short wait. Nothing changed.
+    Retry(Arc<ServerError>),
+    /// The server rejected this request but still serves others. Nothing changed.
+    Failed(Arc<ServerError>),
 }
 
 impl Request<'_> {
-    /// Whether it may be done a second time, when nobody knows if it was done: then the answer is the same, but for what a remove
-    /// found, and whether a condition held.
+    /// Whether the request may be sent again when it is unknown whether it was applied. A repeated remove or conditional put
+    /// would report the wrong result.
     pub fn may_be_repeated(&self) -> bool {
         match self {
             Self::Put(put) => !put.only.is_condition() && !put.record.header.is_remove(),
-            Self::Read(_)
-            | Self::Head(_)
-            | Self::Clear(_)
-            | Self::Sweep(_)
-            | Self::Heartbeat(_)
-            | Self::Scan(_)
-            | Self::Hints(_)
-            | Self::Topology => true,
-            _ => false,
+            Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
+            other => !other.is_write(),
         }
     }
 
-    /// The same with bytes of its own.
+    /// Whether the request may change something on the server.
+    pub const fn is_write(&self) -> bool {
+        !matches!(
+            self,
+            Self::Read(_)
+                | Self::Head(_)
+                | Self::Scan(_)
+                | Self::Topology
+                | Self::Heartbeat(_)
+                | Self::Hints(_)
+                | Self::Hello
+                | Self::Time
+                | Self::Memory
+                | Self::ReadClear(_)
+                | Self::Slots
+                | Self::PrimaryEpoch(_)
+                | Self::PrimaryAddress(_)
+        )
+    }
+
+    /// A request that owns its bytes.
     pub fn into_owned(self) -> Request<'static> {
         let own = |bytes: Bytes<'_>| Cow::Owned(bytes.into_owned());
         match self {
             Self::Read(key) => Request::Read(own(key)),
             Self::Head(key) => Request::Head(own(key)),
-            Self::Put(put) => {
-                let PutRequest { key, record, keep_ms, only, by_clock, cleared, missed } = put;
-                Request::Put(PutRequest {
-                    key: own(key),
-                    record: record.into_owned(),
-                    keep_ms,
-                    only,
-                    by_clock,
-                    cleared,
-                    missed,
-                })
+            Self::Put(PutRequest { key, record, keep_ms, only, by_clock, cleared, uses_metadata, missed }) => {
+                let (key, record) = (own(key), record.into_owned());
+                Request::Put(PutRequest { key, record, keep_ms, only, by_clock, cleared, uses_metadata, missed })
             }
-            Self::Forget(key, upto) => Request::Forget(own(key), upto),
             Self::Renew { key, held, header, keep_ms } => Request::Renew { key: own(key), held, header, keep_ms },
-            Self::Clear(header) => Request::Clear(header),
+            Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
+            Self::Clear(metadata, header) => Request::Clear(metadata, header),
+            Self::Scan(cursor) => Request::Scan(cursor),
+            Self::Topology => Request::Topology,
+            Self::Forget(key, upto) => Request::Forget(own(key), upto),
             Self::Sweep(keys) => Request::Sweep(keys),
             Self::Heartbeat(member_ids) => Request::Heartbeat(member_ids),
-            Self::Scan(from) => Request::Scan(from),
             Self::Hints(member_id) => Request::Hints(member_id),
             Self::Brought(member_id, hints) => Request::Brought(member_id, hints),
             Self::Begin(subject, ticket) => Request::Begin(subject, ticket),
             Self::End(subject, ticket) => Request::End(subject, ticket),
-            Self::Topology => Request::Topology,
             Self::StoreTopology(text) => Request::StoreTopology(text),
-            Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
+            Self::Hello => Request::Hello,
+            Self::Time => Request::Time,
+            Self::Memory => Request::Memory,
+            Self::ReadClear(metadata) => Request::ReadClear(metadata),
+            Self::Purge(key, cleared) => Request::Purge(own(key), cleared),
+            Self::SetSweep(metadata, sweep) => Request::SetSweep(metadata, sweep),
+            Self::ProbeWrite(metadata) => Request::ProbeWrite(metadata),
+            Self::Slots => Request::Slots,
+            Self::PrimaryEpoch(service) => Request::PrimaryEpoch(service),
+            Self::PrimaryAddress(service) => Request::PrimaryAddress(service),
         }
     }
 }

@@ -1,33 +1,34 @@
-//! ```text
-//!   scripts/common.lua + scripts/put.lua  ->  one text, which a server calls by its digest
-//! ```
-//! What must be one step on a server and is no single command there. The texts are the rules; what they do is modelled in
-//! `simulation/fleet/server.rs`, and both are asked the same in a test.
+//! The Lua scripts: everything that must be atomic on a server and is not a single command.
+//!
+//! Each script is `scripts/common.lua` followed by its own file. `simulation/fleet/server.rs` models them, and a test sends the
+//! same requests to the model and to real servers.
 
-/// A script, by its place among [`TEXTS`].
+/// A script, by its index in [`TEXTS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
 pub(in crate::remote) enum Script {
-    /// Records, each put if it is newer, with hints for who misses them.
+    /// Stores records if they are newer, with hints for the owners that miss them.
     Put,
-    /// A key, unless it has something newer.
+    /// Deletes a record unless it is newer.
     Forget,
-    /// How the server is.
+    /// Reports a fleet member's state.
     Heartbeat,
-    /// Hints of what was brought.
-    Brought,
-    /// Everything is about to be compared, or was.
-    Mend,
-    /// The ring document, if it is newer.
-    Keep,
-    /// Who may repair.
+    /// Deletes delivered hints.
+    Delivered,
+    /// Begins or ends a resync.
+    Resync,
+    /// Stores a membership record if it is newer.
+    StoreTopology,
+    /// Takes or releases a lease.
     Lease,
-    /// Another header for a record, whose value stays.
+    /// Replaces a record's header.
     Renew,
-    /// A clear, if it is newer.
+    /// Stores a clear marker if it is newer.
     Clear,
-    /// Keys that have what was cleared.
+    /// Deletes records that the server's clear marker covers.
     Sweep,
+    /// Deletes one record that a given clear covers.
+    Purge,
 }
 
 macro_rules! text {
@@ -37,15 +38,16 @@ macro_rules! text {
 }
 
 /// The text of each.
-pub(in crate::remote) const TEXTS: [&str; 10] = [
+pub(in crate::remote) const TEXTS: [&str; 11] = [
     text!("put"),
     text!("forget"),
-    text!("beat"),
-    text!("brought"),
-    text!("mend"),
-    text!("keep"),
+    text!("heartbeat"),
+    text!("delivered"),
+    text!("resync"),
+    text!("store_topology"),
     text!("lease"),
     text!("renew"),
     text!("clear"),
     text!("sweep"),
+    text!("purge"),
 ];

@@ -1,113 +1,235 @@
-//! ```text
-//!   "" nothing | 31 bytes: a header | 'room', 'ahead', 'foreign', 'unmet', 'cleared' and a header      ->  Answer
-//! ```
-//! What servers answer, in the fleet's words.
+//! Turns replies into responses.
 //!
-//! Promise: what was not asked for is a refusal, never an answer, and never a panic.
+//! Invariant: a reply of an unexpected shape is an error, never a response and never a panic.
 
 use std::str::{FromStr, from_utf8};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use super::no_run;
+use super::{RespTransport, run_of};
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{Heartbeat, Memory, Missed, PutResult, Request, Response};
+use crate::remote::protocol::request::{
+    ClearState, Heartbeat, Hello, Memory, Missed, PutResult, Request, Response, SlotReport, Sweep,
+};
+use crate::remote::protocol::slot::SLOTS;
 use crate::resp::Reply;
-use crate::wire::ServerError;
+use crate::wire::{Server, ServerError, ServerErrorKind, ServerInfo, Trouble};
 
-/// Reads the reply to the command for these asks, and puts the answers in their places.
-pub(super) fn read(
-    keyspace: &Keyspace,
-    requests: &[Request<'_>],
-    of: &[usize],
-    reply: Reply<'_>,
-    run: u64,
-    responses: &mut [Option<Response>],
-) -> Result<(), ServerError> {
-    if let Reply::Error(error) = reply {
-        // Only a key that somebody else uses has another type.
-        if !error.starts_with(b"WRONGTYPE") {
-            return Err(ServerError::of(error));
-        }
-        of.iter().for_each(|&place| responses[place] = Some(Response::NotOurs));
-        return Ok(());
-    }
-    if let (Some(Request::Put(_)), Reply::List(replies)) = (of.first().map(|&place| &requests[place]), reply) {
-        for (&place, reply) in of.iter().zip(replies) {
-            if let Reply::Error(error) = reply {
-                return Err(ServerError::of(error));
+/// Reads the replies of one server.
+pub(super) struct Decoder<'a> {
+    pub(super) transport: &'a RespTransport,
+    pub(super) from: &'a Server,
+    pub(super) info: &'a ServerInfo,
+}
+
+impl Decoder<'_> {
+    /// Reads the reply to one command, which carried the requests with the indexes `carried`, and stores their responses.
+    ///
+    /// # Errors
+    /// If the reply fails the whole batch or calls for sending the command again.
+    pub(super) fn decode(
+        &self,
+        requests: &[Request<'_>],
+        carried: &[usize],
+        reply: Reply<'_>,
+        responses: &mut [Option<Response>],
+    ) -> Result<(), ServerError> {
+        let request = &requests[carried[0]];
+        match (request, reply) {
+            (_, Reply::Error(error)) => {
+                let response = self.error(request, error)?;
+                carried.iter().for_each(|&index| responses[index] = Some(response.clone()));
             }
-            responses[place] = Some(reply.bytes().and_then(kept).ok_or_else(strange)?);
+            (Request::Put(_), Reply::List(mut replies)) => {
+                for &index in carried {
+                    responses[index] = Some(match replies.next() {
+                        Some(Reply::Error(error)) => self.error(request, error)?,
+                        reply => reply.and_then(|reply| put_result(reply.bytes()?)).ok_or_else(unexpected)?,
+                    });
+                }
+            }
+            (Request::Heartbeat(_), _) if self.info.run_id.is_none() => return Err(no_run()),
+            _ => responses[carried[0]] = Some(self.response(request, reply).ok_or_else(unexpected)?),
         }
-        return Ok(());
+        Ok(())
     }
-    if let [place] = *of {
-        responses[place] = Some(one(keyspace, &requests[place], reply, run)?.ok_or_else(strange)?);
+
+    /// The response for an error that concerns only its request.
+    fn error(&self, request: &Request<'_>, text: &[u8]) -> Result<Response, ServerError> {
+        // Only a key that another program uses has another type.
+        if text.starts_with(b"WRONGTYPE") {
+            return Ok(Response::NotOurs);
+        }
+        let (error, is_deployment) = (ServerError::of(text), self.transport.peers.deployment.is_some());
+        let mut words = error.said.split(' ');
+        let is_denied = error.kind == ServerErrorKind::NoPermission;
+        match (words.next(), words.next(), words.next()) {
+            (Some(kind @ ("MOVED" | "ASK")), Some(slot), Some(address)) if is_deployment => {
+                let slot = slot.parse().ok().filter(|&slot| slot < SLOTS).ok_or_else(unexpected)?;
+                let (host, port) = address.rsplit_once(':').ok_or_else(unexpected)?;
+                let address = self.address(host.trim_matches(['[', ']']), port.parse().map_err(|_| unexpected())?);
+                Ok(if kind == "MOVED" { Response::Moved(slot, address) } else { Response::Ask(address) })
+            }
+            (Some("TRYAGAIN" | "CLUSTERDOWN" | "LOADING"), ..) if is_deployment => Ok(Response::Retry(Arc::new(error))),
+            _ if error.kind.trouble() == Trouble::Writes || is_denied && is_deployment && request.is_write() => {
+                let error = Arc::new(error);
+                // Keeps it for the server's advice.
+                self.from.refuse(Arc::clone(&error));
+                Ok(Response::Failed(error))
+            }
+            // The client can do without these.
+            _ if matches!(request, Request::Memory | Request::PrimaryEpoch(_)) => Ok(Response::Failed(Arc::new(error))),
+            _ if matches!(request, Request::Time) && !is_denied => Ok(Response::Failed(Arc::new(error))),
+            _ => Err(error),
+        }
     }
-    Ok(())
+
+    /// The response to any request but a put. `None` if the reply has the wrong shape.
+    fn response(&self, request: &Request<'_>, reply: Reply<'_>) -> Option<Response> {
+        let keyspace = &self.transport.keyspace;
+        Some(match (request, reply) {
+            (Request::Read(_), Reply::Null) => Response::Record(None),
+            (Request::Read(_), Reply::Bytes(bytes)) => {
+                Record::parse(bytes).map_or(Response::NotOurs, |record| Response::Record(Some(record.into_owned())))
+            }
+            (Request::Head(_), Reply::Bytes(b"") | Reply::Null) => Response::Head(None),
+            (Request::Head(_), Reply::Bytes(bytes)) => {
+                Header::parse(bytes).map_or(Response::NotOurs, |header| Response::Head(Some(header)))
+            }
+            (Request::Forget(..), Reply::Bytes(b"foreign")) => Response::NotOurs,
+            (Request::Clear(..), Reply::Bytes(bytes)) => Response::Cleared(Header::parse(bytes).ok()?),
+            (
+                Request::Sweep(_) | Request::Forget(..) | Request::Brought(..) | Request::Begin(..) | Request::End(..),
+                _,
+            )
+            | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_), _) => Response::Done,
+            (Request::Heartbeat(member_ids), Reply::List(fields)) => {
+                Response::Heartbeat(Box::new(heartbeat(member_ids, fields, run_of(self.info))?))
+            }
+            (Request::Scan(_), Reply::List(mut page)) => {
+                let (next, Reply::List(keys)) = (page.next()?, page.next()?) else { return None };
+                let keys = keys.filter_map(|key| Some(keyspace.key(key.bytes()?)?.to_vec()));
+                Response::Keys(keys.collect(), number(&next)?)
+            }
+            (Request::Hints(_), Reply::List(hints)) => Response::Hints(pairs(keyspace, hints)),
+            (Request::Hints(_), Reply::Null) => Response::Hints(Vec::new()),
+            (Request::Topology | Request::StoreTopology(_), reply) => Response::Topology(text(&reply).map(Arc::from)),
+            (Request::Renew { .. }, Reply::Number(has)) => Response::Renewed(has == 1),
+            (Request::Lease { .. }, Reply::Number(has)) => Response::Lease(has == 1),
+            (Request::Hello, reply) => Response::Hello(self.hello(reply)),
+            (Request::Time, Reply::List(mut time)) => Response::Time(time_us(&mut time)?),
+            (Request::Memory, reply) => Response::Memory(text(&reply).and_then(memory)),
+            (Request::ReadClear(_), Reply::List(mut fields)) => {
+                let cleared = fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok());
+                Response::ClearState(ClearState { cleared, sweep: text(&fields.next()?).and_then(sweep) })
+            }
+            (Request::Slots, Reply::List(ranges)) => Response::Slots(Box::new(self.slots(ranges)?)),
+            (Request::PrimaryEpoch(_), reply) => {
+                Response::PrimaryEpoch(field(reply, b"config-epoch").and_then(|epoch| number(&epoch)).unwrap_or(0))
+            }
+            (Request::PrimaryAddress(_), Reply::Null) => Response::PrimaryAddress(None),
+            (Request::PrimaryAddress(_), reply) => Response::PrimaryAddress(Some(self.node(reply)?)),
+            _ => return None,
+        })
+    }
+
+    fn hello(&self, reply: Reply<'_>) -> Hello {
+        let word = |name| field(reply, name).and_then(|value| value.bytes()).unwrap_or_default();
+        let is_cluster = word(b"mode") == b"cluster";
+        if is_cluster {
+            self.transport.is_single_key.store(true, Ordering::Relaxed);
+        }
+        Hello { is_cluster, is_primary: !matches!(word(b"role"), b"replica" | b"slave"), run: run_of(self.info) }
+    }
+
+    /// `CLUSTER SLOTS`: for each range, its first and last slot, its primary, and its replicas.
+    fn slots<'r>(&self, ranges: impl Iterator<Item = Reply<'r>>) -> Option<SlotReport> {
+        let mut report = SlotReport::default();
+        for range in ranges {
+            let Reply::List(mut range) = range else { return None };
+            let (first, last) = (number(&range.next()?)?, number(&range.next()?)?);
+            // A failed primary may be listed without an address.
+            report.ranges.extend(self.node(range.next()?).map(|primary| (first, last, primary)));
+            report.replicas.extend(range.filter_map(|replica| self.node(replica)));
+        }
+        Some(report)
+    }
+
+    /// The address in a list that starts with a host and a port.
+    fn node(&self, reply: Reply<'_>) -> Option<Arc<str>> {
+        let Reply::List(mut node) = reply else { return None };
+        let (host, port) = (node.next()?, number(&node.next()?).filter(|&port| port > 0)?);
+        Some(self.address(text(&host).unwrap_or_default(), port))
+    }
+
+    fn address(&self, host: &str, port: u16) -> Arc<str> {
+        self.transport.peers.address_of(host, port, self.from.endpoint())
+    }
 }
 
-fn strange() -> ServerError {
-    ServerError::of(b"ERR what it answers was not asked for: is a proxy or another kind of server between?")
+fn unexpected() -> ServerError {
+    ServerError::of(b"ERR unexpected reply: is there a proxy or another kind of server at this address?")
 }
 
-/// What became of a record.
-fn kept(said: &[u8]) -> Option<Response> {
+/// A fleet cannot do without the `run_id`.
+fn no_run() -> ServerError {
+    ServerError::of(b"NOPERM the user may not run the 'info' command, which a fleet needs to notice a restart")
+}
+
+/// One result of the put script.
+fn put_result(result: &[u8]) -> Option<Response> {
     let held = |header: &[u8]| if header.is_empty() { Some(None) } else { Header::parse(header).ok().map(Some) };
-    Some(match said {
+    Some(match result {
         b"foreign" => Response::NotOurs,
         b"room" => Response::Put(PutResult::NoRoom),
         b"ahead" => Response::Put(PutResult::Ahead),
-        _ => match (said.strip_prefix(b"unmet"), said.strip_prefix(b"cleared")) {
+        _ => match (result.strip_prefix(b"unmet"), result.strip_prefix(b"cleared")) {
             (Some(header), _) => Response::Put(PutResult::Unmet(held(header)?)),
             (_, Some(header)) => Response::Put(PutResult::Cleared(Header::parse(header).ok()?)),
-            _ => Response::Put(PutResult::Before(held(said)?)),
+            _ => Response::Put(PutResult::Before(held(result)?)),
         },
     })
 }
 
-/// The answer to any other ask; nothing when the reply is of another kind.
-fn one(keyspace: &Keyspace, ask: &Request<'_>, reply: Reply<'_>, run: u64) -> Result<Option<Response>, ServerError> {
-    let text = |reply: &Reply<'_>| from_utf8(reply.bytes()?).ok().map(Arc::<str>::from);
-    Ok(match (ask, reply) {
-        (Request::Read(_), Reply::Null) => Some(Response::Record(None)),
-        (Request::Read(_), Reply::Bytes(bytes)) => Some(match Record::parse(bytes) {
-            Ok(record) => Response::Record(Some(record.into_owned())),
-            Err(_) => Response::NotOurs,
-        }),
-        (Request::Head(_), Reply::Bytes(b"")) => Some(Response::Head(None)),
-        (Request::Head(_), Reply::Bytes(bytes)) => {
-            Some(Header::parse(bytes).map_or(Response::NotOurs, |header| Response::Head(Some(header))))
-        }
-        (Request::Forget(..), Reply::Bytes(b"foreign")) => Some(Response::NotOurs),
-        (Request::Clear(_), Reply::Bytes(bytes)) => Header::parse(bytes).ok().map(Response::Cleared),
-        (Request::Sweep(_) | Request::Forget(..) | Request::Brought(..) | Request::Begin(..) | Request::End(..), _) => {
-            Some(Response::Done)
-        }
-        (Request::Heartbeat(_), _) if run == 0 => return Err(no_run()),
-        (Request::Heartbeat(member_ids), Reply::List(facts)) => {
-            heartbeat(member_ids, facts, run).map(|heartbeat| Response::Heartbeat(Box::new(heartbeat)))
-        }
-        (Request::Scan(_), Reply::List(mut reply)) => reply.next().zip(reply.next()).and_then(|(next, keys)| {
-            let Reply::List(keys) = keys else { return None };
-            let keys = keys.filter_map(|key| Some(keyspace.key(key.bytes()?)?.to_vec()));
-            Some(Response::Keys(keys.collect(), number(&next)?))
-        }),
-        (Request::Hints(_), Reply::List(hints)) => Some(Response::Hints(pairs(keyspace, hints))),
-        (Request::Hints(_), Reply::Null) => Some(Response::Hints(Vec::new())),
-        (Request::Topology | Request::StoreTopology(_), reply) => Some(Response::Topology(text(&reply))),
-        (Request::Renew { .. }, Reply::Number(has)) => Some(Response::Renewed(has == 1)),
-        (Request::Lease { .. }, Reply::Number(has)) => Some(Response::Lease(has == 1)),
-        _ => None,
-    })
+fn text<'r>(reply: &Reply<'r>) -> Option<&'r str> {
+    from_utf8(reply.bytes()?).ok()
 }
 
-fn number<T: FromStr>(reply: &Reply<'_>) -> Option<T> {
-    from_utf8(reply.bytes()?).ok()?.parse().ok()
+/// A number, whether the server sends it as text or as an integer.
+fn number<T: FromStr + TryFrom<i64>>(reply: &Reply<'_>) -> Option<T> {
+    match reply {
+        Reply::Number(number) => T::try_from(*number).ok(),
+        _ => text(reply)?.parse().ok(),
+    }
 }
 
-/// Keys and headers, in pairs or one after the other.
+/// The value of one key in a map.
+fn field<'r>(reply: Reply<'r>, name: &[u8]) -> Option<Reply<'r>> {
+    let (Reply::Map(fields) | Reply::List(fields)) = reply else { return None };
+    fields.pairs().find(|(key, _)| key.bytes() == Some(name)).map(|(_, value)| value)
+}
+
+/// The next two replies as seconds and microseconds.
+fn time_us<'r>(replies: &mut impl Iterator<Item = Reply<'r>>) -> Option<u64> {
+    let [seconds, micros] = [number::<u64>(&replies.next()?)?, number(&replies.next()?)?];
+    seconds.checked_mul(1_000_000)?.checked_add(micros)
+}
+
+/// `INFO memory`.
+fn memory(info: &str) -> Option<Memory> {
+    let value = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    let (bytes_used, bytes_max) = (value("used_memory")?.parse().ok()?, value("maxmemory")?.parse().ok()?);
+    Some(Memory { bytes_used, bytes_max, policy: value("maxmemory_policy").unwrap_or_default().to_owned() })
+}
+
+fn sweep(text: &str) -> Option<Sweep> {
+    let (cleared_ms, cursor) = text.split_once(' ')?;
+    Some(Sweep { cleared_ms: cleared_ms.parse().ok()?, cursor: cursor.parse().ok()? })
+}
+
+/// Keys and headers, as nested pairs or as a flat list.
 fn pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -> Vec<(Vec<u8>, Header)> {
     let flat = hints.flat_map(|hint| match hint {
         Reply::List(pair) => pair.collect::<Vec<_>>(),
@@ -120,44 +242,43 @@ fn pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -> Vec
     flat.chunks(2).filter_map(pair).collect()
 }
 
-/// Seconds, microseconds, the first line of the ring document, in which run and seat it was whole, the last clear, three facts of
-/// its memory, and how many hints there are for each seat.
-fn heartbeat<'a>(member_ids: &[MemberId], mut facts: impl Iterator<Item = Reply<'a>>, run: u64) -> Option<Heartbeat> {
-    let [seconds, micros] = [number::<u64>(&facts.next()?)?, number(&facts.next()?)?];
-    let (topology, filled) = (facts.next()?, facts.next()?);
+/// The result of the heartbeat script: see `heartbeat.lua`.
+fn heartbeat<'a>(member_ids: &[MemberId], mut fields: impl Iterator<Item = Reply<'a>>, run: u64) -> Option<Heartbeat> {
+    let time_us = time_us(&mut fields)?;
+    let (topology, filled) = (fields.next()?, fields.next()?);
     let mut filled = from_utf8(filled.bytes()?).ok()?.split(' ');
-    let whole = filled
+    let synced = filled
         .next()
         .zip(filled.next())
         .and_then(|(run, member_id)| Some((run.parse().ok()?, member_id.parse().ok()?)));
     let whole_since_s = filled.next().and_then(|since| since.parse().ok()).unwrap_or_default();
-    let cleared = Header::parse(facts.next()?.bytes()?).ok();
-    let [bytes_used, bytes_max, policy] = [facts.next()?, facts.next()?, facts.next()?];
+    let cleared = Header::parse(fields.next()?.bytes()?).ok();
+    let [bytes_used, bytes_max, policy] = [fields.next()?, fields.next()?, fields.next()?];
     let memory = number(&bytes_used).zip(number(&bytes_max)).map(|(bytes_used, bytes_max)| {
         let policy = String::from_utf8_lossy(policy.bytes().unwrap_or_default()).into_owned();
         Memory { bytes_used, bytes_max, policy }
     });
-    let missed = member_ids.iter().zip(facts).filter_map(|(&member_id, count)| match count {
+    let missed = member_ids.iter().zip(fields).filter_map(|(&member_id, count)| match count {
         Reply::Number(0) => None,
         Reply::Number(count) => Some(Missed { member_id, keys: u64::try_from(count).ok() }),
         _ => Some(Missed { member_id, keys: None }),
     });
     let missed = missed.collect();
     Some(Heartbeat {
-        time_us: seconds * 1_000_000 + micros,
+        time_us,
         run,
-        filled: whole,
+        filled: synced,
         whole_since_s,
         missed,
         cleared,
         topology: rank(topology.bytes()?),
-        // Who may not ask for it is not full, as far as anybody knows.
+        // Without INFO, assume that there is room.
         has_room: memory.as_ref().is_none_or(Memory::has_room),
         memory,
     })
 }
 
-/// The rank of a ring document, from its beginning.
+/// The rank of a membership record, from its first line.
 fn rank(text: &[u8]) -> Rank {
     let line = text.split(|&byte| byte == b'\n').next().unwrap_or_default();
     let words =

@@ -1,8 +1,4 @@
-//! ```text
-//!   Put a, Put b   ->  EVALSHA put .. a b        records that miss the same servers share a command
-//!   Read c         ->  GET shop:c
-//! ```
-//! What is asked, as commands.
+//! Turns requests into commands. Consecutive puts share one script call where the server allows that.
 
 use std::ops::Range;
 
@@ -13,59 +9,66 @@ use crate::remote::protocol::member::MemberId;
 use crate::remote::protocol::record::{HEADER_BYTES, MARK};
 use crate::remote::protocol::request::{HINTS_MAX, PutRequest, Request, Subject};
 use crate::remote::protocol::script::Script;
+use crate::remote::protocol::transport::ServerBatch;
 use crate::resp::Commands;
 
-/// So many records are put by one command: a server does nothing else meanwhile, half a millisecond at most.
+/// The most records in one script call. The server does nothing else meanwhile, for about half a millisecond.
 const RECORDS_MAX: usize = 100;
-/// So many keys come in one answer to a walk, and so many hints.
-const KEYS_A_WALK: i64 = 1_000;
-const HINTS_A_TIME: i64 = 500;
 
-/// Writes the asks with these numbers, and which of the numbers each command is for. `again` says that they were sent before.
-pub(super) fn write(
-    keyspace: &Keyspace,
-    scripts: &[String],
-    requests: &[Request<'_>],
-    (asked, again): (&[usize], bool),
-    into: &mut Commands,
-    commands: &mut Vec<Range<usize>>,
-) {
-    let mut writer = Writer { keyspace, scripts, again, into };
-    let mut from = 0;
-    while let Some(&first) = asked.get(from) {
-        let len = match &requests[first] {
-            Request::Put(put) => {
-                let same = |place: &&usize| match &requests[**place] {
-                    Request::Put(other) => {
-                        (other.by_clock, other.cleared, &other.missed) == (put.by_clock, put.cleared, &put.missed)
-                    }
-                    _ => false,
-                };
-                let puts = asked[from..].iter().take(RECORDS_MAX).take_while(same).map(|&place| &requests[place]);
-                let puts: Vec<_> =
-                    puts.filter_map(|ask| if let Request::Put(put) = ask { Some(put) } else { None }).collect();
-                writer.puts(put, &puts);
-                puts.len()
+/// The most bytes of values in a script call with several records: half of the lowest `client-query-buffer-limit`.
+const RECORDS_BYTES_MAX: usize = 512 << 10;
+
+/// The page sizes of `SCAN` and of reading hints.
+const KEYS_PER_PAGE: i64 = 1_000;
+const HINTS_PER_PAGE: i64 = 500;
+
+/// The longest TTL that is sent to a server: 100 years.
+const KEEP_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
+
+/// Writes the commands of one pipeline.
+pub(super) struct Encoder<'a> {
+    pub(super) keyspace: &'a Keyspace,
+    /// The scripts' digests.
+    pub(super) scripts: &'a [String],
+    /// The requests may have been applied before.
+    pub(super) is_repeat: bool,
+    /// Each put needs a script call of its own.
+    pub(super) is_single_key: bool,
+    pub(super) into: &'a mut Commands,
+}
+
+impl Encoder<'_> {
+    /// Encodes the requests with the indexes `chosen`. For each command, pushes the part of `chosen` that it carries.
+    pub(super) fn encode(mut self, batch: &ServerBatch<'_>, chosen: &[usize], commands: &mut Vec<Range<usize>>) {
+        let mut from = 0;
+        while let Some(&first) = chosen.get(from) {
+            if batch.is_asking {
+                self.into.command(b"ASKING", 0);
+                commands.push(0..0);
             }
-            other => {
-                writer.one(other);
-                1
-            }
-        };
-        commands.push(from..from + len);
-        from += len;
+            let len = match &batch.requests[first] {
+                Request::Put(put) if !self.is_single_key && !batch.is_asking => {
+                    let mut bytes = put.record.value.len();
+                    let similar = chosen[from + 1..].iter().map_while(|&index| {
+                        let Request::Put(other) = &batch.requests[index] else { return None };
+                        bytes += other.record.value.len();
+                        (bytes <= RECORDS_BYTES_MAX && share_arguments(put, other)).then_some(other)
+                    });
+                    let puts: Vec<_> = std::iter::once(put).chain(similar).take(RECORDS_MAX).collect();
+                    self.puts(put, &puts);
+                    puts.len()
+                }
+                other => {
+                    self.one(other);
+                    1
+                }
+            };
+            commands.push(from..from + len);
+            from += len;
+        }
     }
-}
 
-struct Writer<'a> {
-    keyspace: &'a Keyspace,
-    scripts: &'a [String],
-    again: bool,
-    into: &'a mut Commands,
-}
-
-impl Writer<'_> {
-    /// Calls a script with these keys; so many arguments follow.
+    /// Begins a script call. The caller adds this many arguments.
     fn call(&mut self, script: Script, keys: &[&[u8]], arguments: usize) -> &mut Commands {
         self.begin(script, keys.len(), arguments);
         for key in keys {
@@ -79,18 +82,21 @@ impl Writer<'_> {
         self.into.command(b"EVALSHA", 2 + keys + arguments).argument(name).number(keys as i64);
     }
 
-    /// Records that miss the same servers.
+    /// One script call for puts that share their arguments with `first`.
     fn puts(&mut self, first: &PutRequest<'_>, puts: &[&PutRequest<'_>]) {
         let member_ids = &first.missed;
-        self.begin(Script::Put, 1 + member_ids.len() + puts.len(), 4 + member_ids.len() + 3 * puts.len());
-        self.into.argument(&self.keyspace.metadata());
+        let keys = usize::from(first.uses_metadata) + member_ids.len() + puts.len();
+        self.begin(Script::Put, keys, 4 + member_ids.len() + 3 * puts.len());
+        if first.uses_metadata {
+            self.into.argument(&self.keyspace.metadata(0));
+        }
         for member_id in member_ids {
             self.into.argument(&self.keyspace.hints(*member_id));
         }
         for put in puts {
             self.into.argument_of(&self.keyspace.of(&put.key));
         }
-        self.into.number(member_ids.len() as i64).number(HINTS_MAX as i64);
+        self.into.number(if first.uses_metadata { member_ids.len() as i64 } else { -1 }).number(HINTS_MAX as i64);
         self.into.argument(if first.by_clock { b"1" } else { b"" });
         match first.cleared {
             Some(cleared) => self.into.argument(&cleared.to_bytes()),
@@ -105,7 +111,7 @@ impl Writer<'_> {
                 Some(ms) => self.into.number(ms.clamp(1, KEEP_MS_MAX) as i64),
                 None => self.into.argument(b""),
             };
-            match if self.again { put.only.again() } else { put.only } {
+            match if self.is_repeat { put.only.again() } else { put.only } {
                 Condition::Always => self.into.argument(b""),
                 Condition::Copy => self.into.argument(b"copy"),
                 Condition::IfAbsent => self.into.argument(b"absent"),
@@ -116,9 +122,9 @@ impl Writer<'_> {
         }
     }
 
-    fn one(&mut self, ask: &Request<'_>) {
+    fn one(&mut self, request: &Request<'_>) {
         let keyspace = self.keyspace;
-        match ask {
+        match request {
             Request::Read(key) => {
                 self.into.command(b"GET", 1).argument_of(&keyspace.of(key));
             }
@@ -127,10 +133,6 @@ impl Writer<'_> {
                 command.number(0).number(HEADER_BYTES as i64 - 1);
             }
             Request::Put(put) => self.puts(put, &[put]),
-            Request::Forget(key, upto) => {
-                let keys = [&keyspace.metadata()[..], &keyspace.of(key).concat()];
-                self.call(Script::Forget, &keys, 1).argument(&upto.to_bytes());
-            }
             Request::Renew { key, held, header, keep_ms } => {
                 let command = self.call(Script::Renew, &[&keyspace.of(key).concat()], 3);
                 command.argument(&held.to_bytes()).argument(&header.to_bytes());
@@ -139,52 +141,90 @@ impl Writer<'_> {
                     None => command.argument(b""),
                 };
             }
-            Request::Clear(header) => {
-                self.call(Script::Clear, &[&keyspace.metadata()], 1).argument(&header.to_bytes());
+            Request::Clear(number, header) => {
+                self.call(Script::Clear, &[&keyspace.metadata(*number)], 1).argument(&header.to_bytes());
             }
-            Request::Sweep(keys) => {
-                self.begin(Script::Sweep, 1 + keys.len(), 0);
-                self.into.argument(&keyspace.metadata());
-                for key in keys {
-                    self.into.argument_of(&keyspace.of(key));
-                }
-            }
-            Request::Heartbeat(member_ids) => self.heartbeat(member_ids),
             Request::Scan(from) => {
                 let command = self.into.command(b"SCAN", 5).argument(from.to_string().as_bytes());
-                command.argument(b"MATCH").argument(&keyspace.pattern()).argument(b"COUNT").number(KEYS_A_WALK);
+                command.argument(b"MATCH").argument(&keyspace.pattern()).argument(b"COUNT").number(KEYS_PER_PAGE);
             }
-            Request::Hints(member_id) => {
-                let command = self.into.command(b"HRANDFIELD", 3).argument(&keyspace.hints(*member_id));
-                command.number(HINTS_A_TIME).argument(b"WITHVALUES");
-            }
-            Request::Brought(member_id, hints) => {
-                let keys = [&keyspace.metadata()[..], &keyspace.hints(*member_id)];
-                let command = self.call(Script::Brought, &keys, 1 + 2 * hints.len());
-                command.argument(member_id.to_string().as_bytes());
-                for (key, header) in hints {
-                    command.argument_of(&keyspace.of(key)).argument(&header.to_bytes());
-                }
-            }
-            Request::Begin(subject, ticket) => self.mend(b"begin", *subject, *ticket),
-            Request::End(subject, ticket) => self.mend(b"end", *subject, *ticket),
             Request::Topology => {
                 self.into.command(b"GET", 1).argument(&keyspace.ring());
-            }
-            Request::StoreTopology(text) => {
-                self.call(Script::Keep, &[&keyspace.ring()], 1).argument(text.as_bytes());
             }
             Request::Lease { kind, holder, ms } => {
                 let command =
                     self.call(Script::Lease, &[&keyspace.lease(*kind)], 2).argument(holder.to_string().as_bytes());
                 command.number(*ms as i64);
             }
+            Request::Hello => _ = self.into.command(b"HELLO", 1).argument(b"3"),
+            Request::Time => _ = self.into.command(b"TIME", 0),
+            Request::Memory => _ = self.into.command(b"INFO", 1).argument(b"memory"),
+            Request::ReadClear(number) => {
+                self.into
+                    .command(b"HMGET", 3)
+                    .argument(&keyspace.metadata(*number))
+                    .argument(b"cleared")
+                    .argument(b"sweep");
+            }
+            Request::Purge(key, cleared) => {
+                self.call(Script::Purge, &[&keyspace.of(key).concat()], 1).argument(&cleared.to_bytes());
+            }
+            Request::SetSweep(number, sweep) => {
+                let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number)).argument(b"sweep");
+                command.argument(format!("{} {}", sweep.cleared_ms, sweep.cursor).as_bytes());
+            }
+            Request::ProbeWrite(number) => _ = self.into.command(b"PERSIST", 1).argument(&keyspace.metadata(*number)),
+            Request::Slots => _ = self.into.command(b"CLUSTER", 1).argument(b"SLOTS"),
+            Request::PrimaryEpoch(service) => {
+                _ = self.into.command(b"SENTINEL", 2).argument(b"MASTER").argument(service.as_bytes())
+            }
+            Request::PrimaryAddress(service) => {
+                self.into.command(b"SENTINEL", 2).argument(b"GET-MASTER-ADDR-BY-NAME").argument(service.as_bytes());
+            }
+            other => self.for_fleet(other),
+        }
+    }
+
+    /// The requests that only a fleet sends.
+    fn for_fleet(&mut self, request: &Request<'_>) {
+        let keyspace = self.keyspace;
+        match request {
+            Request::Forget(key, upto) => {
+                let keys = [&keyspace.metadata(0)[..], &keyspace.of(key).concat()];
+                self.call(Script::Forget, &keys, 1).argument(&upto.to_bytes());
+            }
+            Request::Sweep(keys) => {
+                self.begin(Script::Sweep, 1 + keys.len(), 0);
+                self.into.argument(&keyspace.metadata(0));
+                for key in keys {
+                    self.into.argument_of(&keyspace.of(key));
+                }
+            }
+            Request::Heartbeat(member_ids) => self.heartbeat(member_ids),
+            Request::Hints(member_id) => {
+                let command = self.into.command(b"HRANDFIELD", 3).argument(&keyspace.hints(*member_id));
+                command.number(HINTS_PER_PAGE).argument(b"WITHVALUES");
+            }
+            Request::Brought(member_id, hints) => {
+                let keys = [&keyspace.metadata(0)[..], &keyspace.hints(*member_id)];
+                let command = self.call(Script::Delivered, &keys, 1 + 2 * hints.len());
+                command.argument(member_id.to_string().as_bytes());
+                for (key, header) in hints {
+                    command.argument_of(&keyspace.of(key)).argument(&header.to_bytes());
+                }
+            }
+            Request::Begin(subject, ticket) => self.resync(b"begin", *subject, *ticket),
+            Request::End(subject, ticket) => self.resync(b"end", *subject, *ticket),
+            Request::StoreTopology(text) => {
+                self.call(Script::StoreTopology, &[&keyspace.ring()], 1).argument(text.as_bytes());
+            }
+            other => debug_assert!(false, "{other:?} is encoded by `one`"),
         }
     }
 
     fn heartbeat(&mut self, member_ids: &[MemberId]) {
         let hints: Vec<_> = member_ids.iter().map(|member_id| self.keyspace.hints(*member_id)).collect();
-        let ours = [self.keyspace.metadata(), self.keyspace.ring()];
+        let ours = [self.keyspace.metadata(0), self.keyspace.ring()];
         let keys: Vec<&[u8]> = ours.iter().chain(&hints).map(Vec::as_slice).collect();
         let command = self.call(Script::Heartbeat, &keys, member_ids.len());
         for member_id in member_ids {
@@ -192,13 +232,13 @@ impl Writer<'_> {
         }
     }
 
-    fn mend(&mut self, step: &[u8], subject: Subject, ticket: u64) {
+    fn resync(&mut self, step: &[u8], subject: Subject, ticket: u64) {
         let (whose, member_id, filled) = match subject {
             Subject::Own(run, member_id) => (&b"own"[..], member_id, format!("{run} {member_id}")),
             Subject::Other(member_id) => (&b"other"[..], member_id, String::new()),
         };
-        let keys = [&self.keyspace.metadata()[..], &self.keyspace.hints(member_id)];
-        let command = self.call(Script::Mend, &keys, 5).argument(step).argument(whose);
+        let keys = [&self.keyspace.metadata(0)[..], &self.keyspace.hints(member_id)];
+        let command = self.call(Script::Resync, &keys, 5).argument(step).argument(whose);
         command
             .argument(member_id.to_string().as_bytes())
             .argument(ticket.to_string().as_bytes())
@@ -206,13 +246,16 @@ impl Writer<'_> {
     }
 }
 
-/// What no version of a put with this timestamp is above, as a header begins.
+/// Whether two puts agree in the arguments that a script call has only once.
+fn share_arguments(one: &PutRequest<'_>, other: &PutRequest<'_>) -> bool {
+    (one.by_clock, one.cleared, one.uses_metadata) == (other.by_clock, other.cleared, other.uses_metadata)
+        && one.missed == other.missed
+}
+
+/// The start of the highest header that a put with this timestamp can have.
 fn newest_of_puts(timestamp: Timestamp) -> [u8; 24] {
     let mut bytes = [0xFF; 24];
     bytes[..2].copy_from_slice(&MARK);
     bytes[2..10].copy_from_slice(&(timestamp.get() << 1).to_be_bytes());
     bytes
 }
-
-/// A server takes no longer time to live: 100 years.
-const KEEP_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;

@@ -1,8 +1,5 @@
-//! ```text
-//!   a thread calls        ->  its message leaves at once, and the thread waits for the answer     (wire::Server)
-//!   a task of a loop does ->  its message leaves with the loop's next turn, and the task sleeps   (wire::EventLoop)
-//! ```
-//! The two ways to a server.
+//! Commands that were sent and await their replies. A thread sends at once and blocks. A task's commands leave with its event
+//! loop's next turn, and the task sleeps.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,33 +7,33 @@ use std::time::{Duration, Instant};
 use crate::resp::{Commands, Reply};
 use crate::wire::{ConnectionError, EventLoop, Sent, SentByLoop, Server, ServerInfo};
 
-/// Why no answer came, and whether any of the message may have reached the server.
+/// Why the replies did not arrive, and whether any command may have reached the server.
 pub(super) struct Missing {
     pub(super) why: ConnectionError,
     pub(super) has_left: bool,
 }
 
-/// A message that was sent.
+/// Commands that were sent.
 pub(super) enum InFlight {
     ByThread(Sent),
     ByLoop(SentByLoop),
 }
 
 impl InFlight {
-    /// Sends commands as whoever runs here does.
+    /// Sends commands over the current event loop's connection, or over the shared one if no task is running.
     pub(super) fn send(
         server: &Arc<Server>,
         commands: &Commands,
         deadline: Instant,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, ConnectionError> {
         match EventLoop::present() {
-            Some(of_task) => of_task.send(server, commands, patience).map(Self::ByLoop),
+            Some(event_loop) => event_loop.send(server, commands, timeout).map(Self::ByLoop),
             None => server.send(commands, deadline).map(Self::ByThread),
         }
     }
 
-    /// Until when it may be sent once more, if that is a matter of time: a task waits as long as the server answers others.
+    /// The deadline for sending the commands again. A task has none: it waits as long as the server answers other tasks.
     pub(super) const fn until(&self, deadline: Instant) -> Option<Instant> {
         match self {
             Self::ByThread(_) => Some(deadline),
@@ -44,7 +41,7 @@ impl InFlight {
         }
     }
 
-    /// Lends each reply, with its number, and what the server had said of itself.
+    /// Lends each reply to `each`, with its index and the connection's handshake.
     pub(super) async fn receive(
         self,
         server: &Server,
@@ -54,13 +51,13 @@ impl InFlight {
         match self {
             Self::ByThread(sent) => {
                 let facts = Arc::clone(sent.facts());
-                let received = server.receive(sent, deadline, &mut |place, reply| each(place, reply, &facts));
+                let received = server.receive(sent, deadline, &mut |index, reply| each(index, reply, &facts));
                 received.map(|()| facts).map_err(|why| Missing { why, has_left: true })
             }
             Self::ByLoop(sent) => {
                 let arrived = sent.arrive().await;
                 let facts = arrived.map_err(|why| Missing { why, has_left: sent.has_left() })?;
-                sent.lend(&mut |place, reply| each(place, reply, &facts));
+                sent.lend(&mut |index, reply| each(index, reply, &facts));
                 Ok(facts)
             }
         }

@@ -12,7 +12,8 @@ use super::network::EPOCH_US;
 use super::server::Server;
 use crate::model::ids::NodeId;
 use crate::remote::protocol::member::Member;
-use crate::remote::protocol::request::{BatchReply, Request, ServerBatch, Transport, TransportError};
+use crate::remote::protocol::request::Request;
+use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 
 /// Servers that answer at once, at the addresses `sim:0`, `sim:1` and so on.
 #[derive(Clone, Default)]
@@ -83,7 +84,7 @@ impl Direct {
 impl Transport for Direct {
     fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
         for batch in &mut batches {
-            batch.heard = self.answer(batch);
+            batch.reply = self.answer(batch);
         }
         ready(batches)
     }

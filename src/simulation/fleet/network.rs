@@ -21,7 +21,8 @@ use crate::remote::client;
 use crate::remote::fleet::Fleet;
 use crate::remote::fleet::topology::Topology;
 use crate::remote::protocol::member::Member;
-use crate::remote::protocol::request::{BatchReply, Request, Response, ServerBatch, Transport, TransportError};
+use crate::remote::protocol::request::{Request, Response};
+use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 
 /// A client gives up on a message after so long.
 pub const TIMEOUT_US: u64 = 250_000;
@@ -245,7 +246,7 @@ impl Transport for Line {
             let call = *call.get_or_insert_with(|| network.call(self.client, self.messages(&batches), true));
             let Some(responses) = network.take(call) else { return Poll::Pending };
             for (batch, heard) in batches.iter_mut().zip(responses) {
-                batch.heard = heard;
+                batch.reply = heard;
             }
             Poll::Ready(mem::take(&mut batches))
         })

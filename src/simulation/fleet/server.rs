@@ -154,7 +154,7 @@ impl Server {
                 }
                 Response::Done
             }
-            Request::Clear(clear) => Response::Cleared(self.clear(clear)),
+            Request::Clear(_, clear) => Response::Cleared(self.clear(clear)),
             Request::Sweep(keys) => {
                 let cleared = self.cleared_here();
                 for key in keys {
@@ -191,6 +191,7 @@ impl Server {
                 }
                 Response::Lease(is_free)
             }
+            other => unreachable!("a fleet does not send {other:?}"),
         }
     }
 

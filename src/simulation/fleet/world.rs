@@ -214,7 +214,7 @@ impl World {
             let fleet = Rc::new(client::Client { backend: Fleet::connect(line, Shared::new(settings), list).await });
             clients.borrow_mut().insert(client, Rc::clone(&fleet));
             loop {
-                crate::remote::protocol::request::Transport::sleep(fleet.backend.transport(), HEARTBEAT_MS).await;
+                crate::remote::protocol::transport::Transport::sleep(fleet.backend.transport(), HEARTBEAT_MS).await;
                 fleet.backend.heartbeat().await;
             }
         });
@@ -222,7 +222,7 @@ impl World {
         let line = Line::new(client, &self.network, 0);
         self.spawn(client, async move {
             loop {
-                crate::remote::protocol::request::Transport::sleep(&line, HEARTBEAT_MS).await;
+                crate::remote::protocol::transport::Transport::sleep(&line, HEARTBEAT_MS).await;
                 let fleet = clients.borrow().get(&client).cloned();
                 if let Some(fleet) = fleet {
                     fleet.backend.repair_tick().await;

@@ -1,6 +1,6 @@
--- Remembers a clear, if it was made after the one that is known, and answers with the one that is remembered.
+-- Stores a clear marker if it is newer than the stored one, and returns the one that is stored afterwards.
 --
---   KEYS  the ledger         ARGV  its header
+--   KEYS  the metadata key         ARGV  the marker
 
 local known = redis.call('HGET', KEYS[1], 'cleared')
 if known and written_ms(known) >= written_ms(ARGV[1]) then return known end

@@ -1,12 +1,11 @@
--- What the scripts share. Their text is put before each of them.
+-- Functions that all scripts share. This text is put before each script.
 --
---   a record:  2 bytes of mark | 22 bytes that order versions | 6 when written | 1 form | the value
---   the ledger of a server: what it knows of itself, and how many hints it has for each other that missed something
+--   a record:  2 bytes of mark | 22 bytes that order versions | 6 bytes of write time | 1 byte of form | the value
 
 local HEADER, MARK = 31, '\220\193'
 
--- Whether version a is above version b. Numbers of 64 bits do not fit Lua's, and Lua compares text as people sort it:
--- so six pieces of at most 32 bits are compared, one after the other.
+-- Whether version a is newer than version b. Lua's numbers cannot hold 64 bits and its strings compare by locale, so this
+-- compares six pieces of at most 32 bits.
 local function above(a, b)
   local a1, a2, a3, a4, a5, a6 = struct.unpack('>I4I4I4I4I4I2', a, 3)
   local b1, b2, b3, b4, b5, b6 = struct.unpack('>I4I4I4I4I4I2', b, 3)
@@ -18,11 +17,11 @@ local function above(a, b)
   return a6 > b6
 end
 
--- The header that a key has: nothing, or false when it has something else than a record.
+-- A key's header: nil if the key is missing, false if it holds something other than a record.
 local function header_of(key)
   local header = redis.pcall('GETRANGE', key, 0, HEADER - 1)
   if header == '' then
-    -- There is nothing, or an empty text of somebody else.
+    -- The key is missing, or holds another program's empty string.
     if redis.call('EXISTS', key) == 1 then return false end
     return nil
   end
@@ -31,23 +30,23 @@ local function header_of(key)
   return header
 end
 
--- When what has this header was written.
+-- A record's write time.
 local function written_ms(header)
   local high, low = struct.unpack('>I2I4', header, 25)
   return high * 4294967296 + low
 end
 
--- Whether what has this header was written before the last clear that the server knows, if it knows one.
+-- Whether a clear marker, which may be nil, covers a record.
 local function is_cleared(header, cleared)
   return cleared and written_ms(header) <= written_ms(cleared)
 end
 
--- How many hints there should be for a seat, and who mends everything, if it missed more than hints can tell.
-local function missed(ledger, seat)
-  local known = redis.call('HMGET', ledger, 'hints ' .. seat, 'all ' .. seat)
+-- The expected number of hints for a member, and the state of its full resync if it needs one.
+local function missed(metadata, member)
+  local known = redis.call('HMGET', metadata, 'hints ' .. member, 'all ' .. member)
   return tonumber(known[1] or 0), known[2]
 end
 
--- Lets the script write to a key that never ends, though the server is full and evicts nothing: it refuses only the first write
--- of a script, and only if that may take memory. For the few bytes that it takes to clear a cache and to repair it.
+-- Lets the script write to a key without a TTL on a full server that does not evict. A server rejects only a script's first write,
+-- and only if that can take memory. For the few bytes that a clear or a repair needs.
 local function even_if_full(key) redis.call('PERSIST', key) end

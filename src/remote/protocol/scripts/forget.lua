@@ -1,7 +1,6 @@
--- Forgets what a key has, if it is not newer than this header. A header from before the last clear says nothing of what was
--- written since.
+-- Deletes a record that is not newer than a header. A header from before the latest clear says nothing about later writes.
 --
---   KEYS  the ledger, the key         ARGV  the header
+--   KEYS  the metadata key, the key         ARGV  the header
 
 local held = header_of(KEYS[2])
 if held == false then return 'foreign' end

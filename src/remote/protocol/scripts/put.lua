@@ -1,45 +1,50 @@
--- Puts if newer: any number of records, each by itself, and a hint for each server that misses them, in one step.
+-- Stores any number of records, each only if it is newer, and a hint for each member that misses them.
 --
---   KEYS  the ledger, the hints of each seat that misses them, then the key of each record
---   ARGV  how many seats, hints at most, '1' if a clock gave the timestamps or '', the last clear that the
---         sender knows or '', the seats,
---         then for each record: the record, milliseconds to keep it or '', a condition
+--   KEYS  in a fleet: the metadata key and the hints of each member that misses the records; then the key of each record
+--   ARGV  the number of those members, or -1 without a metadata key; the limit on hints; '1' if a clock made the timestamps or '';
+--         the latest clear that the client knows or ''; the member ids;
+--         then for each record: the record, its TTL in milliseconds or '', a condition
 --
--- A condition is '' for none, 'copy' for what was written before, 'absent', or the beginning of a header: the key is to have
--- nothing that is above. After 'again ' it also holds if the key has the same write: that was sent before, and may have arrived.
--- Answers for each record: what the key had: a header, or '' for nothing; 'room', 'ahead', 'foreign'; 'unmet' and what it had;
--- or 'cleared' and the header of the last clear, if the record was written before that, or decided before by a clock.
+-- A condition is '' for none, 'copy' for a repeat of an earlier write, 'absent', or the start of a header that the stored one must
+-- not exceed. With the prefix 'again ', it also holds if the key has this very write, from an earlier try.
+-- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
+-- or 'cleared' and the marker, if the record or its clock timestamp is from before the latest clear.
 
-local seats, hints_max, by_clock = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3] ~= ''
+local members, hints_max, by_clock = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3] ~= ''
+local keys_before, arguments_before = 1 + members, 4 + math.max(members, 0)
 
--- What was written before it is nothing.
-local cleared = redis.call('HGET', KEYS[1], 'cleared')
+local cleared = members >= 0 and redis.call('HGET', KEYS[1], 'cleared')
 if ARGV[4] ~= '' and not is_cleared(ARGV[4], cleared) then
   cleared = ARGV[4]
-  -- Where there is no room for it, there is none for the records either.
-  redis.pcall('HSET', KEYS[1], 'cleared', cleared)
+  -- If there is no room for the marker, there is none for the records either.
+  if members >= 0 then redis.pcall('HSET', KEYS[1], 'cleared', cleared) end
 end
 
--- Microseconds, from 2001 on: a clock gave it.
+-- A record's timestamp. Its lowest stored bit marks a remove. Exact up to 2^53 microseconds: the year 2255.
 local function timestamp_us(header)
   local high, low = struct.unpack('>I4I4', header, 3)
   return high * 2147483648 + math.floor(low / 2)
 end
 
--- Whether a timestamp is further ahead of this server's time than that of a right clock can be: AHEAD_MAX_MS.
-local latest
-local function is_ahead(header)
-  if not latest then
-    local now = redis.call('TIME')
-    latest = now[1] * 1000000 + now[2] + 5000000
+-- The server's time. Where scripts may not call TIME, the clock timestamp of a record stands in.
+local time_us
+local function now_us(header)
+  if time_us == nil then
+    local now = redis.pcall('TIME')
+    time_us = not now.err and now[1] * 1000000 + now[2]
   end
-  return timestamp_us(header) > latest
+  return time_us or timestamp_us(header)
+end
+
+-- Whether a timestamp is further ahead than a correct clock can be: AHEAD_MAX_MS.
+local function is_ahead(header)
+  return timestamp_us(header) > now_us(header) + 5000000
 end
 
 local function note(place, key, header)
-  local ledger, hints, seat = KEYS[1], KEYS[1 + place], ARGV[4 + place]
-  local count, all = missed(ledger, seat)
-  -- Some were evicted: nobody knows any more which.
+  local metadata, hints, member = KEYS[1], KEYS[1 + place], ARGV[4 + place]
+  local count, all = missed(metadata, member)
+  -- The hints were evicted, so it is unknown which keys the member missed.
   if redis.call('HLEN', hints) ~= count then all = 'lost' end
   if all ~= 'lost' then
     local known = redis.call('HGET', hints, key)
@@ -49,29 +54,28 @@ local function note(place, key, header)
   end
   if all == 'lost' then
     redis.call('DEL', hints)
-    redis.call('HSET', ledger, 'all ' .. seat, 'lost')
+    redis.call('HSET', metadata, 'all ' .. member, 'lost')
     count = 0
   end
-  redis.call('HSET', ledger, 'hints ' .. seat, count)
+  redis.call('HSET', metadata, 'hints ' .. member, count)
 end
 
--- Whether there is nothing to read under a header: it is a tombstone's, or its value has ended. The end is in the lower 43 of
--- 64 bits, all of them set for never.
-local function is_over(held)
+-- Whether a record is a tombstone or has expired. The expiry time is the lower 43 of 64 bits; all ones mean never.
+local function is_over(held, new)
   if held:byte(10) % 2 == 1 then return true end
   local high, low = struct.unpack('>I4I4', held, 11)
-  local ends_ms, now = high % 2048 * 4294967296 + low, redis.call('TIME')
-  return ends_ms ~= 8796093022207 and ends_ms <= now[1] * 1000 + now[2] / 1000
+  local ends_ms = high % 2048 * 4294967296 + low
+  return ends_ms ~= 8796093022207 and ends_ms <= now_us(new) / 1000
 end
 
 local function put(key, record, keep_ms, condition)
   local held, new = header_of(key), record:sub(1, HEADER)
   if held == false then return 'foreign' end
-  -- The lowest bit says whether it is a remove. Halves of it are exact up to 2^53 microseconds: the year 2255.
   if by_clock and is_ahead(new) then return 'ahead' end
   if cleared then
+    -- Timestamps from 2001 on are a clock's.
     local is_late = condition ~= 'copy' and not above(new, cleared) and timestamp_us(new) >= 978307200000000
-    -- A clear by a wrong clock silences nobody.
+    -- A clear from a wrong clock must not block writers.
     if is_late and not is_ahead(cleared) or is_cleared(new, cleared) then return 'cleared' .. cleared end
     if held and is_cleared(held, cleared) then held = nil end
   end
@@ -82,13 +86,13 @@ local function put(key, record, keep_ms, condition)
       is_met = is_met or held:sub(1, 24) == new:sub(1, 24)
     end
     if not is_met and condition == 'absent' then
-      is_met = is_over(held)
+      is_met = is_over(held, new)
     elseif not is_met then
       is_met = not above(held, condition)
     end
     if not is_met then return 'unmet' .. (held or '') end
   end
-  -- The same write once more counts as written when it was last.
+  -- A repeat of the same write takes the later write time.
   local is_newer = not held or above(new, held) or not above(held, new) and written_ms(new) > written_ms(held)
   if is_newer then
     local done
@@ -98,19 +102,19 @@ local function put(key, record, keep_ms, condition)
       done = redis.pcall('SET', key, record, 'PX', keep_ms)
     end
     if done.err then
-      if done.err:sub(1, 3) ~= 'OOM' then return redis.error_reply(done.err) end
-      -- No answer is better than an old one. A tombstone is none, and stays.
+      if not done.err:find('OOM ', 1, true) then return redis.error_reply(done.err) end
+      -- A miss is better than a stale value. A tombstone stays.
       if held and held:byte(10) % 2 == 0 then redis.call('DEL', key) end
       return 'room'
     end
   end
-  for place = 1, seats do note(place, key, is_newer and new or held) end
+  for place = 1, members do note(place, key, is_newer and new or held) end
   return held or ''
 end
 
 local answers = {}
-for place = 1, #KEYS - 1 - seats do
-  local from = 4 + seats + 3 * (place - 1)
-  answers[place] = put(KEYS[1 + seats + place], ARGV[from + 1], ARGV[from + 2], ARGV[from + 3])
+for place = 1, #KEYS - keys_before do
+  local from = arguments_before + 3 * (place - 1)
+  answers[place] = put(KEYS[keys_before + place], ARGV[from + 1], ARGV[from + 2], ARGV[from + 3])
 end
 return answers

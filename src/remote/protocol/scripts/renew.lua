@@ -1,6 +1,6 @@
--- Gives a record another header, and leaves its value where it is, if it still has the one that it is said to have.
+-- Replaces a record's header, without its value, if it still has the expected header.
 --
---   KEYS  the key         ARGV  the header that it has, the one that it is given, milliseconds to keep it or ''
+--   KEYS  the key         ARGV  the expected header, the new header, the TTL in milliseconds or ''
 
 if header_of(KEYS[1]) ~= ARGV[1] then return 0 end
 redis.call('SETRANGE', KEYS[1], 0, ARGV[2])

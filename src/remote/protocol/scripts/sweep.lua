@@ -1,6 +1,6 @@
--- Gives back the memory of keys that have what was cleared.
+-- Deletes the records that the server's clear marker covers.
 --
---   KEYS  the ledger, then the keys
+--   KEYS  the metadata key, then the keys
 
 local cleared = redis.call('HGET', KEYS[1], 'cleared')
 for place = 2, cleared and #KEYS or 0 do

@@ -1,0 +1,104 @@
+//! `clear()` on a deployment, and the background work that follows it.
+//!
+//! A clear stores one marker on each primary, and readers ignore older records. One client then scans each primary once and
+//! deletes those records. That frees their memory, and keeps them from returning if the marker is ever evicted.
+
+use std::borrow::Cow;
+use std::sync::atomic::Ordering;
+
+use super::Deployment;
+use crate::model::error::Error;
+use crate::model::ids::NodeId;
+use crate::remote::backend::{Backend, writes};
+use crate::remote::protocol::member::State;
+use crate::remote::protocol::record::Header;
+use crate::remote::protocol::request::{LeaseKind, MetadataKey, Request, Response, Sweep};
+use crate::remote::protocol::transport::{Transport, TransportError};
+
+/// The sweep lease is renewed every second. If its holder dies, another client continues after this time.
+const LEASE_MS: u64 = 3_000;
+
+/// The time that one tick spends on sweeping, which also delays the next heartbeat.
+const SWEEP_US: u64 = 100_000;
+
+/// The most `SCAN` pages per primary and tick, of about a thousand keys each. Limits the load on a shared server.
+const SWEEP_PAGES: usize = 20;
+
+impl<T: Transport> Deployment<T> {
+    /// Stores a new clear marker on every live primary. Other primaries get it later from any client.
+    pub(super) async fn store_clear(&self) -> Result<(), Error> {
+        for _ in 0..writes::CLEAR_TRIES {
+            let clear = self.next_clear();
+            let numbers: Vec<_> = self.layout.load().primaries.iter().filter_map(|primary| primary.metadata).collect();
+            let replies =
+                self.route(numbers.into_iter().map(|number| Request::Clear(number, clear)).collect(), false).await;
+            let mut stored = Err(Error::NoLiveNode);
+            for reply in replies {
+                stored = match (stored, reply.response) {
+                    (Ok(latest), Ok(Response::Cleared(marker))) if marker.clears(&latest) => Ok(marker),
+                    (Ok(latest), _) | (Err(_), Ok(Response::Cleared(latest))) => Ok(latest),
+                    (_, Ok(Response::Failed(error))) => {
+                        Err(Error::Server { server: reply.server, why: error.to_string() })
+                    }
+                    (_, Err(TransportError::Silent)) => Err(Error::Quorum { required: 1, reached: 0 }),
+                    (error, _) => error,
+                };
+            }
+            let latest = stored?;
+            self.update(|layout| layout.note_clear(latest));
+            // Otherwise a concurrent clear won, and writes since then must be cleared too.
+            if latest == clear {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// One tick of background work: spreads the clear marker, sweeps, and finds out whether the primaries accept writes.
+    pub(super) async fn maintain(&self) {
+        let (layout, mut requests, mut sweeps) = (self.layout.load_full(), Vec::new(), Vec::new());
+        let is_probing = self.ticks.fetch_add(1, Ordering::Relaxed) % 2 == 1;
+        for primary in layout.primaries.iter().filter(|primary| primary.state == State::Live) {
+            let (Some(number), Some(state)) = (primary.metadata, primary.clear_state) else { continue };
+            requests.extend(is_probing.then_some(Request::ProbeWrite(number)));
+            let Some(cleared) = layout.cleared else { continue };
+            if state.cleared.is_none_or(|stored| !stored.clears(&cleared)) {
+                requests.push(Request::Clear(number, cleared));
+            }
+            match state.sweep.filter(|sweep| sweep.cleared_ms >= cleared.written_ms) {
+                Some(Sweep { cursor: 0, .. }) => {}
+                sweep => sweeps.push((primary.id(), number, sweep.map_or(0, |sweep| sweep.cursor))),
+            }
+        }
+        if !sweeps.is_empty() {
+            let holder = self.ticket.load(Ordering::Relaxed);
+            requests.push(Request::Lease { kind: LeaseKind::Repair, holder, ms: LEASE_MS });
+        }
+        if requests.is_empty() || self.shared.is_closed() {
+            return;
+        }
+        let replies = self.route(requests, false).await;
+        let has_lease = replies.last().is_some_and(|reply| matches!(reply.response, Ok(Response::Lease(true))));
+        let Some(cleared) = layout.cleared.filter(|_| has_lease) else { return };
+        let share_us = SWEEP_US / sweeps.len() as u64;
+        for (server, number, cursor) in sweeps {
+            self.sweep((server, number), cleared, cursor, self.now_us() + share_us).await;
+        }
+    }
+
+    /// Deletes cleared records of one primary from `cursor` on, and stores how far it got.
+    async fn sweep(&self, (server, number): (NodeId, MetadataKey), cleared: Header, mut cursor: u64, until_us: u64) {
+        for _ in 0..SWEEP_PAGES {
+            let Some((keys, next)) = self.scan(server, cursor).await else { return };
+            let purges = keys.into_iter().map(|key| Request::Purge(Cow::Owned(key), cleared)).collect();
+            if !self.route(purges, false).await.iter().all(|reply| matches!(reply.response, Ok(Response::Done))) {
+                return;
+            }
+            cursor = next;
+            if cursor == 0 || self.now_us() >= until_us {
+                break;
+            }
+        }
+        self.route(vec![Request::SetSweep(number, Sweep { cleared_ms: cleared.written_ms, cursor })], false).await;
+    }
+}

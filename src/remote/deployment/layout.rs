@@ -1,0 +1,181 @@
+//! What a client knows about a deployment at one moment: its primaries, their state, and which of them owns each slot.
+//! Immutable: each change publishes a new one.
+
+use std::sync::Arc;
+
+use super::slot_map::SlotMap;
+use crate::model::ids::{NODES_MAX, NodeId};
+use crate::remote::backend::skew::{ClockOffset, common_offset_us};
+use crate::remote::backend::{Problem, ServerState};
+use crate::remote::protocol::member::{Member, MemberId, Part, State};
+use crate::remote::protocol::record::Header;
+use crate::remote::protocol::request::{ClearState, Memory, MetadataKey};
+use crate::remote::protocol::slot::Slot;
+
+/// The server number of the first contact. Primaries have the numbers below it.
+const FIRST_CONTACT: NodeId = NODES_MAX;
+
+/// One primary.
+#[derive(Clone, Debug)]
+pub(super) struct Primary {
+    /// `since` changes with the connection, which gives the primary a new invalidation listener.
+    pub(super) member_id: MemberId,
+    pub(super) address: Arc<str>,
+    /// `Unheard` before its first heartbeat, then `Live` or `Down`. Calls go only to a live primary.
+    pub(super) state: State,
+    pub(super) problem: Option<Problem>,
+    /// The connection that its last heartbeat came by.
+    pub(super) link: u64,
+    pub(super) run: u64,
+    /// When the last heartbeat was sent to it, answered or not.
+    pub(super) asked_us: u64,
+    /// When the last heartbeat was sent that confirmed its role and its slots.
+    pub(super) confirmed_us: u64,
+    pub(super) clock: ClockOffset,
+    pub(super) memory: Option<Memory>,
+    /// Its metadata key. `None` if it owns the slot of none.
+    pub(super) metadata: Option<MetadataKey>,
+    /// What that key held at the last heartbeat, if it could be read.
+    pub(super) clear_state: Option<ClearState>,
+    /// It stays in the layout until then even without slots, because a migration is sending keys to it.
+    pub(super) wanted_until_us: u64,
+}
+
+impl Primary {
+    pub(super) const fn id(&self) -> NodeId {
+        self.member_id.id
+    }
+
+    fn member(&self) -> Member {
+        member(self.member_id, &self.address)
+    }
+}
+
+fn member(member_id: MemberId, address: &str) -> Member {
+    Member { member_id, part: Part::Stays, weight: 1, address: address.to_owned() }
+}
+
+/// A client's knowledge of a deployment.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Layout {
+    pub(super) is_cluster: bool,
+    /// By ascending number. Without a cluster there is exactly one, with the number 0.
+    pub(super) primaries: Vec<Primary>,
+    pub(super) slots: Arc<SlotMap<NodeId>>,
+    /// Grows whenever a slot changes its owner.
+    pub(super) slots_version: u64,
+    /// Servers that are asked only where the primaries are: Sentinels, or a cluster's seeds and replicas.
+    pub(super) contacts: Vec<Arc<str>>,
+    /// The Sentinels' configuration epoch that named the current primary.
+    pub(super) sentinel_epoch: u64,
+    /// The latest clear that any server reported.
+    pub(super) cleared: Option<Header>,
+    /// The server's membership record lists other servers too.
+    pub(super) is_fleet_member: bool,
+    /// Grows whenever a primary is added or removed.
+    pub(super) epoch: u32,
+    /// The last `since` that was given to a primary.
+    generation: u32,
+}
+
+impl Layout {
+    pub(super) fn primary(&self, id: NodeId) -> Option<&Primary> {
+        self.primaries.iter().find(|primary| primary.id() == id)
+    }
+
+    pub(super) fn primary_mut(&mut self, id: NodeId) -> Option<&mut Primary> {
+        self.primaries.iter_mut().find(|primary| primary.id() == id)
+    }
+
+    /// The primary that owns a slot. `slot` is only called in a cluster.
+    #[inline]
+    pub(super) fn owner(&self, slot: impl FnOnce() -> Option<Slot>) -> Option<NodeId> {
+        if self.is_cluster { self.slots.owner(slot()?).copied() } else { Some(0) }
+    }
+
+    /// The number of the primary at this address, which is added if it is new. `None` if there are already [`NODES_MAX`].
+    pub(super) fn add(&mut self, address: &Arc<str>) -> Option<NodeId> {
+        if let Some(known) = self.primaries.iter().find(|primary| primary.address == *address) {
+            return Some(known.id());
+        }
+        let id = (0..NODES_MAX).find(|&id| self.primary(id).is_none())?;
+        let primary = Primary {
+            member_id: MemberId { id, since: self.next_generation() },
+            address: Arc::clone(address),
+            state: State::Unheard,
+            problem: None,
+            link: 0,
+            run: 0,
+            asked_us: 0,
+            confirmed_us: 0,
+            clock: ClockOffset::default(),
+            memory: None,
+            metadata: (!self.is_cluster).then_some(0),
+            clear_state: None,
+            wanted_until_us: 0,
+        };
+        // The lowest free number is also the position that keeps the list sorted.
+        self.primaries.insert(usize::from(id), primary);
+        self.epoch += 1;
+        Some(id)
+    }
+
+    /// Keeps only the primaries for which `keep` is true.
+    pub(super) fn retain(&mut self, keep: impl FnMut(&Primary) -> bool) {
+        let before = self.primaries.len();
+        self.primaries.retain(keep);
+        self.epoch += u32::from(self.primaries.len() < before);
+    }
+
+    pub(super) const fn next_generation(&mut self) -> u32 {
+        self.generation = self.generation.wrapping_add(1);
+        self.generation
+    }
+
+    pub(super) fn set_slots(&mut self, slots: SlotMap<NodeId>) {
+        if slots != *self.slots {
+            (self.slots, self.slots_version) = (Arc::new(slots), self.slots_version + 1);
+        }
+    }
+
+    pub(super) fn note_clear(&mut self, cleared: Header) {
+        if !self.is_cleared(&cleared) {
+            self.cleared = Some(cleared);
+        }
+    }
+
+    /// Whether the latest clear covers a record.
+    pub(super) fn is_cleared(&self, header: &Header) -> bool {
+        self.cleared.is_some_and(|cleared| cleared.clears(header))
+    }
+
+    /// The contacts with their server numbers. Those beyond the available numbers are not used.
+    pub(super) fn numbered_contacts(&self) -> impl Iterator<Item = (NodeId, &Arc<str>)> {
+        (FIRST_CONTACT..=NodeId::MAX).zip(&self.contacts)
+    }
+
+    /// Every server that the transport must be able to reach.
+    pub(super) fn members(&self) -> Vec<Member> {
+        let contacts = self.numbered_contacts().map(|(id, address)| member(MemberId { id, since: 0 }, address));
+        self.primaries.iter().map(Primary::member).chain(contacts).collect()
+    }
+
+    /// How far the servers' clocks are ahead of this process's.
+    pub(super) fn clock_offset_us(&self) -> i64 {
+        common_offset_us(self.primaries.iter().map(|primary| primary.clock))
+    }
+
+    pub(super) fn server_states(&self) -> Vec<ServerState> {
+        let common_us = self.clock_offset_us();
+        let state = |primary: &Primary| ServerState {
+            member: primary.member(),
+            state: primary.state,
+            problem: primary.problem.clone(),
+            run: primary.run,
+            memory: primary.memory.clone(),
+            missed: Some(0),
+            skew_us: primary.clock.skew_us(common_us),
+        };
+        self.primaries.iter().map(state).collect()
+    }
+}

@@ -1,0 +1,273 @@
+//! The deployment backend: a single server, a managed primary, Sentinel or a Cluster. The servers replicate by themselves, so
+//! the client writes each record once, to the primary that owns it.
+//!
+//! ```text
+//!   read.rs, write.rs, clear.rs     the operations
+//!   route.rs                        sends each request to its slot's owner; follows redirects
+//!   layout.rs, slot_map.rs          the primaries and their slots
+//!   heartbeat.rs                    every second: role, slots, clear marker, clock
+//!   cluster.rs, sentinel.rs         finding the primaries
+//! ```
+//!
+//! Invariant: a call goes only to a primary that a recent heartbeat has confirmed, and waits for no other shard. No address is
+//! stored on a server or read from one, except through Sentinel and the cluster protocol.
+
+mod clear;
+mod cluster;
+mod heartbeat;
+mod layout;
+mod read;
+mod route;
+mod sentinel;
+mod slot_map;
+mod write;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use arc_swap::ArcSwap;
+
+use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
+use super::protocol::keyspace::Keyspace;
+use super::protocol::member::{MemberId, State};
+use super::protocol::record::{Header, Record};
+use super::protocol::request::{Request, Response};
+use super::protocol::slot::SLOTS;
+use super::protocol::transport::{ServerBatch, Transport};
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::key::Key;
+use crate::model::write::Write;
+use crate::system::lock::{Mutex, RawLock, raw};
+use layout::Layout;
+
+/// Where a client first looks for a deployment. Addresses are URLs without credentials.
+#[derive(Clone, Debug)]
+pub enum Seeds {
+    /// One server, which turns out to be a standalone primary or a node of a cluster.
+    Server(Arc<str>),
+    /// Nodes of a cluster.
+    Cluster(Vec<Arc<str>>),
+    /// The Sentinels that monitor a service.
+    Sentinel {
+        /// The name of the service.
+        service: Arc<str>,
+        /// The Sentinels.
+        sentinels: Vec<Arc<str>>,
+    },
+}
+
+/// The fixed settings of a deployment.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// Where to look for it.
+    pub seeds: Seeds,
+    /// The key names.
+    pub keyspace: Keyspace,
+    /// How long tombstones are kept.
+    pub tombstone_ms: u64,
+    /// How long a call keeps retrying after redirects and temporary errors.
+    pub timeout_ms: u64,
+}
+
+/// One process's view of a deployment.
+pub struct Deployment<T> {
+    transport: T,
+    shared: Arc<Shared>,
+    config: Config,
+    layout: ArcSwap<Layout>,
+    /// Held while the layout changes, so that the transport learns of a server before any call is routed to it.
+    changing: Mutex<()>,
+    /// Identifies this process as the holder of the sweep lease.
+    ticket: AtomicU64,
+    /// How many heartbeats and maintenance ticks have run. Some requests are sent only in every second one.
+    heartbeats: AtomicU64,
+    ticks: AtomicU64,
+}
+
+impl<T: Transport> Deployment<T> {
+    /// A deployment that has not been contacted yet. The first heartbeat finds its primaries.
+    pub fn new(transport: T, shared: Arc<Shared>, config: Config) -> Self {
+        let deployment = Self {
+            ticket: AtomicU64::new(transport.ticket()),
+            transport,
+            shared,
+            config,
+            layout: ArcSwap::default(),
+            changing: Mutex::new(()),
+            heartbeats: AtomicU64::new(0),
+            ticks: AtomicU64::new(0),
+        };
+        deployment.update(|layout| match &deployment.config.seeds {
+            Seeds::Server(address) => drop(layout.add(address)),
+            Seeds::Cluster(seeds) => {
+                layout.is_cluster = true;
+                seeds.iter().for_each(|seed| _ = layout.add(seed));
+            }
+            Seeds::Sentinel { service, sentinels } => {
+                layout.contacts.clone_from(sentinels);
+                layout.add(&sentinel::placeholder(service));
+            }
+        });
+        deployment
+    }
+
+    /// Whether this is one standalone server, which could become part of a fleet.
+    pub fn is_single_server(&self) -> bool {
+        matches!(self.config.seeds, Seeds::Server(_)) && !self.layout.load().is_cluster
+    }
+
+    /// Whether the single server turned out to be a member of a fleet of several.
+    #[inline]
+    pub fn is_fleet_member(&self) -> bool {
+        self.layout.load().is_fleet_member
+    }
+
+    /// The lock that `fork` must hold.
+    pub fn lock(&self) -> &RawLock {
+        raw(&self.changing)
+    }
+
+    /// Publishes a changed layout.
+    fn update<R>(&self, change: impl FnOnce(&mut Layout) -> R) -> R {
+        let changing = self.changing.lock();
+        let before = self.layout.load_full();
+        let mut layout = Layout::clone(&before);
+        let result = change(&mut layout);
+        if layout.epoch != before.epoch || layout.contacts != before.contacts {
+            self.transport.set_members(&layout.members());
+        }
+        self.layout.store(Arc::new(layout));
+        drop(changing);
+        self.after_clear(before.cleared);
+        result
+    }
+}
+
+impl<T: Transport> Backend for Deployment<T> {
+    type Transport = T;
+
+    #[inline]
+    fn transport(&self) -> &T {
+        &self.transport
+    }
+
+    #[inline]
+    fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    fn roster(&self) -> Roster {
+        let layout = self.layout.load();
+        Roster {
+            epoch: layout.epoch,
+            replicas: 1,
+            partitions: SLOTS,
+            tombstone_ms: self.config.tombstone_ms,
+            servers: layout.server_states(),
+        }
+    }
+
+    fn replicas(&self) -> u8 {
+        1
+    }
+
+    fn partition_of(&self, key: Key<'_>) -> PartitionId {
+        self.config.keyspace.slot(key.bytes())
+    }
+
+    fn owners_of(&self, partition: PartitionId) -> Vec<NodeId> {
+        self.layout.load().owner(|| Some(partition)).into_iter().collect()
+    }
+
+    fn first_owner(&self, key: Key<'_>) -> NodeId {
+        self.layout.load().owner(|| Some(self.partition_of(key))).unwrap_or_default()
+    }
+
+    fn last_clear(&self) -> Option<Header> {
+        self.layout.load().cleared
+    }
+
+    /// In a cluster, each call refreshes only the primaries that it needs, when it is routed.
+    async fn ready(&self) -> Result<(), Error> {
+        self.shared.check_open()?;
+        let is_due = {
+            let layout = self.layout.load();
+            (!layout.is_cluster || layout.slots.owners().next().is_none())
+                && layout.primaries.iter().any(|primary| self.is_overdue(primary))
+        };
+        if is_due {
+            Box::pin(self.heartbeat_all()).await;
+        }
+        Ok(())
+    }
+
+    fn read_many(
+        &self,
+        keys: &[Key<'_>],
+        fetch: Fetch,
+        _: Option<Quorum>,
+    ) -> impl Future<Output = Vec<Result<ReadOutcome, Error>>> {
+        self.read_keys(keys, fetch)
+    }
+
+    fn newest_records(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Option<Record<'static>>>> {
+        self.read_records(keys)
+    }
+
+    fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>> {
+        self.inspect_keys(keys)
+    }
+
+    fn write_many(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+        self.write_keys(writes, options)
+    }
+
+    fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {
+        self.touch_key(key, held, renewed)
+    }
+
+    fn lease(&self, key: Key<'_>, holder: u64, ms: u64) -> impl Future<Output = (bool, Option<Header>)> {
+        self.lease_key(key, holder, ms)
+    }
+
+    async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {
+        let batch = self.transport.execute(vec![ServerBatch::new(server, vec![Request::Scan(cursor)])]).await.pop()?;
+        match batch.reply.ok()?.responses.pop()? {
+            Response::Keys(keys, next) => Some((keys, next)),
+            _ => None,
+        }
+    }
+
+    fn clear(&self) -> impl Future<Output = Result<(), Error>> {
+        self.store_clear()
+    }
+
+    fn heartbeat(&self) -> impl Future<Output = ()> {
+        self.heartbeat_all()
+    }
+
+    fn repair_tick(&self) -> impl Future<Output = ()> {
+        self.maintain()
+    }
+
+    /// The client keeps no replicas of its own, so there is nothing to compare.
+    async fn sync(&self) -> Repaired {
+        self.heartbeat_all().await;
+        let complete = self.layout.load().primaries.iter().all(|primary| primary.state == State::Live);
+        Repaired { complete, ..Repaired::default() }
+    }
+
+    fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {
+        self.update_near_trust(tracked_us);
+    }
+
+    fn in_child(&self) {
+        self.ticket.store(self.transport.ticket(), Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,212 @@
+//! Sends each request to the primary that owns its slot, with one pipeline per primary, and follows redirects.
+//!
+//! `MOVED` patches the slot map and is retried at once. `ASK` is retried at the named node without changing the map. Temporary
+//! errors are retried with a backoff until the timeout. The whole map is refreshed in the background, never by a failing call.
+
+use std::sync::Arc;
+
+use super::Deployment;
+use super::layout::Layout;
+use crate::model::ids::NodeId;
+use crate::remote::backend::Backend;
+use crate::remote::protocol::member::State;
+use crate::remote::protocol::request::{Request, Response};
+use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
+
+/// This many rounds follow redirects without a pause, even past the timeout. A key that is migrating needs at most three.
+const FREE_ROUNDS: u32 = 5;
+
+/// The first pause before a retry. It doubles up to [`BACKOFF_MAX_MS`].
+const BACKOFF_MS: u64 = 2;
+const BACKOFF_MAX_MS: u64 = 50;
+
+/// How long the target of a redirect stays in the layout if it owns no slot.
+const WANTED_US: u64 = 10_000_000;
+
+/// The result of one routed request.
+#[derive(Clone, Debug)]
+pub(super) struct Reply {
+    /// The primary that was asked last.
+    pub(super) server: NodeId,
+    /// Never a redirect or [`Response::Retry`].
+    pub(super) response: Result<Response, TransportError>,
+    /// The response came through `ASK`, from a node that does not own the slot yet.
+    pub(super) is_migrating: bool,
+}
+
+/// A request that still needs a response.
+struct Pending<'a> {
+    index: usize,
+    request: Request<'a>,
+    /// The target of an `ASK` redirect.
+    asking: Option<NodeId>,
+}
+
+/// The state of one call.
+struct Routing<'a> {
+    replies: Vec<Reply>,
+    pending: Vec<Pending<'a>>,
+    /// The primaries that answered with a temporary error in the last round.
+    busy: Vec<NodeId>,
+}
+
+impl<T: Transport> Deployment<T> {
+    /// Executes requests that each name one key. With `reads_clear`, each primary's clear marker is read after its requests, so
+    /// that the layout afterwards knows every clear that came before them.
+    pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, reads_clear: bool) -> Vec<Reply> {
+        let pending = requests.into_iter().enumerate().map(|(index, request)| Pending { index, request, asking: None });
+        let pending: Vec<_> = pending.collect();
+        let unsent = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false };
+        let mut routing = Routing { replies: vec![unsent; pending.len()], pending, busy: Vec::new() };
+        let (mut deadline_us, mut backoff_ms) = (None, BACKOFF_MS);
+        for round in 1.. {
+            let mut layout = self.layout.load_full();
+            let overdue = self.overdue_targets(&layout, &routing.pending);
+            if !overdue.is_empty() {
+                Box::pin(self.heartbeat_primaries(&overdue)).await;
+                layout = self.layout.load_full();
+            }
+            let (batches, indexes) = self.group(&layout, &mut routing, reads_clear);
+            for (batch, indexes) in self.transport.execute(batches).await.into_iter().zip(indexes) {
+                self.take_replies(&layout, batch, &indexes, &mut routing);
+            }
+            if routing.pending.is_empty() {
+                break;
+            }
+            self.shared.counts.retried(routing.pending.len() as u64);
+            let now_us = self.now_us();
+            let deadline_us = *deadline_us.get_or_insert(now_us + self.config.timeout_ms * 1000);
+            if routing.busy.is_empty() && round < FREE_ROUNDS {
+                continue;
+            }
+            if now_us + backoff_ms * 1000 >= deadline_us {
+                // Later calls fail at once, until a heartbeat finds these primaries serving again.
+                routing.busy.iter().for_each(|&server| self.mark_down(&layout, server));
+                break;
+            }
+            routing.busy.clear();
+            self.transport.sleep(backoff_ms).await;
+            backoff_ms = (2 * backoff_ms).min(BACKOFF_MAX_MS);
+        }
+        routing.replies
+    }
+
+    fn target(&self, layout: &Layout, pending: &Pending<'_>) -> Option<NodeId> {
+        pending.asking.or_else(|| layout.owner(|| self.config.keyspace.slot_of_request(&pending.request)))
+    }
+
+    /// The cluster nodes that these requests need and whose last heartbeat is too old.
+    fn overdue_targets(&self, layout: &Layout, pending: &[Pending<'_>]) -> Vec<NodeId> {
+        if !layout.is_cluster {
+            return Vec::new();
+        }
+        let overdue = layout.primaries.iter().filter(|primary| self.is_overdue(primary)).map(|primary| primary.id());
+        overdue.filter(|&id| pending.iter().any(|one| self.target(layout, one) == Some(id))).collect()
+    }
+
+    /// Moves the pending requests into batches, and returns each batch's request indexes. Requests for a primary that is down
+    /// fail at once.
+    fn group<'a>(
+        &self,
+        layout: &Layout,
+        routing: &mut Routing<'a>,
+        reads_clear: bool,
+    ) -> (Vec<ServerBatch<'a>>, Vec<Vec<usize>>) {
+        let (mut batches, mut indexes) = (Vec::<ServerBatch<'a>>::new(), Vec::<Vec<usize>>::new());
+        for pending in routing.pending.drain(..) {
+            let (target, is_asking) = (self.target(layout, &pending), pending.asking.is_some());
+            routing.replies[pending.index].server = target.unwrap_or_default();
+            let Some(server) = target.filter(|&id| layout.primary(id).is_some_and(|of| of.state == State::Live)) else {
+                self.shared.request_heartbeat();
+                continue;
+            };
+            let at = batches.iter().position(|batch| (batch.server, batch.is_asking) == (server, is_asking));
+            let at = at.unwrap_or_else(|| {
+                batches.push(ServerBatch { is_asking, ..ServerBatch::new(server, Vec::new()) });
+                indexes.push(Vec::new());
+                batches.len() - 1
+            });
+            batches[at].requests.push(pending.request);
+            indexes[at].push(pending.index);
+        }
+        for batch in batches.iter_mut().filter(|batch| reads_clear && !batch.is_asking) {
+            batch.requests.extend(layout.primary(batch.server).and_then(|of| of.metadata).map(Request::ReadClear));
+        }
+        (batches, indexes)
+    }
+
+    /// Stores a batch's responses, and makes its redirected requests pending again.
+    fn take_replies<'a>(&self, layout: &Layout, batch: ServerBatch<'a>, indexes: &[usize], routing: &mut Routing<'a>) {
+        let ServerBatch { server, requests, is_asking, reply } = batch;
+        let responses = match reply {
+            Ok(reply) => reply.responses,
+            Err(error) => {
+                // A server that only blocks writes is still read, so a failed write leaves the verdict to the heartbeat.
+                if requests.iter().any(Request::is_write) {
+                    self.shared.request_heartbeat();
+                } else {
+                    self.mark_down(layout, server);
+                }
+                return indexes.iter().for_each(|&index| routing.replies[index].response = Err(error.clone()));
+            }
+        };
+        if let Some(Response::ClearState(state)) = responses.get(indexes.len())
+            && let Some(cleared) = state.cleared.filter(|cleared| !layout.is_cleared(cleared))
+        {
+            self.update(|layout| layout.note_clear(cleared));
+        }
+        for ((&index, request), response) in indexes.iter().zip(requests).zip(responses) {
+            let asking = match response {
+                Response::Moved(slot, address) => {
+                    self.follow_redirect(server, &address, |layout, id| layout.set_slots(layout.slots.with(slot, id)));
+                    None
+                }
+                Response::Ask(address) => self.follow_redirect(server, &address, |_, _| {}),
+                Response::Retry(_) => {
+                    self.shared.request_heartbeat();
+                    routing.busy.push(server);
+                    None
+                }
+                response => {
+                    routing.replies[index] = Reply { server, response: Ok(response), is_migrating: is_asking };
+                    continue;
+                }
+            };
+            routing.pending.push(Pending { index, request, asking });
+        }
+        routing.busy.dedup();
+    }
+
+    /// Adds the target of a redirect to the layout, applies `patch`, and returns the target's number.
+    fn follow_redirect(&self, from: NodeId, to: &Arc<str>, patch: impl FnOnce(&mut Layout, NodeId)) -> Option<NodeId> {
+        self.shared.request_heartbeat();
+        let wanted_until_us = self.now_us() + WANTED_US;
+        let target = self.update(|layout| {
+            let id = layout.is_cluster.then(|| layout.add(to))??;
+            let primary = layout.primary_mut(id)?;
+            primary.wanted_until_us = wanted_until_us;
+            if primary.state == State::Down {
+                // The cluster says that it serves again: ask it now instead of failing the call.
+                primary.asked_us = 0;
+            }
+            patch(layout, id);
+            Some(id)
+        });
+        if target == Some(from) {
+            // The address now stands for another node, and this connection still leads to the old one.
+            self.transport.reconnect(from);
+        }
+        target
+    }
+
+    /// Fails calls to a primary at once, until the next heartbeat that it answers. `seen` is the layout that the failed call used.
+    fn mark_down(&self, seen: &Layout, server: NodeId) {
+        let member_id = seen.primary(server).map(|primary| primary.member_id);
+        self.update(|layout| {
+            if let Some(primary) = layout.primary_mut(server).filter(|primary| Some(primary.member_id) == member_id) {
+                primary.state = State::Down;
+            }
+        });
+        self.shared.request_heartbeat();
+    }
+}

@@ -1,0 +1,134 @@
+//! A deployment's writes: one put-if-newer script on the key's primary.
+//!
+//! The script names only the record's key, so it cannot see the server's clear marker. The client passes the latest clear that
+//! it knows, and reads the marker in the same pipeline. If that reveals a newer clear, the write is dated after it and repeated.
+
+use std::borrow::Cow;
+
+use super::Deployment;
+use super::layout::Layout;
+use super::route::Reply;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::write::{Condition, Write};
+use crate::remote::backend::writes::{self, RETRIES_MAX};
+use crate::remote::backend::{Backend, WriteOptions, WriteOutcome, foreign_key, skew};
+use crate::remote::protocol::record::{Header, Record};
+use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
+use crate::remote::protocol::transport::{Transport, TransportError};
+
+/// A write in progress.
+struct Writing<'a> {
+    write: Write<'a>,
+    /// The header of the last try.
+    header: Header,
+    tries: u32,
+    result: Option<Result<WriteOutcome, Error>>,
+}
+
+impl Writing<'_> {
+    const fn rejected(&self, was_live: bool) -> WriteOutcome {
+        WriteOutcome { version: self.write.version, newest: false, was_live, reached: 0 }
+    }
+
+    /// The write's result, or `None` if it must be sent again.
+    fn judge(
+        &mut self,
+        reply: Reply,
+        layout: &Layout,
+        now_ms: u64,
+        options: &WriteOptions,
+    ) -> Option<Result<WriteOutcome, Error>> {
+        let (server, key) = (reply.server, self.write.key);
+        let result = match reply.response {
+            Ok(Response::Put(result)) => result,
+            Ok(Response::NotOurs) => return Some(Err(foreign_key(server, key))),
+            Ok(Response::Failed(error)) => return Some(Err(writes::rejected(server, &self.write, &error))),
+            Err(TransportError::Down | TransportError::Refused(_)) => return Some(Err(Error::NoLiveNode)),
+            // It may have been applied.
+            Ok(_) | Err(TransportError::Silent) => return Some(Err(Error::Quorum { required: 1, reached: 0 })),
+        };
+        self.tries += 1;
+        let may_retry = self.tries <= RETRIES_MAX;
+        let stored = match result {
+            PutResult::NoRoom => return Some(Err(writes::no_room(server, key))),
+            PutResult::Ahead => return Some(Err(writes::clock_behind(server))),
+            // The script judged by an older clear, and what it stored counts as cleared.
+            _ if layout.is_cleared(&self.header) => {
+                let is_retried = may_retry && !writes::follows_read(&self.write, options);
+                return (!is_retried).then(|| Ok(self.rejected(false)));
+            }
+            PutResult::Cleared(_) => return Some(Ok(self.rejected(false))),
+            PutResult::Unmet(held) => return Some(Ok(self.rejected(held.is_some()))),
+            PutResult::Before(stored) => stored,
+        };
+        let version = self.write.version;
+        if let Some(newer) = stored.filter(|stored| stored.version > version) {
+            let is_retried = may_retry && writes::outrank(&mut self.write, newer, options);
+            return (!is_retried).then(|| Ok(self.rejected(!newer.is_over(now_ms))));
+        }
+        let was_live = stored.is_some_and(|stored| stored.version < version && !stored.is_over(now_ms));
+        Some(Ok(WriteOutcome { version, newest: true, was_live, reached: 1 }))
+    }
+}
+
+impl<T: Transport> Deployment<T> {
+    pub(super) async fn write_keys(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+    ) -> Vec<Result<WriteOutcome, Error>> {
+        let now_ms = self.now_ms();
+        let mut all: Vec<Writing<'_>> = Vec::with_capacity(writes.len());
+        for &write in writes {
+            let mut writing = Writing { write, header: writes::header_of(&write, now_ms), tries: 0, result: None };
+            // The timestamp is from before a heartbeat corrected the clock. The caller retries with a new one.
+            if write.by_clock && self.is_ahead(write.version.timestamp) {
+                writing.result = Some(Ok(writing.rejected(false)));
+            }
+            all.push(writing);
+        }
+        while all.iter().any(|writing| writing.result.is_none()) {
+            let requests = self.put_requests(&mut all, now_ms, options);
+            let replies = self.route(requests, true).await;
+            let layout = self.layout.load();
+            for (writing, reply) in all.iter_mut().filter(|writing| writing.result.is_none()).zip(replies) {
+                writing.result = writing.judge(reply, &layout, now_ms, options);
+                self.shared.counts.retried(writing.result.is_none().into());
+            }
+        }
+        all.into_iter().filter_map(|writing| writing.result).collect()
+    }
+
+    /// The requests for the writes that have no result yet.
+    fn put_requests<'a>(&self, all: &mut [Writing<'a>], now_ms: u64, options: &WriteOptions) -> Vec<Request<'a>> {
+        let layout = self.layout.load();
+        let written_ms = writes::written_ms(now_ms, layout.cleared, options);
+        let is_slow = |key| {
+            let owner = layout.primary(self.first_owner(key));
+            owner.is_some_and(|owner| skew::is_slow(owner.clock.skew_us(self.shared.clock.ahead_us())))
+        };
+        let request = |writing: &mut Writing<'a>| {
+            let (write, header) = (writing.write, writes::header_of(&writing.write, written_ms));
+            writing.header = header;
+            let is_copy = !write.only.is_condition() && (options.as_copy || options.since_ms.is_some());
+            Request::Put(PutRequest {
+                key: Cow::Borrowed(write.key.bytes()),
+                record: Record { header, value: Cow::Borrowed(write.value.map_or(&[], |value| value.bytes())) },
+                keep_ms: header.keep_ms(now_ms, self.config.tombstone_ms).map(|ms| ms.max(1)),
+                only: if is_copy { Condition::Copy } else { write.only },
+                by_clock: write.by_clock && !is_slow(write.key),
+                cleared: layout.cleared,
+                uses_metadata: false,
+                missed: Vec::new(),
+            })
+        };
+        all.iter_mut().filter(|writing| writing.result.is_none()).map(request).collect()
+    }
+
+    pub(super) async fn touch_key(&self, key: Key<'_>, held: Header, header: Header) -> bool {
+        let keep_ms = header.keep_ms(self.now_ms(), self.config.tombstone_ms);
+        let renew = Request::Renew { key: Cow::Borrowed(key.bytes()), held, header, keep_ms };
+        keep_ms != Some(0) && matches!(self.route(vec![renew], false).await[0].response, Ok(Response::Renewed(true)))
+    }
+}

@@ -1,0 +1,109 @@
+//! Decides whether to follow a membership record that is found on a server.
+//!
+//! The record holds addresses, and a backup of a server holds the record. A client that followed it blindly from a restored
+//! staging server would write to production.
+//!
+//! Invariant: a client contacts a record's addresses only if one of the servers that it already uses is a member. Until then, a
+//! server that holds such a record counts as down.
+
+use std::sync::Arc;
+
+use super::Fleet;
+use super::heartbeat::HeartbeatReply;
+use super::topology::Topology;
+use crate::model::ids::NodeId;
+use crate::model::node_set::NodeSet;
+use crate::remote::protocol::request::{Request, Response};
+use crate::remote::protocol::transport::{ServerBatch, Transport};
+
+/// The membership record of another fleet, and our servers that hold it.
+pub(super) struct ForeignRecord {
+    pub(super) holders: NodeSet,
+    pub(super) addresses: Vec<String>,
+}
+
+impl<T: Transport> Fleet<T> {
+    /// Fetches the newest record that may be followed, if it is newer than ours. Discards the replies of servers that hold a
+    /// foreign one.
+    pub(super) async fn newer_topology(&self, replies: &mut [HeartbeatReply]) -> Option<Topology> {
+        let mut foreign = None;
+        let newer = loop {
+            let ranks = replies.iter().filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology)));
+            let newest = ranks.max_by_key(|&(_, rank)| rank).filter(|&(_, rank)| rank > self.view().topology.rank());
+            let Some((server, rank)) = newest else { break None };
+            let Some(topology) = self.fetch_topology(server).await else { break None };
+            if self.accept(&topology, replies) {
+                break Some(topology);
+            }
+            let addresses = topology.members.into_iter().map(|member| member.address).collect();
+            let foreign = foreign.get_or_insert(ForeignRecord { holders: NodeSet::new(), addresses });
+            for (id, reply) in replies.iter_mut() {
+                if reply.take_if(|reply| reply.0.topology == rank).is_some() {
+                    foreign.holders.insert(*id);
+                }
+            }
+        };
+        self.foreign.store(foreign.map(Arc::new));
+        newer
+    }
+
+    async fn fetch_topology(&self, server: NodeId) -> Option<Topology> {
+        let batch = self.transport.execute(vec![ServerBatch::new(server, vec![Request::Topology])]).await.pop()?;
+        match batch.reply.ok()?.responses.pop()? {
+            Response::Topology(text) => Topology::parse(&text?),
+            _ => None,
+        }
+    }
+
+    /// Whether a record names one of the servers in use.
+    pub(super) fn shares_a_member(&self, topology: &Topology) -> bool {
+        self.view().topology.members.iter().any(|ours| topology.members.iter().any(|of| of.address == ours.address))
+    }
+
+    /// Whether a record may be followed. For the first one, also matches the given servers with their stored addresses.
+    fn accept(&self, topology: &Topology, replies: &[HeartbeatReply]) -> bool {
+        let given = Arc::clone(&self.view().topology);
+        if given.number > 0 {
+            return self.shares_a_member(topology);
+        }
+        let mut unused = Vec::new();
+        for server in
+            given.members.iter().filter(|server| topology.members.iter().all(|of| of.address != server.address))
+        {
+            // The fleet may know it under another name. A member's sync state names its run and its member id. A copy of its
+            // data has the same sync state but another run.
+            let heartbeat =
+                replies.iter().find(|(id, _)| *id == server.member_id.id).and_then(|(_, reply)| reply.as_ref());
+            let synced_as =
+                heartbeat.and_then(|(heartbeat, ..)| heartbeat.filled.filter(|&(run, _)| run == heartbeat.run));
+            match synced_as.and_then(|(_, member_id)| topology.members.iter().find(|of| of.member_id == member_id)) {
+                Some(member) => self.transport.set_alias(&member.address, &server.address),
+                None => unused.push(server.address.clone()),
+            }
+        }
+        let is_member = unused.len() < given.members.len();
+        if is_member {
+            self.unused.store(Arc::new(unused));
+        }
+        is_member
+    }
+
+    /// The given addresses that the fleet's membership record does not list.
+    pub fn unused_addresses(&self) -> Arc<Vec<String>> {
+        self.unused.load_full()
+    }
+
+    /// Prepares a single server for becoming a fleet. A record of one member that it may hold gets the given address, because
+    /// the stored one may lead elsewhere.
+    pub async fn found(&self) {
+        let Some(given) = self.view().topology.members.first().cloned() else { return };
+        let Some(mut stored) = self.fetch_topology(given.member_id.id).await else { return };
+        if let [only] = &mut stored.members[..]
+            && only.address != given.address
+        {
+            (only.address, stored.number) = (given.address, stored.number.saturating_add(1));
+            let store = ServerBatch::new(given.member_id.id, vec![Request::StoreTopology(stored.to_text())]);
+            self.transport.execute(vec![store]).await;
+        }
+    }
+}

@@ -1,0 +1,26 @@
+-- Begins or ends a full resync of a member.
+--
+--   KEYS  the metadata key, the member's hints
+--   ARGV  'begin' or 'end', 'own' or 'other', the member id, a ticket, and the sync state to store at the end
+--
+-- 'begin' stores the ticket. 'end' counts only if the ticket is still there: a server that lost its data has lost the ticket too.
+
+local step, whose, member, ticket, filled = unpack(ARGV)
+local metadata, field = KEYS[1], whose == 'own' and 'life' or 'all ' .. member
+even_if_full(metadata)
+if step == 'begin' then
+  redis.call('HSET', metadata, field, ticket)
+  if whose == 'other' then
+    -- Writes that it misses from now on get new hints.
+    redis.call('DEL', KEYS[2])
+    redis.call('HSET', metadata, 'hints ' .. member, 0)
+  end
+elseif redis.call('HGET', metadata, field) == ticket then
+  if whose == 'own' then
+    local now = redis.call('TIME')
+    redis.call('HSET', metadata, 'filled', filled .. ' ' .. now[1])
+  else
+    redis.call('HDEL', metadata, field)
+  end
+end
+return 0

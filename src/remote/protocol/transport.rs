@@ -1,0 +1,93 @@
+//! The interface between a backend and the network: batches of requests go out, batches of responses come back.
+//! Implemented over sockets by `RespTransport`, and in virtual time by the simulator.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::member::Member;
+use super::request::{Request, Response};
+use crate::model::ids::NodeId;
+use crate::wire::ServerError;
+
+/// A server's responses to one batch.
+#[derive(Clone, Debug)]
+pub struct BatchReply {
+    /// Identifies the connection, and changes on every reconnect. A restarted server always has a new link, so what a
+    /// heartbeat found out holds only for the link that it came by.
+    pub link: u64,
+    /// The time from sending to the last response, in microseconds.
+    pub took_us: u64,
+    /// One response per request, in order.
+    pub responses: Vec<Response>,
+}
+
+/// Why a batch got no responses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TransportError {
+    /// The server is unreachable. Nothing was done.
+    Down,
+    /// No reply came in time. The requests may have been applied, or may still be.
+    Silent,
+    /// The server answered with an error. Nothing was done.
+    Refused(Arc<ServerError>),
+}
+
+impl fmt::Display for TransportError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Down => f.write_str("it is unreachable"),
+            Self::Silent => f.write_str("it did not answer in time"),
+            Self::Refused(error) => error.fmt(f),
+        }
+    }
+}
+
+/// The requests for one server, and their result.
+#[derive(Clone, Debug)]
+pub struct ServerBatch<'a> {
+    /// The server.
+    pub server: NodeId,
+    /// The requests, which the server applies in order.
+    pub requests: Vec<Request<'a>>,
+    /// The requests follow a cluster's `ASK` redirect, so each is preceded by `ASKING`.
+    pub is_asking: bool,
+    /// The result, once the batch has been executed.
+    pub reply: Result<BatchReply, TransportError>,
+}
+
+impl<'a> ServerBatch<'a> {
+    /// A batch that has not been executed.
+    pub const fn new(server: NodeId, requests: Vec<Request<'a>>) -> Self {
+        Self { server, requests, is_asking: false, reply: Err(TransportError::Down) }
+    }
+}
+
+/// Carries requests to servers.
+///
+/// A transport that blocks needs no runtime. Its futures are pending only between two round trips, so that the caller can cancel.
+pub trait Transport {
+    /// Sends all batches at once and waits for their replies, usually within one timeout.
+    fn execute<'a>(&'a self, batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>>;
+
+    /// Sends batches and ignores their replies.
+    fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>);
+
+    /// Sets the address that each server number stands for. Connections to addresses that remain are kept.
+    fn set_members(&self, members: &[Member]);
+
+    /// Reaches the member with the address `stored` at the address `given` from now on.
+    fn set_alias(&self, _stored: &str, _given: &str) {}
+
+    /// Closes the connections to a server. The next request resolves its name again.
+    fn reconnect(&self, _server: NodeId) {}
+
+    /// Waits for `ms` milliseconds.
+    fn sleep(&self, ms: u64) -> impl Future<Output = ()>;
+
+    /// This process's clock, in microseconds since 1970. It may be wrong, but it never goes back, and it keeps running while
+    /// the process is suspended.
+    fn now_us(&self) -> u64;
+
+    /// A number that no other call, in any process, returns.
+    fn ticket(&self) -> u64;
+}

@@ -1,0 +1,232 @@
+//! Chooses between the two backends, and forwards every call to the chosen one.
+//!
+//! | given | backend |
+//! |---|---|
+//! | one URL | deployment; fleet from the moment that the server's membership record lists others |
+//! | several URLs | fleet; deployment if the first server to answer is a cluster node |
+//! | a Sentinel URL | deployment |
+//!
+//! The choice can only be made once a server answers, which may be long after `connect`. So both backends exist from the start.
+//! Neither connects until it is used, and they share the clock and the near cache.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
+use super::deployment::Deployment;
+use super::fleet::Fleet;
+use super::protocol::member::MemberId;
+use super::protocol::record::{Header, Record};
+use super::protocol::request::{Request, Response};
+use super::protocol::transport::{ServerBatch, Transport};
+use super::transport::RespTransport;
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::key::Key;
+use crate::model::write::Write;
+use crate::system::lock::RawLock;
+
+/// The backend of a cache on real servers.
+pub(super) struct Selection {
+    shared: Arc<Shared>,
+    deployment: Deployment<RespTransport>,
+    fleet: Fleet<RespTransport>,
+    is_fleet: AtomicBool,
+    /// Several URLs were given, and none has answered yet.
+    is_undecided: AtomicBool,
+}
+
+/// Evaluates `$call` with `$backend` bound to the chosen backend.
+macro_rules! chosen {
+    ($self:ident, $backend:ident => $call:expr) => {
+        if $self.is_fleet() {
+            let $backend = &$self.fleet;
+            $call
+        } else {
+            let $backend = &$self.deployment;
+            $call
+        }
+    };
+}
+
+impl Selection {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        deployment: Deployment<RespTransport>,
+        fleet: Fleet<RespTransport>,
+        has_several_urls: bool,
+    ) -> Self {
+        let [is_fleet, is_undecided] = [has_several_urls; 2].map(AtomicBool::new);
+        Self { shared, deployment, fleet, is_fleet, is_undecided }
+    }
+
+    #[inline]
+    pub(super) fn is_fleet(&self) -> bool {
+        self.is_fleet.load(Ordering::Acquire)
+    }
+
+    /// The fleet, for changing its members. `None` under Sentinel and in a cluster, where the servers manage themselves.
+    pub(super) fn fleet(&self) -> Option<&Fleet<RespTransport>> {
+        (self.is_fleet() || self.deployment.is_single_server()).then_some(&self.fleet)
+    }
+
+    /// Turns a single server into a fleet of one, so that another server can join it.
+    pub(super) async fn found_fleet(&self) {
+        if !self.is_fleet() {
+            self.fleet.found().await;
+            self.switch_to_fleet().await;
+        }
+    }
+
+    async fn switch_to_fleet(&self) {
+        self.fleet.join().await;
+        self.is_fleet.store(true, Ordering::Release);
+        self.shared.flush_near();
+        self.deployment.transport().disconnect();
+    }
+
+    /// Asks the given servers whether they are cluster nodes.
+    async fn decide(&self) {
+        let roster = self.fleet.roster();
+        let batches = roster.servers.iter().map(|server| ServerBatch::new(server.id(), vec![Request::Hello])).collect();
+        let replies = self.fleet.transport().execute(batches).await.into_iter().filter_map(|batch| batch.reply.ok());
+        let hellos: Vec<_> = replies.flat_map(|reply| reply.responses).collect();
+        if hellos.is_empty() {
+            return;
+        }
+        if hellos.iter().all(|hello| matches!(hello, Response::Hello(hello) if hello.is_cluster)) {
+            self.deployment.heartbeat().await;
+            self.is_fleet.store(false, Ordering::Release);
+            self.fleet.transport().disconnect();
+        } else {
+            self.fleet.heartbeat().await;
+        }
+        self.is_undecided.store(false, Ordering::Relaxed);
+    }
+
+    /// Starts or ends a simulated outage. Returns whether there was one before.
+    pub(super) fn cut_off(&self, is_cut_off: bool) -> bool {
+        self.deployment.transport().cut_off(is_cut_off) | self.fleet.transport().cut_off(is_cut_off)
+    }
+
+    /// The lock that `fork` must hold.
+    pub(super) fn lock(&self) -> &RawLock {
+        self.deployment.lock()
+    }
+}
+
+impl Backend for Selection {
+    type Transport = RespTransport;
+
+    #[inline]
+    fn transport(&self) -> &RespTransport {
+        chosen!(self, backend => backend.transport())
+    }
+
+    #[inline]
+    fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    #[inline]
+    fn now_us(&self) -> u64 {
+        self.fleet.now_us()
+    }
+
+    fn roster(&self) -> Roster {
+        chosen!(self, backend => backend.roster())
+    }
+
+    fn replicas(&self) -> u8 {
+        chosen!(self, backend => backend.replicas())
+    }
+
+    fn partition_of(&self, key: Key<'_>) -> PartitionId {
+        chosen!(self, backend => backend.partition_of(key))
+    }
+
+    fn owners_of(&self, partition: PartitionId) -> Vec<NodeId> {
+        chosen!(self, backend => backend.owners_of(partition))
+    }
+
+    fn first_owner(&self, key: Key<'_>) -> NodeId {
+        chosen!(self, backend => backend.first_owner(key))
+    }
+
+    fn last_clear(&self) -> Option<Header> {
+        chosen!(self, backend => backend.last_clear())
+    }
+
+    async fn ready(&self) -> Result<(), Error> {
+        chosen!(self, backend => backend.ready().await)?;
+        if !self.is_fleet() && self.deployment.is_fleet_member() {
+            Box::pin(self.switch_to_fleet()).await;
+        }
+        Ok(())
+    }
+
+    async fn read_many(
+        &self,
+        keys: &[Key<'_>],
+        fetch: Fetch,
+        quorum: Option<Quorum>,
+    ) -> Vec<Result<ReadOutcome, Error>> {
+        chosen!(self, backend => backend.read_many(keys, fetch, quorum).await)
+    }
+
+    async fn newest_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
+        chosen!(self, backend => backend.newest_records(keys).await)
+    }
+
+    async fn inspect(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
+        chosen!(self, backend => backend.inspect(keys).await)
+    }
+
+    async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
+        chosen!(self, backend => backend.write_many(writes, options).await)
+    }
+
+    async fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> bool {
+        chosen!(self, backend => backend.touch(key, held, renewed).await)
+    }
+
+    async fn lease(&self, key: Key<'_>, holder: u64, ms: u64) -> (bool, Option<Header>) {
+        chosen!(self, backend => backend.lease(key, holder, ms).await)
+    }
+
+    async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {
+        chosen!(self, backend => backend.scan(server, cursor).await)
+    }
+
+    async fn clear(&self) -> Result<(), Error> {
+        chosen!(self, backend => backend.clear().await)
+    }
+
+    async fn heartbeat(&self) {
+        if self.is_undecided.load(Ordering::Relaxed) {
+            self.decide().await;
+        }
+        chosen!(self, backend => backend.heartbeat().await);
+        if !self.is_fleet() && self.deployment.is_fleet_member() {
+            self.switch_to_fleet().await;
+        }
+    }
+
+    async fn repair_tick(&self) {
+        chosen!(self, backend => backend.repair_tick().await);
+    }
+
+    async fn sync(&self) -> Repaired {
+        chosen!(self, backend => backend.sync().await)
+    }
+
+    fn trust_near(&self, tracked_us: impl Fn(MemberId) -> Option<u64>) {
+        chosen!(self, backend => backend.trust_near(tracked_us));
+    }
+
+    fn in_child(&self) {
+        self.deployment.in_child();
+        self.fleet.in_child();
+    }
+}

@@ -1,0 +1,279 @@
+//! One batch on its way to a server and back. Usually that is one pipeline and one round trip.
+//!
+//! Requests are sent again when that is safe: after `NOSCRIPT` or `CROSSSLOT`, or when the connection was lost and they may be
+//! repeated. A bulk read is cut into pipelines by the expected size of the replies. If the server still closes the connection,
+//! as it does at its output-buffer limit, the rest is read in smaller pipelines, so that entries do not turn into misses.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use super::decode::Decoder;
+use super::encode::Encoder;
+use super::in_flight::{InFlight, Missing};
+use super::peers::Peer;
+use super::{RespTransport, run_of};
+use crate::model::hash::point;
+use crate::remote::protocol::request::{Request, Response};
+use crate::remote::protocol::script::TEXTS;
+use crate::remote::protocol::transport::{BatchReply, ServerBatch, TransportError};
+use crate::resp::{Commands, Reply};
+use crate::wire::{ConnectionError, EventLoop, Server, ServerError, ServerErrorKind, ServerInfo};
+
+thread_local! {
+    /// This thread's encoding buffer, kept for its capacity.
+    static COMMANDS: Cell<Commands> = Cell::default();
+}
+
+/// How often requests are repeated after losing their connection.
+const LOST_MAX: u32 = 3;
+
+/// The bytes of values that one pipeline asks for, at first and at the least.
+pub(super) const REPLY_BUDGET: usize = 8 << 20;
+const REPLY_BUDGET_MIN: usize = 256 << 10;
+
+/// The requests of a batch that were sent together.
+struct Pipeline {
+    peer: Arc<Peer>,
+    server: Arc<Server>,
+    in_flight: InFlight,
+    /// For each command, the part of `Exchange::sent` that it carries. Empty for `SCRIPT LOAD` and `ASKING`.
+    commands: Vec<Range<usize>>,
+}
+
+/// The progress of one batch.
+pub(super) struct Exchange {
+    began: Instant,
+    responses: Vec<Option<Response>>,
+    /// The indexes of the requests in the current pipeline.
+    sent: Vec<usize>,
+    pipeline: Result<Pipeline, TransportError>,
+    /// The most requests in the next pipeline.
+    window: usize,
+    /// How often a pipeline failed for its size. After the second time, the window stays at 1.
+    overflows: u32,
+    lost: u32,
+    /// Some requests may have been applied by an earlier pipeline that got no reply.
+    is_repeat: bool,
+}
+
+/// What the replies of one pipeline call for.
+#[derive(Default)]
+struct Findings {
+    refused: Option<ServerError>,
+    lacks_script: bool,
+    largest_value: usize,
+}
+
+impl Exchange {
+    /// Sends the batch, or its first part.
+    pub(super) fn start(transport: &RespTransport, batch: &ServerBatch<'_>, deadline: Instant) -> Self {
+        let mut exchange = Self {
+            began: Instant::now(),
+            responses: vec![None; batch.requests.len()],
+            sent: Vec::new(),
+            pipeline: Err(TransportError::Down),
+            window: usize::MAX,
+            overflows: 0,
+            lost: 0,
+            is_repeat: false,
+        };
+        if is_bulk_read(batch) {
+            exchange.window = transport.reads_within_budget(transport.value_bytes.load(Ordering::Relaxed));
+        }
+        exchange.send(transport, batch, false, deadline);
+        exchange
+    }
+
+    /// Sends the next requests that have no response, after the scripts if `loads_scripts`.
+    fn send(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>, loads_scripts: bool, deadline: Instant) {
+        self.sent = (0..self.responses.len()).filter(|&at| self.responses[at].is_none()).take(self.window).collect();
+        self.pipeline = self.start_pipeline(transport, batch, loads_scripts, deadline);
+    }
+
+    fn start_pipeline(
+        &self,
+        transport: &RespTransport,
+        batch: &ServerBatch<'_>,
+        loads_scripts: bool,
+        deadline: Instant,
+    ) -> Result<Pipeline, TransportError> {
+        let peer = transport.peers.get(batch.server).filter(|_| !transport.is_cut_off.load(Ordering::Relaxed));
+        let peer = peer.ok_or(TransportError::Down)?;
+        let (scripts, deadline) = match transport.scripts.get() {
+            Some(scripts) => (&scripts[..], deadline),
+            None if peer.is_sentinel => (&[][..], deadline),
+            // A task does not wait for the first connection. The background heartbeat makes it.
+            None if EventLoop::present().is_some() => return Err(TransportError::Down),
+            None => {
+                let info = peer.main.connect(Instant::now() + transport.peers.connect_timeout()).map_err(error_of)?;
+                (&transport.scripts.get_or_init(|| info.scripts.clone())[..], Instant::now() + transport.timeout)
+            }
+        };
+        let server = peer.connection(batch.requests.iter().any(Request::is_write));
+        let (mut bytes, mut commands) = (COMMANDS.take(), Vec::with_capacity(self.sent.len()));
+        bytes.clear();
+        for text in TEXTS.iter().filter(|_| loads_scripts) {
+            bytes.command(b"SCRIPT", 2).argument(b"LOAD").argument(text.as_bytes());
+            commands.push(0..0);
+        }
+        let encoder = Encoder {
+            keyspace: &transport.keyspace,
+            scripts,
+            is_repeat: self.is_repeat,
+            is_single_key: transport.is_single_key.load(Ordering::Relaxed),
+            into: &mut bytes,
+        };
+        encoder.encode(batch, &self.sent, &mut commands);
+        let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout);
+        COMMANDS.set(bytes);
+        Ok(Pipeline { peer, server, in_flight: in_flight.map_err(error_of)?, commands })
+    }
+
+    /// Receives all responses, and sends whatever is still missing.
+    pub(super) async fn finish(
+        mut self,
+        transport: &RespTransport,
+        batch: &ServerBatch<'_>,
+        mut deadline: Instant,
+    ) -> Result<BatchReply, TransportError> {
+        let mut link = 0;
+        loop {
+            let (missing_before, mut loads_scripts) = (self.missing(), false);
+            match self.receive(transport, batch, deadline).await {
+                Ok((info, findings)) => {
+                    link = point(&[run_of(&info), info.connection_id.cast_unsigned()]) | 1;
+                    loads_scripts = findings.lacks_script;
+                    // Bounds the tries if a server keeps answering NOSCRIPT or CROSSSLOT.
+                    self.lost += u32::from(self.missing() == missing_before);
+                    if is_bulk_read(batch) {
+                        transport.value_bytes.store(findings.largest_value, Ordering::Relaxed);
+                    }
+                    if self.overflows < 2 {
+                        self.window =
+                            self.window.saturating_mul(2).min(transport.reads_within_budget(findings.largest_value));
+                    }
+                }
+                Err(failure) => self.recover(transport, batch, failure)?,
+            }
+            if self.missing() == 0 {
+                let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
+                return Ok(BatchReply { link, took_us, responses: self.responses.into_iter().flatten().collect() });
+            }
+            if self.lost > LOST_MAX {
+                return Err(TransportError::Silent);
+            }
+            if self.missing() < missing_before || self.window == 1 {
+                deadline = Instant::now() + transport.timeout;
+            }
+            self.send(transport, batch, loads_scripts, deadline);
+        }
+    }
+
+    fn missing(&self) -> usize {
+        self.responses.iter().filter(|response| response.is_none()).count()
+    }
+
+    /// Waits for the replies of the current pipeline and stores their responses.
+    async fn receive(
+        &mut self,
+        transport: &RespTransport,
+        batch: &ServerBatch<'_>,
+        deadline: Instant,
+    ) -> Result<(Arc<ServerInfo>, Findings), Failure> {
+        let pipeline = std::mem::replace(&mut self.pipeline, Err(TransportError::Down));
+        let Pipeline { peer, server, in_flight, commands } = pipeline.map_err(Failure::Final)?;
+        let (until, mut findings) = (in_flight.until(deadline), Findings::default());
+        let (sent, responses) = (&self.sent, &mut self.responses);
+        let read = |index: usize, reply: Reply<'_>, info: &ServerInfo| {
+            let Some(carried) = commands.get(index).filter(|range| !range.is_empty()) else { return };
+            if let Reply::Bytes(value) = reply {
+                findings.largest_value = findings.largest_value.max(value.len());
+            }
+            let decoder = Decoder { transport, from: &peer.main, info };
+            match decoder.decode(&batch.requests, &sent[carried.clone()], reply, responses) {
+                Err(error) if error.kind == ServerErrorKind::NoScript => findings.lacks_script = true,
+                Err(error) if error.said.contains("CROSSSLOT") && transport.peers.deployment.is_some() => {
+                    transport.is_single_key.store(true, Ordering::Relaxed);
+                }
+                Err(error) => findings.refused = Some(error),
+                Ok(()) => {}
+            }
+        };
+        let received = in_flight.receive(&server, deadline, read).await;
+        let info = received.map_err(|Missing { why, has_left }| match why {
+            ConnectionError::Lost(_) if until.is_none_or(|until| Instant::now() < until) => Failure::Lost { has_left },
+            why => Failure::Final(error_of(if has_left { why } else { why.before_sending() })),
+        })?;
+        match findings.refused.take().map(Arc::new) {
+            Some(error) => {
+                peer.main.refuse(Arc::clone(&error));
+                Err(Failure::Final(TransportError::Refused(error)))
+            }
+            None => Ok((info, findings)),
+        }
+    }
+
+    /// Prepares the next try after a failed pipeline, or returns the batch's error.
+    fn recover(
+        &mut self,
+        transport: &RespTransport,
+        batch: &ServerBatch<'_>,
+        failure: Failure,
+    ) -> Result<(), TransportError> {
+        match failure {
+            Failure::Final(TransportError::Refused(error)) if error.kind == ServerErrorKind::TooLarge => {
+                // Sent one by one, only the request that is too large fails.
+                match self.sent[..] {
+                    [only] => self.responses[only] = Some(Response::Failed(error)),
+                    _ => (self.window, self.overflows, self.is_repeat) = (1, self.overflows + 1, true),
+                }
+            }
+            Failure::Final(error) => return Err(error),
+            Failure::Lost { has_left: false } if self.lost == LOST_MAX && !self.is_repeat => {
+                return Err(TransportError::Down);
+            }
+            Failure::Lost { has_left: false } => self.lost += 1,
+            Failure::Lost { has_left: true } if !batch.requests.iter().all(Request::may_be_repeated) => {
+                return Err(TransportError::Silent);
+            }
+            Failure::Lost { has_left: true } if is_bulk_read(batch) && self.sent.len() > 1 => {
+                let budget = transport.reply_budget.load(Ordering::Relaxed);
+                transport.reply_budget.store((budget / 4).max(REPLY_BUDGET_MIN), Ordering::Relaxed);
+                (self.window, self.overflows) = (1, self.overflows + 1);
+            }
+            Failure::Lost { has_left: true } => (self.lost, self.is_repeat) = (self.lost + 1, true),
+        }
+        Ok(())
+    }
+}
+
+/// Why a pipeline got no replies, or not all.
+enum Failure {
+    /// The connection ended in time to try again. `has_left` says whether the server may have received any of it.
+    Lost {
+        has_left: bool,
+    },
+    Final(TransportError),
+}
+
+impl RespTransport {
+    /// How many values of this size fit into the reply budget. At least one.
+    fn reads_within_budget(&self, value_bytes: usize) -> usize {
+        (self.reply_budget.load(Ordering::Relaxed) / value_bytes.max(1)).max(1)
+    }
+}
+
+fn is_bulk_read(batch: &ServerBatch<'_>) -> bool {
+    matches!(batch.requests[..], [Request::Read(_), _, ..])
+}
+
+fn error_of(why: ConnectionError) -> TransportError {
+    match why {
+        ConnectionError::Down(_) => TransportError::Down,
+        ConnectionError::Refused(error) => TransportError::Refused(error),
+        ConnectionError::Timeout | ConnectionError::Lost(_) => TransportError::Silent,
+    }
+}

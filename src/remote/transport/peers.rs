@@ -1,0 +1,184 @@
+//! Maps server numbers and addresses to connections, with the right credentials for each.
+//!
+//! Invariant: a server that the user named is reached exactly as its URL says. Any other gets the first URL's credentials, and
+//! never less TLS than that URL has.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+
+use crate::model::ids::NodeId;
+use crate::remote::protocol::member::Member;
+use crate::system::warn_once::warn_once;
+use crate::wire::{Accepts, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
+
+/// Why a server on a network is refused while pickles are unsigned.
+const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: give signing_key=, \
+                         decode=\"plain\" or a serializer=, or say unsigned=True";
+
+/// How a deployment reaches the servers that it discovers.
+pub(super) struct Discovery {
+    /// Has the credentials, the TLS settings and the database of the data nodes.
+    pub(super) template: Endpoint,
+    pub(super) sentinels: Vec<Endpoint>,
+}
+
+/// The connections to one server.
+pub(super) struct Peer {
+    /// Carries reads and heartbeats, and in a fleet also writes.
+    pub(super) main: Arc<Server>,
+    pub(super) is_sentinel: bool,
+    /// The settings of a separate connection for writes. With one, reads do not queue behind a paused or very long write.
+    write_settings: Option<Settings>,
+    /// That connection, and the epoch of `main` that it belongs to.
+    writes: ArcSwapOption<(u64, Arc<Server>)>,
+}
+
+impl Peer {
+    /// The connection for a batch.
+    pub(super) fn connection(&self, is_write: bool) -> Arc<Server> {
+        let settings = self.write_settings.as_ref().filter(|_| is_write && !self.main.is_down());
+        let Some(settings) = settings else { return Arc::clone(&self.main) };
+        let (epoch, known) = (self.main.epoch(), self.writes.load());
+        if let Some((_, server)) = known.as_deref().filter(|(of, _)| *of == epoch) {
+            return Arc::clone(server);
+        }
+        // The main connection was replaced, perhaps after a failover, and writes must follow it.
+        let server = Arc::new(Server::new(self.main.endpoint().clone(), settings.clone()));
+        let before = self.writes.compare_and_swap(&known, Some(Arc::new((epoch, Arc::clone(&server)))));
+        if before.as_ref().map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr) {
+            return self.connection(is_write);
+        }
+        before.as_deref().inspect(|(_, replaced)| replaced.retire());
+        server
+    }
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        self.main.retire();
+        self.writes.load().as_deref().inspect(|(_, server)| server.retire());
+    }
+}
+
+/// All servers of a transport.
+pub(super) struct Peers {
+    settings: Settings,
+    /// The servers that the user named, each under the address that the backend knows it by.
+    given: ArcSwap<Vec<(String, Endpoint)>>,
+    pub(super) deployment: Option<Discovery>,
+    pub(super) only_local: bool,
+    peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
+}
+
+impl Peers {
+    pub(super) fn new(given: Vec<Endpoint>, settings: Settings) -> Self {
+        let given = given.into_iter().map(|endpoint| (endpoint.to_string(), endpoint)).collect();
+        let (given, peers) = (ArcSwap::from_pointee(given), ArcSwap::default());
+        Self { settings, given, deployment: None, only_local: false, peers }
+    }
+
+    pub(super) const fn connect_timeout(&self) -> Duration {
+        self.settings.connect_timeout
+    }
+
+    pub(super) fn get(&self, id: NodeId) -> Option<Arc<Peer>> {
+        self.peers.load().get(&id).cloned()
+    }
+
+    pub(super) fn set_members(&self, members: &[Member]) {
+        let (before, mut peers) = (self.peers.load(), BTreeMap::<NodeId, Arc<Peer>>::new());
+        for member in members {
+            let Some((endpoint, is_sentinel)) = self.endpoint(&member.address) else { continue };
+            let known = before.values().chain(peers.values()).find(|peer| *peer.main.endpoint() == endpoint).cloned();
+            peers.insert(member.member_id.id, known.unwrap_or_else(|| Arc::new(self.peer(endpoint, is_sentinel))));
+        }
+        self.peers.store(Arc::new(peers));
+    }
+
+    pub(super) fn set_alias(&self, stored: &str, given: &str) {
+        let endpoint = self.given.load().iter().find(|(address, _)| address == given).map(|(_, of)| of.clone());
+        endpoint.inspect(|endpoint| self.remember(stored, endpoint));
+    }
+
+    fn remember(&self, address: &str, endpoint: &Endpoint) {
+        self.given.rcu(|given| {
+            let mut given = Vec::clone(given);
+            match given.iter_mut().find(|(known, _)| known == address) {
+                Some((_, known)) => known.clone_from(endpoint),
+                None => given.push((address.to_owned(), endpoint.clone())),
+            }
+            given
+        });
+    }
+
+    /// Connects to a new server, and returns its address. If its URL has credentials or TLS files, they are kept.
+    pub(super) fn introduce(&self, endpoint: Endpoint) -> Result<(String, Arc<ServerInfo>), ConnectionError> {
+        let address = endpoint.to_string();
+        let is_bare = address.parse().is_ok_and(|bare: Endpoint| bare == endpoint);
+        let endpoint = match self.given.load().first() {
+            _ if is_bare => self.endpoint(&address).map(|(endpoint, _)| endpoint),
+            Some((_, first)) if !endpoint.has_login() => Some(endpoint.with_login_of(first)),
+            _ => Some(endpoint),
+        };
+        let endpoint = endpoint.filter(|endpoint| !self.only_local || endpoint.is_local());
+        let endpoint = endpoint.ok_or_else(|| ConnectionError::Down(NOT_LOCAL.into()))?;
+        let settings = Settings { accepts: Accepts::Standalone, is_quiet: true, ..self.settings.clone() };
+        let info = Server::new(endpoint.clone(), settings).connect(Instant::now() + self.settings.connect_timeout)?;
+        let address = endpoint.to_string();
+        self.remember(&address, &endpoint);
+        Ok((address, info))
+    }
+
+    pub(super) fn listener(&self, address: &str, on_push: OnPush) -> Option<Server> {
+        let name = format!("{}-near", self.settings.name);
+        let settings =
+            Settings { name, scripts: Vec::new(), on_push: Some(on_push), is_quiet: true, ..self.settings.clone() };
+        Some(Server::new(self.endpoint(address)?.0, settings))
+    }
+
+    /// The address of a node that `from` has named. A node without a host is on the same host as `from`.
+    pub(super) fn address_of(&self, host: &str, port: u16, from: &Endpoint) -> Arc<str> {
+        let host = if matches!(host, "" | "?") { from.host().unwrap_or_default() } else { host };
+        self.deployment.as_ref().map_or(from, |discovery| &discovery.template).at(host, port).to_string().into()
+    }
+
+    fn peer(&self, endpoint: Endpoint, is_sentinel: bool) -> Peer {
+        let settings = match is_sentinel {
+            true => Settings { accepts: Accepts::Sentinel, scripts: Vec::new(), ..self.settings.clone() },
+            false => self.settings.clone(),
+        };
+        // The main connection logs what happens to the server.
+        let write_settings = self.deployment.is_some().then(|| Settings { is_quiet: true, ..settings.clone() });
+        Peer {
+            main: Arc::new(Server::new(endpoint, settings)),
+            is_sentinel,
+            write_settings,
+            writes: ArcSwapOption::empty(),
+        }
+    }
+
+    /// How to reach an address, and whether it is a Sentinel.
+    fn endpoint(&self, address: &str) -> Option<(Endpoint, bool)> {
+        let given = self.given.load();
+        if let Some((_, endpoint)) = given.iter().find(|(known, _)| known == address) {
+            return Some((endpoint.clone(), false));
+        }
+        let mut sentinels = self.deployment.iter().flat_map(|discovery| &discovery.sentinels);
+        if let Some(sentinel) = sentinels.find(|sentinel| sentinel.to_string() == address) {
+            return Some((sentinel.clone(), true));
+        }
+        let named: Endpoint = address.parse().ok()?;
+        let endpoint = match &self.deployment {
+            Some(discovery) => discovery.template.at(named.host()?, named.port()?),
+            None => named.let_in_as(&given.first()?.1),
+        };
+        if self.only_local && !endpoint.is_local() {
+            warn_once(&format!("{endpoint}: {NOT_LOCAL}"));
+            return None;
+        }
+        Some((endpoint, false))
+    }
+}
