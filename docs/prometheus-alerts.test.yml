@@ -1,4 +1,4 @@
-# What promtool checks of prometheus-alerts.yml: each alert rings for what it is about, and not before.
+# promtool tests for prometheus-alerts.yml: each alert fires for its condition, and not earlier.
 rule_files: [prometheus-alerts.yml]
 evaluation_interval: 1m
 tests:
@@ -21,7 +21,7 @@ tests:
           - exp_labels: { severity: warning, instance: a, job: c, node: "1" }
             exp_annotations:
               summary: "Node 1 of the cache at a is down"
-              description: "Others have its copies. A node comes back with recover_node or leaves with remove_node; a server is started, or leaves with remove_server."
+              description: "Other replicas serve its keys. For a node, call recover_node or remove_node. For a server, restart it or call remove_server."
       - { eval_time: 35m, alertname: CacheNodeDown }
       - { eval_time: 15m, alertname: CacheHasNoLiveNode }
       # With one live node there cannot be two copies; with two there should be.
@@ -33,8 +33,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, job: c }
             exp_annotations:
-              summary: "A write to the cache at a has not reached every owner for 1m 40s"
-              description: "Gossip is off, or nodes are cut from each other."
+              summary: "A write to the cache at a has not reached every replica for 1m 40s"
+              description: "Gossip is off, or the network is partitioned."
   - interval: 1m
     input_series:
       - { series: 'dcc_live_nodes{instance="a", job="c"}', values: "3x60" }
@@ -80,12 +80,12 @@ tests:
           - exp_labels: { severity: warning, instance: a, job: c, node: "valkey://b", state: behind }
             exp_annotations:
               summary: "Server valkey://b of the cache at a is behind"
-              description: "It lost its memory, or missed writes, and is not brought them: another server is down, or full."
+              description: "It lost its data or missed writes, and repair is blocked because a server is down or full."
       - { eval_time: 30m, alertname: CacheServerIsNotWhole }
       - eval_time: 20m
         alertname: CacheServerNeedsSetup
         exp_alerts:
           - exp_labels: { severity: info, instance: a, job: c, node: "valkey://b" }
             exp_annotations:
-              summary: "Something is wrong with how server valkey://b of the cache at a is set up"
+              summary: "Server valkey://b of the cache at a is misconfigured"
               description: "Cache.servers() and the dashboard say what to do."

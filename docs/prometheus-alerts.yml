@@ -9,7 +9,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.node }} of the cache at {{ $labels.instance }} is down"
-          description: "Others have its copies. A node comes back with recover_node or leaves with remove_node; a server is started, or leaves with remove_server."
+          description: "Other replicas serve its keys. For a node, call recover_node or remove_node. For a server, restart it or call remove_server."
 
       - alert: CacheHasNoLiveNode
         expr: dcc_live_nodes == 0
@@ -23,7 +23,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Calls to the cache at {{ $labels.instance }} find too few owners"
+          summary: "Calls to the cache at {{ $labels.instance }} reach too few replicas"
           description: "{{ $value | humanize }} calls a second raise QuorumError or NoLiveNodeError."
 
       - alert: CacheLacksCopies
@@ -31,16 +31,16 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Entries of the cache at {{ $labels.instance }} have fewer copies than asked for"
-          description: "Nodes are too small for so many copies, or repair does not keep up: see dcc_evictions_total and dcc_repairs_total."
+          summary: "Entries of the cache at {{ $labels.instance }} have fewer replicas than configured"
+          description: "Nodes are too small for the number of replicas, or repair does not keep up: see dcc_evictions_total and dcc_repairs_total."
 
       - alert: CacheDoesNotConverge
         expr: dcc_oldest_unseen_write_age_seconds > 60
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A write to the cache at {{ $labels.instance }} has not reached every owner for {{ $value | humanizeDuration }}"
-          description: "Gossip is off, or nodes are cut from each other."
+          summary: "A write to the cache at {{ $labels.instance }} has not reached every replica for {{ $value | humanizeDuration }}"
+          description: "Gossip is off, or the network is partitioned."
 
       - alert: CacheNodeDoesNotSync
         expr: dcc_unsynced_partitions > 0
@@ -48,7 +48,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.node }} of the cache at {{ $labels.instance }} has yet to pull {{ $value }} partitions"
-          description: "It cannot reach those that hold what it missed. Its answers are checked with other owners meanwhile."
+          description: "It cannot reach the nodes that hold the writes it missed. Meanwhile reads also ask other replicas."
 
       - alert: CacheServerIsNotWhole
         expr: dcc_server_state{state=~"cold|behind"} == 1
@@ -56,14 +56,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Server {{ $labels.node }} of the cache at {{ $labels.instance }} is {{ $labels.state }}"
-          description: "It lost its memory, or missed writes, and is not brought them: another server is down, or full."
+          description: "It lost its data or missed writes, and repair is blocked because a server is down or full."
 
       - alert: CacheServerNeedsSetup
         expr: dcc_server_advice > 0
         for: 10m
         labels: { severity: info }
         annotations:
-          summary: "Something is wrong with how server {{ $labels.node }} of the cache at {{ $labels.instance }} is set up"
+          summary: "Server {{ $labels.node }} of the cache at {{ $labels.instance }} is misconfigured"
           description: "Cache.servers() and the dashboard say what to do."
 
       - alert: CacheIsTooSmall
