@@ -4,13 +4,16 @@
 """
 
 import atexit
+import contextlib
 import functools
 import os
+import random
 import signal
 import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -23,6 +26,28 @@ def program() -> str | None:
     if named := os.environ.get("DCC_SERVERS"):
         return named.split(os.pathsep)[0]
     return _local.program()
+
+
+def free_port() -> int:
+    """A loopback port that stays free until the caller's server has bound it.
+
+    It is below the ephemeral range, so no other socket gets it from the system, and each pytest-xdist worker has ports
+    of its own.
+    """
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    for port in _ports(worker, workers):
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise OSError("no port from 20000 to 32000 is free")
+
+
+@functools.cache
+def _ports(worker: int, workers: int) -> Iterator[int]:
+    """Each port of a worker once. The order is random, because another test run may share the machine."""
+    ports = range(20_000 + worker, 32_000, workers)
+    return iter(random.SystemRandom().sample(ports, len(ports)))
 
 
 class Server:
@@ -66,13 +91,12 @@ class Server:
 
     def ask(self, *command: str | bytes | int, seconds: float = 10.0) -> Any:
         """What it answers to a command: bytes, a number, a list or None. An error is raised."""
-        words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
         with socket.socket(socket.AF_UNIX) as line:
             line.settimeout(seconds)
             line.connect(self.socket)
-            line.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
+            line.sendall(encode(command))
             with line.makefile("rb") as answer:
-                return _read(answer)
+                return read_reply(answer)
 
     def stop(self) -> None:
         """Stops it in the middle of what it does, until `go_on`."""
@@ -83,7 +107,14 @@ class Server:
         self.process.send_signal(signal.SIGCONT)
 
 
-def _read(answer: BinaryIO) -> Any:
+def encode(command: tuple[str | bytes | int, ...]) -> bytes:
+    """A command in RESP."""
+    words = [word if isinstance(word, bytes) else str(word).encode() for word in command]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
+
+
+def read_reply(answer: BinaryIO) -> Any:
+    """The next RESP2 reply. An error reply is raised."""
     line = answer.readline()
     if not line.endswith(b"\r\n"):
         raise ConnectionError("the server hung up")
@@ -98,7 +129,7 @@ def _read(answer: BinaryIO) -> Any:
         case b"$":
             return answer.read(int(text) + 2)[:-2] if int(text) >= 0 else None
         case _:
-            return [_read(answer) for _ in range(int(text))]
+            return [read_reply(answer) for _ in range(int(text))]
 
 
 @functools.cache

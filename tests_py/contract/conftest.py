@@ -5,14 +5,14 @@
     reopen(cache, decode=..)     the entries of a cache, read by one with other arguments
     state(cache)                 all that can be seen of a cache: it says that nothing was done
 
-Each test runs on each engine of `ENGINES`. Another one is another subclass of `Engine`, and changes no test.
+Each test runs on each engine of `ENGINES`, and most also on `DEPLOYMENTS`. A new engine is a subclass of `Engine`.
 """
 
 import itertools
 import os
 import tempfile
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, ClassVar, TypeAlias
 
@@ -21,6 +21,7 @@ import pytest
 import helpers
 import outside
 import servers
+import topologies
 from aio.awaited import Awaited, Loops
 from distributed_consistent_cache import Cache
 
@@ -77,34 +78,90 @@ class Embedded(Engine):
         return helpers.state(cache)
 
 
-class Fleet(Engine):
-    """Three Valkey or Redis servers, which all tests share: each cache has a prefix of its own."""
+class Remote(Engine):
+    """Valkey or Redis servers, which all tests share: each cache has a prefix of its own."""
 
-    name = "fleet"
     numbers = itertools.count()
 
     def __init__(self) -> None:
         super().__init__()
         self.prefixes: dict[int, str] = {}
 
-    def _connect(self, prefix: str, **arguments: Any) -> Cache[Any]:
-        urls = [server.url for server in servers.three()]
-        own: dict[str, Any] = {"replicas": 2, "timeout": 20}
-        cache: Cache[Any] = Cache.connect(urls, prefix=prefix, **own | arguments)
+    @abstractmethod
+    def connect(self, **arguments: Any) -> Cache[Any]:
+        """A client of the servers."""
+
+    @abstractmethod
+    def primaries(self) -> Iterable[servers.Server]:
+        """The servers that accept writes."""
+
+    def _open(self, prefix: str, **arguments: Any) -> Cache[Any]:
+        cache = self.connect(prefix=prefix, **{"timeout": 20} | arguments)
         self.prefixes[id(cache)] = prefix
         return cache
 
     def clean_up(self) -> None:
         super().clean_up()
-        # Whoever looks at all keys looks at those of other tests as well.
-        for server in servers.three():
+        # A scan would also have to pass the keys of earlier tests.
+        for server in self.primaries():
             server.ask("FLUSHALL")
 
     def make(self, **arguments: Any) -> Cache[Any]:
-        return self._connect(f"test-{os.getpid()}-{next(self.numbers)}:", **arguments)
+        return self._open(f"test-{os.getpid()}-{next(self.numbers)}:", **arguments)
 
     def reopen(self, cache: Cache[Any], **arguments: Any) -> Cache[Any]:
-        return self._connect(self.prefixes[id(cache)], **arguments)
+        return self._open(self.prefixes[id(cache)], **arguments)
+
+
+class Fleet(Remote):
+    """Three independent servers."""
+
+    name = "fleet"
+
+    def connect(self, **arguments: Any) -> Cache[Any]:
+        return Cache.connect([server.url for server in self.primaries()], **{"replicas": 2} | arguments)
+
+    def primaries(self) -> Iterable[servers.Server]:
+        return servers.three()
+
+
+class Deployment(Remote):
+    """Servers that replicate by themselves. The client writes one replica, so a test's `replicas` is left out."""
+
+    @abstractmethod
+    def url(self) -> str:
+        """The one URL that a user would have."""
+
+    def connect(self, **arguments: Any) -> Cache[Any]:
+        arguments.pop("replicas", None)
+        return Cache.connect(self.url(), **arguments)
+
+
+class Database(Deployment):
+    """Database 3 of a single server."""
+
+    name = "database"
+
+    def url(self) -> str:
+        return f"{servers.three()[0].url}?db=3"
+
+    def primaries(self) -> Iterable[servers.Server]:
+        return servers.three()[:1]
+
+
+class Cluster(Deployment):
+    """A Cluster of three shards."""
+
+    name = "cluster"
+
+    def url(self) -> str:
+        return topologies.shared_cluster().url
+
+    def connect(self, **arguments: Any) -> Cache[Any]:
+        return super().connect(**{"unsigned": True} | arguments)
+
+    def primaries(self) -> Iterable[servers.Server]:
+        return topologies.shared_cluster().primaries
 
 
 class Awaiting(Engine):
@@ -139,16 +196,41 @@ class AwaitingFleet(Awaiting):
     name, of = "fleet-awaited", Fleet
 
 
-ENGINES: list[Any] = [Embedded, pytest.param(Fleet, marks=outside.needs("server"))]
+class AwaitingDatabase(Awaiting):
+    name, of = "database-awaited", Database
+
+
+class AwaitingCluster(Awaiting):
+    name, of = "cluster-awaited", Cluster
+
+
+def on_servers(*engines: type[Engine]) -> list[Any]:
+    return [pytest.param(engine, marks=outside.needs("server")) for engine in engines]
+
+
+ENGINES: list[Any] = [Embedded, *on_servers(Fleet)]
 
 # The tests of what verbs do, and not of what else a `Cache` is to Python, or of what becomes of its values.
-AWAITED: list[Any] = [AwaitingEmbedded, pytest.param(AwaitingFleet, marks=outside.needs("server"))]
+AWAITED: list[Any] = [AwaitingEmbedded, *on_servers(AwaitingFleet)]
 OF_VERBS = {
     *("test_bulk", "test_expiry", "test_newest_wins", "test_quorums", "test_serialization_errors", "test_timestamps"),
     *("test_where_bulk_calls_stop", "test_changes_of_what_is_there", "test_get_or_compute"),
 }
 # An event loop keeps errors in circles, until they are collected.
 NOT_AWAITED = {"test_errors_leave_no_reference_to_the_value"}
+
+DEPLOYMENTS = on_servers(Database, Cluster)
+AWAITED_DEPLOYMENTS = on_servers(AwaitingDatabase, AwaitingCluster)
+# These modules and tests are about converting arguments and values, which a fleet and a deployment share.
+OF_CONVERSION = {
+    *("test_arguments", "test_numbers_of_any_kind", "test_plain_data_only", "test_plain_decoder", "test_serializers"),
+    *("test_typed_values", "test_values", "test_values_that_change", "test_compression", "test_serialization_errors"),
+    *("test_errors_that_are_not_ours", "test_where_bulk_calls_stop", "test_items_come_in_any_shape"),
+    "test_a_bad_item_stops_the_call_and_those_before_it_are_written",
+    "test_keys_are_the_same_in_every_process_and_can_be_read",
+}
+# Quorums count the replicas that the client writes itself. On a deployment that is always one.
+OF_CLIENT_REPLICAS = {"test_quorums"}
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -157,6 +239,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         module = metafunc.module.__name__.rpartition(".")[2]
         is_awaited = module in OF_VERBS and metafunc.function.__name__ not in NOT_AWAITED
         engines = ENGINES + (AWAITED if is_awaited else [])
+        if not {module, metafunc.function.__name__} & (OF_CONVERSION | OF_CLIENT_REPLICAS):
+            engines += DEPLOYMENTS + (AWAITED_DEPLOYMENTS if is_awaited else [])
         metafunc.parametrize("engine", engines, ids=lambda engine: engine.name, indirect=True)
 
 

@@ -31,7 +31,7 @@ def do(cache: Cache, write: Write, key: str = "key") -> bool:
 def held(cache: Cache, key: str = "key") -> tuple[Any, int]:
     """What the cache says of the key; every way to ask must say the same."""
     answer = cache.get(key)
-    for quorum in range(1, COPIES + 1):
+    for quorum in range(1, cache.replicas + 1):
         assert cache.get(key, read_quorum=quorum) == answer, f"of {quorum}"
     assert cache.get_many([key]) == ({key: answer} if answer[1] >= 0 else {})
     assert (key in cache) == (answer[1] >= 0) == (key in list(cache))
