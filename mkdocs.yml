@@ -44,6 +44,7 @@ nav:
       - nodes.md
       - local.md
       - servers.md
+      - topologies.md
       - fleet.md
       - near-cache.md
       - memory.md

@@ -3,6 +3,7 @@ skipped, by a reason that begins with `LEFT_OUT`, and the run says so at its end
 
 import functools
 import importlib.util
+import os
 import platform
 import shutil
 import subprocess
@@ -17,6 +18,9 @@ LEFT_OUT = "left out:"
 
 # As Debian installs it.
 CHROMIUM = "/usr/bin/chromium"
+
+# The oldest supported server. `.ci/run` installs it.
+REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 
 PACKAGES = ("gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "diskcache", "django_redis", "flask_caching")
 
@@ -53,6 +57,8 @@ def _missing() -> dict[str, str]:
             missing[program] = f"{program} is not installed (apt-get install prometheus)"
     if not _works(servers.program()):
         missing["server"] = "there is no Valkey or Redis server (apt-get install redis-server)"
+    if not _works(REDIS_6_2):
+        missing["redis 6.2"] = "DCC_REDIS_6_2 does not name a Redis 6.2 server (conda-forge: redis-server=6.2)"
     return missing
 
 

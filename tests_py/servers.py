@@ -53,11 +53,12 @@ def _ports(worker: int, workers: int) -> Iterator[int]:
 class Server:
     """One that runs until `kill`, or until this process ends."""
 
-    def __init__(self, *options: str) -> None:
+    def __init__(self, *options: str, executable: str | None = None) -> None:
         """With these options, or as `docs/servers.md` advises."""
         self.folder = tempfile.TemporaryDirectory(prefix="dcc-", ignore_cleanup_errors=True)
         self.socket = f"{self.folder.name}/socket"
         self.options = options
+        self.executable = executable or program() or ""
         atexit.register(self.kill)
         self.start()
 
@@ -73,7 +74,7 @@ class Server:
             Path(self.folder.name, "dump.rdb").unlink(missing_ok=True)
         own = ("--port", "0", "--unixsocket", self.socket, "--dir", self.folder.name, "--save", "", "--daemonize", "no")
         advised = ("--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru")
-        self.process = subprocess.Popen([program() or "", *own, *advised, *self.options], stdout=subprocess.DEVNULL)
+        self.process = subprocess.Popen([self.executable, *own, *advised, *self.options], stdout=subprocess.DEVNULL)
         began = time.monotonic()
         while not self._listens():
             assert self.process.poll() is None, "the server ends at once"

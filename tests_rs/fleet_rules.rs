@@ -230,3 +230,18 @@ fn what_is_near_is_an_answer_for_half_as_long_while_a_server_is_behind() {
     while_down(&servers, 0, || put(&client, "key", "value", 1)).expect("one is up");
     assert!(!is_trusted_for_three_seconds());
 }
+
+#[test]
+fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
+    let (servers, writer) = pair();
+    let (near, topology) = (Some(near::Settings::default()), (*writer.backend.view().topology).clone());
+    let reader = client_of(servers.another(), Settings { near, ..Settings::default() }, topology);
+    reader.backend.trust_near(|_| Some(servers.now_us()));
+    let cached = || reader.read_near(key("key"), true, true, &mut |_, _| {});
+    assert!(get(&reader, "key").is_err());
+    // Its invalidation has not reached the reader yet.
+    put(&writer, "key", "value", 1).expect("both are up");
+    assert!(matches!(cached(), near::Here::Nothing(_)));
+    assert_eq!(block_on(reader.lease_fill(key("key"), 7, 1000)), Ok((true, Some(None))));
+    assert_eq!(cached(), near::Here::Unknown);
+}

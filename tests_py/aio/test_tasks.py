@@ -18,6 +18,7 @@ import servers
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import AsyncCache, Cache
 from fleet.line import Line
+from helpers import wait_until
 
 pytestmark = outside.needs("server")
 
@@ -59,7 +60,7 @@ def wait_for_connections(server: servers.Server, count: int) -> None:
         time.sleep(0.01)
 
 
-def test_ten_thousand_tasks_share_one_connection(run: Any, server: servers.Server) -> None:
+def test_ten_thousand_tasks_share_two_connections(run: Any, server: servers.Server) -> None:
     async def main() -> None:
         async with await connect(server.url, timeout=20) as cache:
 
@@ -67,9 +68,10 @@ def test_ten_thousand_tasks_share_one_connection(run: Any, server: servers.Serve
                 assert await cache.put(f"key {number}", number, timestamp=1)
                 assert await cache.get(f"key {number}") == (number, 1)
 
-            before = connections_of(server)
+            # The process has one for reads and one for writes, and so has the loop.
+            wait_until(lambda: connections_of(server) == 2)
             await asyncio.gather(*map(task, range(10_000)))
-            assert connections_of(server) == before + 1
+            assert connections_of(server) == 2 + 2
 
     run(main())
 

@@ -41,8 +41,8 @@ def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], addr
         {"unsigned": True},
     ]
     for number, reason in enumerate(enough):
-        with Cache.connect(urls, replicas=1, prefix=f"{number}:", timeout=20, **reason) as cache:
-            assert cache.servers()[0].address == f"valkey://{address}"
+        with Cache.connect(urls, replicas=1, prefix=f"{len(urls)}-{number}:", timeout=20, **reason) as cache:
+            assert f"valkey://{address}" in [server.address for server in cache.servers()]
 
 
 @pytest.mark.parametrize(
@@ -146,11 +146,11 @@ def test_a_wrong_argument_is_named_before_anything_is_connected(
 
 
 def test_a_remove_is_remembered_for_as_long_as_the_first_who_connects_says() -> None:
-    server = servers.Server()
+    urls = [server.url for server in servers.three()]
     with (
-        Cache.connect(server.url, prefix="short:", timeout=20, remember_removes=1.0),
-        Cache.connect(server.url, prefix="short:", timeout=20, remember_removes=3600) as short,
-        Cache.connect(server.url, prefix="long:", timeout=20) as long,
+        Cache.connect(urls, prefix="short:", timeout=20, remember_removes=1.0),
+        Cache.connect(urls, prefix="short:", timeout=20, remember_removes=3600) as short,
+        Cache.connect(urls, prefix="long:", timeout=20) as long,
     ):
         began = time.monotonic()
         for cache in (short, long):
@@ -159,6 +159,14 @@ def test_a_remove_is_remembered_for_as_long_as_the_first_who_connects_says() -> 
         wait_until(lambda: short.put("key", "late", 2))
         assert time.monotonic() - began > 0.9
         assert not long.put("key", "late", 2)
+
+
+def test_on_a_single_server_each_client_sets_the_ttl_of_its_tombstones() -> None:
+    server = servers.Server()
+    for seconds in (3600, 60):
+        with Cache.connect(server.url, timeout=20, remember_removes=seconds) as cache:
+            cache.remove(f"key {seconds}", 3)
+        assert seconds - 30 < server.ask("TTL", f"dcc:key {seconds}") <= seconds
     server.kill()
 
 
@@ -166,7 +174,7 @@ def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address:
     server, tcp = servers.Server("--requirepass", "sesame"), f"valkey://{address}"
     named = server.url.replace("unix://", "unix://:sesame@")
     with Cache.connect(named, timeout=20) as local, Cache.connect(named, timeout=20, unsigned=True) as trusting:
-        with pytest.raises(CacheError, match="reads pickles that nobody signed: give signing_key="):
+        with pytest.raises(CacheError, match="reads unsigned pickles: give signing_key="):
             local.add_server(tcp)
         trusting.add_server(tcp)
         # Another process may add one: this one hears of it, and does not ask it.
@@ -192,6 +200,8 @@ def test_one_server_with_two_names_is_told_of() -> None:
 def test_how_far_a_call_came_is_not_said_where_nobody_knows() -> None:
     server = servers.Server()
     with Cache.connect(server.url, timeout=0.2, near=None) as cache:
+        # Opens the connection for writes. Without one, it is known that nothing was sent.
+        cache.put("a", 0)
         server.stop()
         with pytest.raises(CacheError, match="0 items are written before it, those after it may be"):
             cache.put_many({"a": 1, "b": 2, "c": 3})

@@ -57,11 +57,12 @@ def test_processes_that_come_and_go_leave_no_connection_behind() -> None:
     nobody = connected()
     ends = {"cache.close()": 0, "pass": 0, "os._exit(0)": 0, "os.kill(os.getpid(), signal.SIGKILL)": -signal.SIGKILL}
     with Cache.connect(server.url, timeout=20):
-        wait_until(lambda: connected() == nobody + 2)
+        # One connection each for reads, writes and invalidations.
+        wait_until(lambda: connected() == nobody + 3)
         for _ in range(3):
             started = [subprocess.Popen([sys.executable, "-c", SHORT, server.url, end]) for end in ends]
             assert [process.wait(60) for process in started] == list(ends.values())
-        wait_until(lambda: connected() == nobody + 2)
+        wait_until(lambda: connected() == nobody + 3)
     wait_until(lambda: connected() == nobody)
     server.kill()
 

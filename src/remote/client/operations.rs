@@ -151,7 +151,13 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
         let (is_granted, held) = self.backend.lease(key, holder, ms).await;
         let now_ms = self.backend.now_ms();
-        Ok((is_granted, held.filter(|held| !held.is_over(now_ms)).map(|held| held.version.lifetime.left(now_ms))))
+        let held = held.filter(|held| !held.is_over(now_ms));
+        if ms > 0 && held.is_some() {
+            // The previous holder has stored a value, and its invalidation may still be on the way. The caller reads again
+            // now, and must not get a cached miss.
+            self.invalidate(key);
+        }
+        Ok((is_granted, held.map(|held| held.version.lifetime.left(now_ms))))
     }
 
     /// Calls `each` with pages of the keys that have a value. A key written or removed meanwhile may or may not appear.

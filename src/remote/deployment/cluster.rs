@@ -12,7 +12,6 @@ use crate::remote::backend::Backend;
 use crate::remote::protocol::request::{MetadataKey, Request};
 use crate::remote::protocol::slot::slot_of;
 use crate::remote::protocol::transport::{ServerBatch, Transport};
-use crate::system::warn_once::warn_once;
 
 /// How many metadata key names are tried to find one in each primary's slots. Enough for a primary with 1 % of the slots.
 const METADATA_KEYS: MetadataKey = 1024;
@@ -43,9 +42,6 @@ impl<T: Transport> Deployment<T> {
         let now_us = self.now_us();
         layout.retain(|primary| merged.owners().any(|of| *of == primary.address) || now_us < primary.wanted_until_us);
         let by_number = merged.convert(|address| layout.add(address));
-        if by_number.owners().count() < merged.owners().count() {
-            warn_once(&format!("the cluster has more than {NODES_MAX} primaries: keys on the others are not cached"));
-        }
         // A new primary may have got the number of a removed one.
         layout.slots_version += u64::from(merged != current);
         layout.slots = Arc::new(by_number);

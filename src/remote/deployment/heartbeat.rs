@@ -10,11 +10,12 @@ use std::sync::atomic::Ordering;
 use super::layout::{Layout, Primary};
 use super::{Deployment, Seeds};
 use crate::model::hash::point;
-use crate::model::ids::NodeId;
+use crate::model::ids::{NODES_MAX, NodeId};
 use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Problem};
 use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::request::{ClearState, Hello, Memory, Request, Response, SlotReport};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::system::warn_once::warn_once;
 
 /// Heartbeat rounds that may follow each other at once: a seed reveals a cluster, its map reveals the primaries, and they are
 /// asked in turn.
@@ -117,6 +118,11 @@ impl<T: Transport> Deployment<T> {
             has_new_link
         });
         self.shared.clock.set(self.layout.load().clock_offset_us());
+        if self.layout.load().primaries.len() == usize::from(NODES_MAX) {
+            warn_once(&format!(
+                "a client uses at most {NODES_MAX} primaries of a cluster: keys on any others are not cached"
+            ));
+        }
         if has_new_link {
             // Another server may be behind the same address, with older data.
             self.shared.flush_near();

@@ -6,6 +6,7 @@ use std::str::{FromStr, from_utf8};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::peers::NOT_LOCAL;
 use super::{RespTransport, run_of};
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::{MemberId, Rank};
@@ -51,6 +52,10 @@ impl Decoder<'_> {
                 }
             }
             (Request::Heartbeat(_), _) if self.info.run_id.is_none() => return Err(no_run()),
+            // A cluster names its nodes by their network addresses, even when it is asked over a Unix socket.
+            (Request::Slots, _) if self.transport.peers.only_local => {
+                return Err(ServerError::of(format!("ERR {NOT_LOCAL}").as_bytes()));
+            }
             _ => responses[carried[0]] = Some(self.response(request, reply).ok_or_else(unexpected)?),
         }
         Ok(())
@@ -65,6 +70,7 @@ impl Decoder<'_> {
         let (error, is_deployment) = (ServerError::of(text), self.transport.peers.deployment.is_some());
         let mut words = error.said.split(' ');
         let is_denied = error.kind == ServerErrorKind::NoPermission;
+        let is_about_entries = request.is_write() || matches!(request, Request::Read(_) | Request::Head(_));
         match (words.next(), words.next(), words.next()) {
             (Some(kind @ ("MOVED" | "ASK")), Some(slot), Some(address)) if is_deployment => {
                 let slot = slot.parse().ok().filter(|&slot| slot < SLOTS).ok_or_else(unexpected)?;
@@ -73,7 +79,7 @@ impl Decoder<'_> {
                 Ok(if kind == "MOVED" { Response::Moved(slot, address) } else { Response::Ask(address) })
             }
             (Some("TRYAGAIN" | "CLUSTERDOWN" | "LOADING"), ..) if is_deployment => Ok(Response::Retry(Arc::new(error))),
-            _ if error.kind.trouble() == Trouble::Writes || is_denied && is_deployment && request.is_write() => {
+            _ if error.kind.trouble() == Trouble::Writes || is_denied && is_deployment && is_about_entries => {
                 let error = Arc::new(error);
                 // Keeps it for the server's advice.
                 self.from.refuse(Arc::clone(&error));

@@ -15,7 +15,7 @@ use crate::system::warn_once::warn_once;
 use crate::wire::{Accepts, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
 
 /// Why a server on a network is refused while pickles are unsigned.
-const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: give signing_key=, \
+pub(super) const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: give signing_key=, \
                          decode=\"plain\" or a serializer=, or say unsigned=True";
 
 /// How a deployment reaches the servers that it discovers.

@@ -1,0 +1,1 @@
+"""One standalone server: idle cost, restricted and compatible servers, limits, and restored backups."""

@@ -1,0 +1,77 @@
+"""What a client does to a single server besides its calls."""
+
+import re
+import time
+
+import pytest
+
+import outside
+from distributed_consistent_cache import Cache
+from helpers import wait_until
+
+pytestmark = outside.needs("server")
+
+
+def calls(server):
+    """How often the server has run each command."""
+    found = re.findall(r"cmdstat_(\S+):calls=(\d+)", server.ask("INFO", "commandstats").decode())
+    return {name: int(count) for name, count in found}
+
+
+def test_connecting_scans_nothing_and_stores_nothing(start):
+    server = start()
+    server.ask("SET", "other", 1)
+    with Cache.connect(server.url, timeout=20) as cache:
+        assert cache.servers()[0].state == "live"
+        assert cache.sync().converged
+    assert "scan" not in calls(server)
+    assert server.ask("KEYS", "*") == [b"other"]
+
+
+@pytest.mark.slow
+def test_idle_client_sends_at_most_eight_commands_a_second(start):
+    server = start()
+    with Cache.connect(server.url, timeout=20) as cache:
+        cache.put_many({f"key {number}": number for number in range(2000)})
+        wait_until(lambda: cache.stats().near.hears_all)
+        began = time.monotonic()
+        server.ask("CONFIG", "RESETSTAT")
+        time.sleep(8)
+        commands = calls(server)
+        # A slow machine only makes the client send less.
+        assert sum(commands.values()) - 1 <= 8 * (time.monotonic() - began), commands
+
+
+def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start):
+    server = start()
+    server.ask("SET", "other", 1)
+    with Cache.connect(server.url, timeout=20) as cache:
+        cache.put_many({f"key {number}": number for number in range(3000)})
+        cache.clear()
+        assert cache.put("after", 1)
+    # Another client finishes what the first one left.
+    with Cache.connect(server.url, timeout=20):
+        wait_until(lambda: (server.ask("HGET", "dcc:~ledger", "sweep") or b"").endswith(b" 0"))
+        assert set(server.ask("KEYS", "*")) - {b"dcc:~repairs"} == {b"other", b"dcc:after", b"dcc:~ledger"}
+        before = calls(server)
+        wait_until(lambda: calls(server)["hello"] >= before["hello"] + 2)
+        assert calls(server)["scan"] == before["scan"]
+
+
+def test_clear_marker_is_stored_again_when_the_server_has_lost_it(start):
+    server = start()
+    with Cache.connect(server.url, timeout=20) as cache:
+        cache.clear()
+        marker = server.ask("HGET", "dcc:~ledger", "cleared")
+        server.ask("FLUSHALL")
+        wait_until(lambda: server.ask("HGET", "dcc:~ledger", "cleared") == marker)
+
+
+def test_clear_and_flush_of_another_database_leave_this_one_alone(start):
+    server = start()
+    with Cache.connect(server.url, timeout=20) as zero, Cache.connect(f"{server.url}?db=1", timeout=20) as one:
+        assert (zero.put("key", 0), one.put("key", 1)) == (True, True)
+        zero.clear()
+        server.ask("FLUSHDB")
+        one.sync()
+        assert (zero.get("key")[0], one.get("key")[0]) == (None, 1)

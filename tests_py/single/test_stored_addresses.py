@@ -1,0 +1,130 @@
+"""An address that is stored on a server never replaces the URL that the user gave."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+import outside
+from distributed_consistent_cache import Cache, NoLiveNodeError
+from helpers import wait_until
+
+pytestmark = outside.needs("server")
+
+
+def restore(source, target):
+    """Restart `target` from a backup of `source`."""
+    source.ask("SAVE")
+    target.kill()
+    shutil.copy(Path(source.folder.name, "dump.rdb"), target.folder.name)
+    target.start(saved=True)
+
+
+def connections_ever(server):
+    """Counts the connection that asks, too."""
+    return int(server.ask("INFO", "stats").partition(b"total_connections_received:")[2].split()[0])
+
+
+def fleet_of_one(server, spare):
+    """Leave a membership record with only `server` on it, as earlier releases did on every single server."""
+    with Cache.connect(server.url, timeout=20) as cache:
+        cache.remove_server(cache.add_server(spare.url))
+        assert cache.sync().converged
+        assert [status.address for status in cache.servers()] == [server.url]
+
+
+def test_client_of_a_restored_single_server_stays_on_it(start):
+    production, staging, added = start(), start(), start()
+    fleet_of_one(production, start())
+    with Cache.connect(production.url, timeout=20) as live:
+        live.put("price", 100)
+    restore(production, staging)
+    before = connections_ever(production)
+    with Cache.connect(staging.url, timeout=20) as trial:
+        assert trial.get("price")[0] == 100
+        trial.clear()
+        trial.add_server(added.url)
+        assert trial.put("price", 1)
+        assert {status.address for status in trial.servers()} == {staging.url, added.url}
+    assert connections_ever(production) == before + 1
+    with Cache.connect(production.url, timeout=20) as live:
+        assert live.get("price")[0] == 100
+
+
+@pytest.mark.parametrize("restored", [1, 2])
+def test_restored_members_of_a_fleet_are_refused_until_the_record_is_deleted(start, restored):
+    production, staging = [start(), start()], [start() for _ in range(restored)]
+    with Cache.connect([server.url for server in production], timeout=20) as live:
+        live.put("price", 100)
+    for source, target in zip(production, staging, strict=False):
+        restore(source, target)
+    before = [connections_ever(server) for server in production]
+    urls = [server.url for server in staging]
+    with pytest.raises(NoLiveNodeError, match=r"fleet that it does not belong to .* delete the key PREFIX~ring"):
+        Cache.connect(urls, timeout=20)
+    with Cache.connect(urls, timeout=20, connect_timeout=None) as trial:
+        with pytest.raises(NoLiveNodeError):
+            trial.clear()
+        for server in staging:
+            server.ask("DEL", "dcc:~ring")
+        wait_until(lambda: {status.state for status in trial.servers()} == {"live"})
+        assert trial.put("price", 1)
+    assert [connections_ever(server) for server in production] == [count + 1 for count in before]
+
+
+def test_running_client_does_not_follow_a_backup_that_is_restored_under_it(start):
+    production, staging = [start(), start()], [start(), start()]
+    with Cache.connect(production[0].url, timeout=20) as live:
+        live.add_server(production[1].url)
+        assert live.sync().converged
+    with Cache.connect([server.url for server in staging], timeout=20) as trial:
+        before = connections_ever(production[1])
+        restore(production[0], staging[0])
+        wait_until(lambda: any("does not belong to" in status.trouble for status in trial.servers()))
+        assert trial.put("price", 1)
+        assert {status.address for status in trial.servers()} == {server.url for server in staging}
+    assert connections_ever(production[1]) == before + 1
+
+
+def test_member_under_another_name_is_reached_by_the_given_url(start):
+    one, other = start(), start()
+    with Cache.connect([one.url, other.url], timeout=20) as first:
+        assert first.sync().converged
+        first.put("price", 100)
+    # Only the new name leads to the server now.
+    Path(one.socket).rename(f"{one.socket}-renamed")
+    with Cache.connect(f"{one.url}-renamed", timeout=20) as second:
+        assert [status.state for status in second.servers()] == ["live", "live"]
+        assert second.get("price", read_quorum="all")[0] == 100
+
+
+def test_other_clients_follow_when_a_single_server_becomes_a_fleet(start):
+    one, other = start(), start()
+    with Cache.connect(one.url, timeout=20) as admin, Cache.connect(one.url, timeout=20) as worker:
+        values = {f"key {number}": number for number in range(200)}
+        worker.put_many(values)
+        admin.add_server(other.url)
+        wait_until(lambda: len(worker.servers()) == 2)
+        wait_until(lambda: admin.sync().converged)
+        assert other.ask("DBSIZE") > 50
+        assert {key: value for key, (value, _) in worker.get_many(values).items()} == values
+
+
+def test_added_server_is_reached_with_its_own_password_which_is_not_stored(start):
+    one, other = start("--requirepass", "first"), start("--requirepass", "second")
+    urls = [one.url.replace("//", "//:first@"), other.url.replace("//", "//:second@")]
+    with Cache.connect(urls[0], timeout=20) as cache:
+        cache.add_server(urls[1])
+        wait_until(lambda: cache.sync().converged)
+        assert "second" not in repr(cache.servers())
+    with Cache.connect(urls, timeout=20, replicas=1) as cache:
+        assert [status.state for status in cache.servers()] == ["live", "live"]
+
+
+def test_given_server_that_the_fleet_does_not_use_is_named_in_a_warning(start, caplog):
+    kept, gone, new = start(), start(), start()
+    Cache.connect([kept.url, gone.url], timeout=20).close()
+    with Cache.connect([kept.url, new.url], timeout=20):
+        wait_until(lambda: f"{new.url}: not used" in caplog.text)
+    assert "add_server" in caplog.text
+    assert f"{kept.url}: not used" not in caplog.text
