@@ -3,10 +3,12 @@ their own, for what a process does when it forks, is interrupted or ends."""
 
 import contextlib
 import faulthandler
+import logging
 import os
 import signal
 import subprocess
 import sys
+import tempfile
 import textwrap
 import threading
 import time
@@ -29,7 +31,10 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Say which tests were left out because something is not installed; also in the file LEFT_OUT, for `make`."""
+    """List the tests that were skipped because something is not installed. For `make`, append them to $LEFT_OUT."""
+    # A pytest-xdist worker sends its reports to the main process, which writes them.
+    if hasattr(terminalreporter.config, "workerinput"):
+        return
     left_out: dict[str, int] = {}
     for report in terminalreporter.stats.get("skipped", []):
         _, _, why = report.longrepr
@@ -42,7 +47,25 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         for line in lines:
             terminalreporter.line(line)
     if path := os.environ.get("LEFT_OUT"):
-        Path(path).write_text("".join(f"== left out: {line}\n" for line in lines), encoding="utf-8")
+        with Path(path).open("a", encoding="utf-8") as file:
+            file.writelines(f"== left out: {line}\n" for line in lines)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _private_temporary_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Give each test process its own TMPDIR, so that parallel tests do not share `Cache.local` servers of one name."""
+    # Keep pytest's folders outside it, because they outlive the run.
+    tmp_path_factory.getbasetemp()
+    # The path is short, because a Unix socket's path has at most 103 bytes on some systems.
+    with (
+        tempfile.TemporaryDirectory(prefix="dcc-", dir="/tmp", ignore_cleanup_errors=True) as folder,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setenv("TMPDIR", folder)
+        patch.setattr(tempfile, "tempdir", None)
+        yield
+        # Caches that tests left open now lose their servers. Their warnings would bury the summary of the run.
+        logging.disable()
 
 
 class RunProgram(Protocol):

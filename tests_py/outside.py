@@ -39,30 +39,34 @@ def _python_of_uwsgi() -> str:
 
 
 @functools.cache
-def _missing() -> dict[str, str]:
-    missing = {}
-    if importlib.util.find_spec("playwright") is None:
-        missing["browser"] = "playwright is not installed (pip install playwright)"
-    elif not _works(CHROMIUM if Path(CHROMIUM).exists() else None):
-        missing["browser"] = "there is no browser at /usr/bin/chromium (apt-get install chromium)"
-    if not _works(str(Path(sys.executable).with_name("uwsgi"))):
-        missing["uwsgi"] = "uwsgi is not installed (pip install uwsgi, which needs a C compiler and Python's headers)"
-    elif _python_of_uwsgi() != platform.python_version():
-        missing["uwsgi"] = "uwsgi was built for another Python (pip install --no-cache-dir --force-reinstall uwsgi)"
-    for package in PACKAGES:
-        if importlib.util.find_spec(package) is None:
-            missing[package] = f"{package} is not installed (pip install {package.replace('_', '-')})"
-    for program in ("prometheus", "promtool"):
-        if not _works(shutil.which(program)):
-            missing[program] = f"{program} is not installed (apt-get install prometheus)"
-    if not _works(servers.program()):
-        missing["server"] = "there is no Valkey or Redis server (apt-get install redis-server)"
-    if not _works(REDIS_6_2):
-        missing["redis 6.2"] = "DCC_REDIS_6_2 does not name a Redis 6.2 server (conda-forge: redis-server=6.2)"
-    return missing
+def _why_missing(what: str) -> str | None:
+    """Probes only what is asked for: each worker, and each program that imports a test module, pays for it."""
+    match what:
+        case "browser":
+            if importlib.util.find_spec("playwright") is None:
+                return "playwright is not installed (pip install playwright)"
+            if not _works(CHROMIUM):
+                return "there is no browser at /usr/bin/chromium (apt-get install chromium)"
+        case "uwsgi":
+            if not _works(str(Path(sys.executable).with_name("uwsgi"))):
+                return "uwsgi is not installed (pip install uwsgi, which needs a C compiler and Python's headers)"
+            if _python_of_uwsgi() != platform.python_version():
+                return "uwsgi was built for another Python (pip install --no-cache-dir --force-reinstall uwsgi)"
+        case "prometheus" | "promtool":
+            if not _works(shutil.which(what)):
+                return f"{what} is not installed (apt-get install prometheus)"
+        case "server":
+            if not _works(servers.program()):
+                return "there is no Valkey or Redis server (apt-get install redis-server)"
+        case "redis 6.2":
+            if not _works(REDIS_6_2):
+                return "DCC_REDIS_6_2 does not name a Redis 6.2 server (conda-forge: redis-server=6.2)"
+        case package if package in PACKAGES and importlib.util.find_spec(package) is None:
+            return f"{package} is not installed (pip install {package.replace('_', '-')})"
+    return None
 
 
 def needs(what: str) -> pytest.MarkDecorator:
     """Skip where there is no `browser`, `uwsgi`, `prometheus`, `promtool` or `server`, or none of `PACKAGES`."""
-    why = _missing().get(what)
+    why = _why_missing(what)
     return pytest.mark.skipif(why is not None, reason=f"{LEFT_OUT} {why}")

@@ -60,6 +60,7 @@ def test_what_ten_thousand_tasks_and_some_threads_miss_is_computed_once() -> Non
         asyncio.run(main(AsyncCache(cache)))
 
 
+@pytest.mark.timing
 def test_a_task_that_is_cancelled_while_it_computes_is_followed_by_the_next() -> None:
     calls: list[int] = []
 

@@ -33,6 +33,7 @@ def test_a_task_of_a_loop_that_stands_still_holds_up_nobody(is_closed: bool) -> 
         loop.close()
 
 
+@pytest.mark.timing
 def test_a_call_that_would_hold_up_who_computes_is_an_error() -> None:
     cache: Cache[Any] = Cache(nodes=1)
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import shutil
-import socket
 from pathlib import Path
 
 import pytest
@@ -17,9 +16,7 @@ from face.test_fleet_page import certificates
 @pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed")
 def test_tasks_are_answered_over_tls(tmp_path: Path) -> None:
     certificates(tmp_path)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = servers.free_port()
     files = {"ca-cert": "ca.pem", "cert": "cache.pem", "key": "cache.key"}
     options = [word for name, file in files.items() for word in (f"--tls-{name}-file", str(tmp_path / file))]
     server = servers.Server("--tls-port", str(port), *options)

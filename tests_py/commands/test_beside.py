@@ -2,9 +2,12 @@
 
 from contextlib import ExitStack
 
+import pytest
+
 import beside
 
 
+@pytest.mark.slow
 def test_everybody_is_in_the_table_and_who_has_no_figures_says_why() -> None:
     with ExitStack() as stack:
         those = beside.sides(stack)

@@ -168,6 +168,7 @@ def can_resolve(name: str) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["status"], ["explain", "key 7"], ["metrics"], ["top", "--count", "1"]], ids=str)
 @pytest.mark.parametrize("name", ["http_proxy", "HTTP_PROXY", "all_proxy"])
 def test_this_machine_is_asked_without_a_proxy(name: str, command: list[str], url: str) -> None:
@@ -192,6 +193,7 @@ def check_plain(done: "subprocess.CompletedProcess[str]") -> None:
         assert [char for char in text if char != "\n" and not char.isprintable()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_json", [False, True])
 def test_what_a_server_says_is_never_printed_raw(as_json: bool, cache: Cache, url: str) -> None:
     flags = ["--json"] if as_json else []
@@ -256,6 +258,7 @@ def test_streams_that_are_closed_or_full_leave_no_traceback(closed: str, command
         assert (done.returncode, done.stderr) == (1, b"error: [Errno 28] No space left on device\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [["status"], ["explain", "key"], ["metrics"], ["top"]], ids=lambda command: command[0]
 )
@@ -361,6 +364,7 @@ def test_every_answer_fits_in_80_columns(cache: Cache, url: str) -> None:
     assert headers == [["node", "state", "synced", "knows", "timestamp", "value", "age", "ttl"], ["node", "idle"]]
 
 
+@pytest.mark.slow
 def test_no_server_makes_a_line_longer_than_80_columns(url: str) -> None:
     stats = json.loads(run("status", "--json", url=url).stdout)
     explained = json.loads(run("explain", "--json", "key 7", url=url).stdout)

@@ -4,12 +4,15 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
 
 import outside
 from distributed_consistent_cache._cli import demo_servers
+
+pytestmark = pytest.mark.slow
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache"]
 
@@ -120,7 +123,7 @@ def test_ctrl_c_ends_the_demo_with_one_line_and_all_that_it_started(at: str) -> 
         process.send_signal(signal.SIGINT)
         _, errors = process.communicate(timeout=60)
     assert (process.returncode, errors) == (130, "interrupted\n")
-    assert not [command for command in commands() if "dccache-demo-" in command]
+    assert not [command for command in commands() if f"{tempfile.gettempdir()}/dccache-demo-" in command]
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["demo", "--help"], ["--version"]], ids=" ".join)

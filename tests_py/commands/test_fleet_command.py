@@ -122,6 +122,7 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     assert run("check", **where).returncode == 0
 
 
+@pytest.mark.slow
 def test_servers_join_and_leave_and_what_they_have_is_handed_over(three: list[servers.Server]) -> None:
     first, second, third = three
     where = {"DCCACHE_SERVERS": first.url}
@@ -145,6 +146,7 @@ def test_a_server_that_is_not_there_does_not_join(three: list[servers.Server]) -
         assert len(cache.servers()) == 1
 
 
+@pytest.mark.slow
 def test_wrong_usage_is_told_and_no_password_is_printed(three: list[servers.Server]) -> None:
     secret = "valkey://app:sesame@127.0.0.1:1"
     for arguments in (
@@ -167,6 +169,7 @@ def test_wrong_usage_is_told_and_no_password_is_printed(three: list[servers.Serv
     assert run("remove", "9", "--server", three[0].url).returncode == 2
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("action", ["repair", "check"])
 def test_ctrl_c_ends_it_in_the_middle_and_the_bar_is_gone(action: str, three: list[servers.Server]) -> None:
     with Cache.connect([server.url for server in three], timeout=20) as cache:

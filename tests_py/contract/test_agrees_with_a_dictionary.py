@@ -105,6 +105,7 @@ def model(make_cache: MakeCache) -> Model:
     return Model(ranks(make_cache()))
 
 
+@pytest.mark.slow
 @settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(steps=st.lists(st.one_of(CALLS)))
 def test_a_cache_is_a_dictionary_after_every_call(make_cache: MakeCache, model: Model, steps: list[Step]) -> None:

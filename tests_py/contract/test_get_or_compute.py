@@ -130,6 +130,7 @@ def test_who_comes_after_a_remove_is_not_given_what_was_read_before(cache: Cache
     assert run_threads(2, call) == ["old", "new"]
 
 
+@pytest.mark.timing
 def test_what_the_cache_cannot_keep_is_returned_to_all_who_wait(
     cache: Cache[Any], run_threads: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -146,6 +147,7 @@ def test_what_the_cache_cannot_keep_is_returned_to_all_who_wait(
     assert [record.getMessage() for record in caplog.records if "cannot be stored" in record.getMessage()]
 
 
+@pytest.mark.timing
 def test_what_is_stale_is_an_answer_while_one_computes(make_cache: MakeCache, run_threads: Any) -> None:
     clock = ManualClock()
     cache, factory = make_cache(clock=clock), Factory(seconds=0.2)
@@ -188,6 +190,7 @@ def test_a_hit_near_its_end_has_the_value_computed_beside(make_cache: MakeCache)
     assert (cache.ttl("key") or 0) > 9
 
 
+@pytest.mark.timing
 def test_a_caller_waits_no_longer_than_it_says(cache: Cache[Any], run_threads: Any) -> None:
     factory = Factory(seconds=0.5)
 

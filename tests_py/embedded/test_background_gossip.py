@@ -88,6 +88,7 @@ def test_a_round_of_gossip_tells_what_it_moved() -> None:
     assert repr(report).startswith(f"SyncReport(rounds=1, items={len(KEYS)}, bytes={report.bytes}, converged=True, ")
 
 
+@pytest.mark.timing
 @pytest.mark.skipif(sys.platform != "linux", reason="threads of the process are counted in /proc")
 def test_closing_or_dropping_a_cache_ends_its_thread() -> None:
     def threads() -> int:

@@ -69,6 +69,7 @@ def test_texts_of_objects_say_what_they_are() -> None:
     assert repr(Cache(1, gossip_interval=None)) == "<Cache: 1 node, 1 replica>"
 
 
+@pytest.mark.slow
 def test_a_dropped_cache_gives_its_memory_back(run_program: RunProgram) -> None:
     program = """
         import gc, sys

@@ -120,6 +120,7 @@ def test_what_a_callback_raises_is_never_logged_raw(caplog: pytest.LogCaptureFix
     assert [char for char in caplog.text if char != "\n" and not char.isprintable()] == []
 
 
+@pytest.mark.timing
 def test_a_slow_callback_loses_events_and_is_told_how_many() -> None:
     heard: list[Event] = []
     gate = threading.Event()

@@ -22,6 +22,7 @@ def test_what_has_ended_is_a_miss_on_every_node(cache: Cache) -> None:
     assert (cache.gauges().keys, cache.gauges().copies) == (1, 3)
 
 
+@pytest.mark.timing
 def test_expired_entries_make_room_before_anything_live_is_evicted() -> None:
     with Cache(nodes=1, node_capacity="64KiB", gossip_interval=None) as cache:
         live = [f"live {n}" for n in range(100)]
@@ -58,6 +59,7 @@ def test_a_node_that_comes_back_has_the_same_ends(cache: Cache) -> None:
     assert 0 < left <= 100
 
 
+@pytest.mark.slow
 def test_a_scenario_has_ends_in_virtual_time() -> None:
     from distributed_consistent_cache.simulation import Scenario
 

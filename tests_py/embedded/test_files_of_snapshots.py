@@ -245,6 +245,7 @@ def test_many_threads_save_to_one_path(tmp_path: Path) -> None:
     assert names_in(tmp_path) == ["cache"]
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_the_old_file_and_no_other(tmp_path: Path) -> None:
     path = tmp_path / "cache"
     filled(7).save(path)

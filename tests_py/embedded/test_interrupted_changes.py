@@ -4,6 +4,8 @@ import pytest
 
 from conftest import RunProgram
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
     import os, signal, threading, time
     from distributed_consistent_cache import Cache

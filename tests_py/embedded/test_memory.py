@@ -15,7 +15,10 @@ import pytest
 
 from distributed_consistent_cache import Cache, ValueTooLargeError
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="limits of address space and /proc are Linux's")
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="limits of address space and /proc are Linux's"),
+    pytest.mark.slow,
+]
 
 MIB = 1 << 20
 

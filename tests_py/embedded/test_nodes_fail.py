@@ -313,6 +313,7 @@ def test_a_sync_says_what_it_moved() -> None:
     assert cache.sync().items == 0
 
 
+@pytest.mark.slow
 def test_what_a_node_knows_of_past_lives_does_not_pile_up() -> None:
     cache = Cache(nodes=3, replicas=3, node_capacity="64KiB", gossip_interval=None)
 

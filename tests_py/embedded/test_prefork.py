@@ -4,7 +4,6 @@ and multiprocessing in all three ways."""
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -18,8 +17,9 @@ import pytest
 
 from conftest import RunProgram
 from outside import needs
+from servers import free_port
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here")
+pytestmark = [pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here"), pytest.mark.slow]
 
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -71,9 +71,7 @@ def _end(process: subprocess.Popen[str]) -> str:
 @pytest.mark.parametrize("preload", [True, False])
 def test_workers_of_gunicorn_have_a_cache_that_works(preload: bool, tmp_path: Path) -> None:
     (tmp_path / "served.py").write_text(APPLICATION)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     command = [sys.executable, "-m", "gunicorn", "served:application", "--bind", f"127.0.0.1:{port}", "--workers", "3"]
     process = subprocess.Popen(
         [*command, *(["--preload"] if preload else [])],

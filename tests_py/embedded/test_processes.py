@@ -303,6 +303,7 @@ def test_a_forked_child_may_leave_the_with_block_it_was_born_in(run_program: Run
     assert run_program(program) == ""
 
 
+@pytest.mark.slow
 @forks
 def test_forking_while_other_threads_use_the_cache_hangs_nobody(run_program: RunProgram) -> None:
     program = (
@@ -410,6 +411,7 @@ def test_a_process_ends_at_once_with(what: str, run_program: RunProgram) -> None
     assert time.monotonic() - started < 20
 
 
+@pytest.mark.slow
 def test_a_process_ends_while_daemon_threads_use_the_cache(run_program: RunProgram) -> None:
     program = (
         START

@@ -448,6 +448,8 @@ def test_threads_may_simulate_at_once(run_threads: Any) -> None:
     assert all(report == reports[0] for report in reports)
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_ctrl_c_ends_a_simulation(run_program: Any) -> None:
     program = """
         import os, signal, threading, time

@@ -94,6 +94,7 @@ def test_values_of_every_kind_come_back(path: Path) -> None:
     assert contents(again) == contents(cache)
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_entries_come_back(path: Path) -> None:
     cache = Cache(5, 3, "32MiB", gossip_interval=None)
     expected = {f"user:{number}": {"id": number, "name": f"user {number}"} for number in range(100_000)}
@@ -161,6 +162,7 @@ def test_versions_are_merged(path: Path) -> None:
     assert state(other)[:2] == before[:2]
 
 
+@pytest.mark.timing
 def test_what_expires_expires_when_it_would_have(path: Path) -> None:
     cache = filled(0)
     cache.put("long", [1] * 2_000, 1, ttl=3_600)
@@ -331,7 +333,7 @@ def test_a_path_may_be_relative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert [found.name for found in tmp_path.iterdir()] == ["name only"]
 
 
-@pytest.mark.parametrize("wrong", [None, 7, 1.5, ["x"], object()], ids=str)
+@pytest.mark.parametrize("wrong", [None, 7, 1.5, ["x"], object()], ids=lambda wrong: type(wrong).__name__)
 def test_what_is_no_path_is_a_type_error(wrong: Any) -> None:
     cache = filled(1)
     for call in (cache.save, cache.restore, Cache.load):
@@ -504,6 +506,7 @@ def test_other_threads_run_while_a_cache_is_saved_and_restored(path: Path) -> No
     counting.join()
 
 
+@pytest.mark.slow
 def test_what_threads_write_meanwhile_is_there_as_it_was_or_is(path: Path, run_threads: RunThreads) -> None:
     cache = filled(20_000)
     cache.put_many((f"busy {number}", (number, 0)) for number in range(500))
@@ -641,6 +644,8 @@ def ctrl_c() -> Iterator[Callable[[float], threading.Timer]]:
     signal.signal(signal.SIGINT, before)
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent another way there")
 def test_ctrl_c_ends_a_save_and_leaves_the_old_file(path: Path, ctrl_c: Callable[[float], threading.Timer]) -> None:
     cache = filled(200_000, node_capacity="64MiB")
@@ -660,6 +665,7 @@ def test_ctrl_c_ends_a_save_and_leaves_the_old_file(path: Path, ctrl_c: Callable
     assert cache.save(path).entries == 200_000
 
 
+@pytest.mark.timing
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent another way there")
 def test_ctrl_c_ends_a_restore_which_says_how_far_it_came(
     path: Path, ctrl_c: Callable[[float], threading.Timer]
@@ -682,6 +688,7 @@ def test_ctrl_c_ends_a_restore_which_says_how_far_it_came(
     pytest.fail("it was never in the middle")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(signal, "SIGKILL"), reason="processes are killed another way there")
 def test_a_process_that_is_killed_while_it_saves_leaves_a_whole_file(path: Path) -> None:
     program = f"""

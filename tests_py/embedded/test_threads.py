@@ -76,6 +76,7 @@ def full(key: str, timestamp: int) -> dict[str, Any]:
     return {"key": key, "timestamp": timestamp, "filling": "x" * (timestamp % 300), "end": [key, timestamp]}
 
 
+@pytest.mark.slow
 def test_a_thousand_threads_leave_the_newest_version_of_every_key(run_threads: RunThreads) -> None:
     cache = Cache(nodes=5, replicas=3, node_capacity="4MiB", gossip_interval=0.01)
     keys = [f"key-{number}" for number in range(150)]
@@ -176,6 +177,7 @@ def test_no_node_grows_beyond_its_capacity_and_nothing_is_lost_while_nodes_come_
     assert cache.get_many(keys) == {key: (number, number) for key, number in written.items()}
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("change", CHANGES)
 def test_writers_and_readers_get_on_while_nodes_come_and_go_without_a_pause(
     change: Change, run_threads: RunThreads
@@ -226,6 +228,8 @@ def test_of_many_puts_to_one_key_the_newest_is_told_true_and_stays(run_threads: 
     assert all(cache.node(node).get("key") == ((63, 99), 6399) for node in range(3))
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_counting_iterating_and_clearing_beside_writers_raise_nothing(run_threads: RunThreads) -> None:
     cache = Cache(nodes=3, replicas=2, node_capacity="64KiB", gossip_interval=0.001)
     ended = time.monotonic() + 0.7

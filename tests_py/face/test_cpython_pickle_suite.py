@@ -25,7 +25,7 @@ def has_suite() -> bool:
         return False
 
 
-pytestmark = pytest.mark.skipif(not has_suite(), reason="this Python has no test.pickletester")
+pytestmark = [pytest.mark.skipif(not has_suite(), reason="this Python has no test.pickletester"), pytest.mark.slow]
 
 
 @pytest.mark.parametrize(("suite", "least"), [("PutAndGet", 90), ("PutManyAndGetMany", 90), ("AnyPickle", 120)])

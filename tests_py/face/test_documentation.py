@@ -29,7 +29,7 @@ PUBLIC = [name for name in package.__all__ if name != "__version__"]
 MEMBERS = [
     (cls, name)
     for cls in (Cache, Node, NodeStatus, RestoreReport, SaveReport, Server, SyncReport)
-    for name in vars(cls)
+    for name in sorted(vars(cls))
     if not name.startswith("_")
 ]  # fmt: skip
 STUB = ast.parse((Path(package.__file__).parent / "_core.pyi").read_text(encoding="utf-8"))

@@ -2,7 +2,6 @@
 
 import re
 import shutil
-import socket
 import subprocess
 from pathlib import Path
 
@@ -58,9 +57,7 @@ def certificates(folder: Path) -> None:
 def test_a_server_with_tls_is_reached_as_it_says(tmp_path: Path) -> None:
     certificates(tmp_path)
     (options,) = commands("servers", "valkey-server")
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = servers.free_port()
     here = [word.replace("/etc/", f"{tmp_path}/").replace("6380", str(port)) for word in options]
     server = servers.Server(*here)
     (query,) = re.findall(r"valkeys://app\S+(\?cacert=\S+)`", page("servers"))
@@ -71,6 +68,7 @@ def test_a_server_with_tls_is_reached_as_it_says(tmp_path: Path) -> None:
     server.kill()
 
 
+@pytest.mark.slow
 @outside.needs("server")
 def test_the_documented_fleet_commands_succeed() -> None:
     started = [servers.Server() for _ in range(3)]

@@ -17,6 +17,8 @@ import pytest
 from distributed_consistent_cache import Cache
 from holds import longest_hold
 
+pytestmark = [pytest.mark.timing, pytest.mark.slow]
+
 MEGABYTE = 1 << 20
 
 # The longest piece for which the GIL may be held, as a part of the call. One that holds it throughout shows 1; what

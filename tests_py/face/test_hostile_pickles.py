@@ -4,6 +4,8 @@ import pytest
 
 from conftest import RunProgram
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_class_that_stands_in_for_a_plain_one_is_not_used(run_program: RunProgram) -> None:
     program = """

@@ -164,6 +164,7 @@ EXITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", EXITS)
 def test_an_exit_finds_open_caches_and_is_clean_with(what: str, run_program: RunProgram) -> None:
     assert run_program(EXITS[what]) == "1 True\n"

@@ -4,18 +4,27 @@ Each is read at one size and at four times that; the time may grow eightfold, or
 than its length justifies is refused, which takes no time either.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import pickle
 import random
 import struct
 import time
-from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import pytest
 
-from conftest import RunProgram
 from distributed_consistent_cache import Cache, SerializationError
+
+# Each test's program imports this module, and importing conftest would double its start-up time.
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from conftest import RunProgram
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = f"import {__name__} as tests\n"
 

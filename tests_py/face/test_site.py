@@ -18,7 +18,7 @@ import outside
 from distributed_consistent_cache import simulation, testing
 from outside import CHROMIUM
 
-pytestmark = outside.needs("mkdocs")
+pytestmark = [outside.needs("mkdocs"), pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(page.relative_to(ROOT / "docs").with_suffix(".html") for page in (ROOT / "docs").rglob("*.md"))

@@ -31,6 +31,7 @@ def test_a_cache_fails_on_command_and_has_all_again(nodes: int) -> None:
         assert "user:2" not in users
 
 
+@pytest.mark.timing
 def test_a_namespace_computes_once_also_while_nobody_keeps_anything(run_threads: Any) -> None:
     cache: Cache[Any] = Cache(nodes=1)
     users, calls = cache.namespace("users"), []

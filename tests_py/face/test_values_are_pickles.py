@@ -165,6 +165,7 @@ VALUES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", VALUES)
 def test_a_value_is_stored_as_pickle_writes_it(kind: str, run_program: RunProgram) -> None:
     lines = [line[8:] for line in VALUES[kind].splitlines()]

@@ -16,7 +16,6 @@ import math
 import os
 import random
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -27,7 +26,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from servers import Server
+from servers import Server, free_port
 
 from .client import STALE, TIMEOUT, now
 from .line import Line
@@ -282,8 +281,7 @@ def _evicts(day: Day, server: Server, chance: random.Random) -> tuple[int, int]:
 def _replica(day: Day, server: Server, chance: random.Random) -> tuple[int, int]:
     """It has what another has, its ledger included, and takes no writes."""
     other = chance.choice([other for other in day.servers if other is not server])
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     # The other one may have a fault as well: then this one waits for it.
     with contextlib.suppress(OSError):
         other.ask("CONFIG", "SET", "port", port, "repl-diskless-sync-delay", 0, seconds=1)

@@ -15,6 +15,7 @@ from .oracle import Fault, Oracle, Read, Stale, Write
 DAYS = range(1, 1 + round(float(os.environ.get("DCC_BAD_SECONDS", "120")) / (SECONDS + 5)))
 
 
+@pytest.mark.slow
 @outside.needs("server")
 @pytest.mark.parametrize("seed", DAYS)
 def test_a_bad_day_breaks_no_promise(seed: int) -> None:

@@ -13,7 +13,7 @@ import outside
 import servers
 from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError
 from helpers import wait_until
-from local.test_examples import free_port
+from servers import free_port
 
 pytestmark = outside.needs("server")
 
@@ -170,6 +170,7 @@ def test_on_a_single_server_each_client_sets_the_ttl_of_its_tombstones() -> None
     server.kill()
 
 
+@pytest.mark.slow
 def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address: str) -> None:
     server, tcp = servers.Server("--requirepass", "sesame"), f"valkey://{address}"
     named = server.url.replace("unix://", "unix://:sesame@")
@@ -197,6 +198,7 @@ def test_one_server_with_two_names_is_told_of() -> None:
     server.kill()
 
 
+@pytest.mark.timing
 def test_how_far_a_call_came_is_not_said_where_nobody_knows() -> None:
     server = servers.Server()
     with Cache.connect(server.url, timeout=0.2, near=None) as cache:
@@ -209,6 +211,7 @@ def test_how_far_a_call_came_is_not_said_where_nobody_knows() -> None:
     server.kill()
 
 
+@pytest.mark.slow
 def test_the_nodes_of_a_cache_on_servers_are_its_servers() -> None:
     first, second = servers.Server(), servers.Server()
     with Cache.connect(first.url, timeout=20) as cache:

@@ -10,7 +10,7 @@ import outside
 import servers
 from distributed_consistent_cache import Cache
 
-pytestmark = outside.needs("server")
+pytestmark = [outside.needs("server"), pytest.mark.timing]
 
 
 class PressedError(Exception):

@@ -13,11 +13,12 @@ from conftest import RunThreads
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, ValueTooLargeError
 from helpers import wait_until
 
-pytestmark = outside.needs("server")
+pytestmark = [outside.needs("server"), pytest.mark.timing]
 
 KEYS = [f"key {number}" for number in range(200)]
 
 
+@pytest.mark.slow
 def test_a_server_that_hangs_costs_a_moment_and_no_key(run_threads: RunThreads) -> None:
     all_of_them = [servers.Server() for _ in range(2)]
     missed: list[str] = []

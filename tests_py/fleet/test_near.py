@@ -177,6 +177,7 @@ def test_what_a_server_does_by_itself_is_heard_of(what: str, connect: Connect) -
     server.kill()
 
 
+@pytest.mark.slow
 def test_where_changes_are_not_told_what_is_near_is_young(connect: Connect) -> None:
     server = servers.Server()
     server.ask("ACL", "SETUSER", "app", "on", "nopass", "~*", "&*", "+@all", "-client|tracking")
@@ -281,12 +282,14 @@ CLOCK_IS_SET = """
 """
 
 
+@pytest.mark.slow
 @NEEDS_A_SHIM
 @pytest.mark.parametrize("seconds", [-600, 86_400])
 def test_what_is_near_is_no_staler_when_the_clock_is_set(seconds: int, tmp_path: Path) -> None:
     run_shifted(CLOCK_IS_SET, tmp_path, servers.three()[0].url, str(seconds))
 
 
+@pytest.mark.slow
 def test_a_server_that_has_left_is_watched_no_more(connect: Connect) -> None:
     stays, leaves = servers.Server(), servers.Server()
     cache = connect(stays.url, leaves.url, replicas=1)

@@ -7,6 +7,8 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 import outside
 import servers
 from distributed_consistent_cache import Cache
@@ -67,6 +69,7 @@ def test_processes_that_come_and_go_leave_no_connection_behind() -> None:
     server.kill()
 
 
+@pytest.mark.slow
 def test_a_process_that_was_stopped_does_not_begin_with_an_old_answer() -> None:
     server = servers.Server()
     # Once is not enough: it may hear of the change before it reads.

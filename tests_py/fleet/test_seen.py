@@ -74,6 +74,7 @@ def test_a_server_that_is_killed_and_comes_back_empty_is_told_of(cache: Cache, s
     assert cache.gauges().effective_copies == 2
 
 
+@pytest.mark.slow
 def test_a_server_that_missed_writes_is_told_of_until_it_has_them(cache: Cache, servers: list[Server]) -> None:
     heard: list[Event] = []
     cache.on_event(heard.append)
@@ -90,6 +91,7 @@ def test_a_server_that_missed_writes_is_told_of_until_it_has_them(cache: Cache, 
     assert cache.gauges().unseen_writes == 0
 
 
+@pytest.mark.slow
 def test_a_change_of_the_ring_is_told_when_it_begins_and_when_keys_are_handed_over(cache: Cache) -> None:
     heard: list[Event] = []
     cache.on_event(heard.append)
@@ -182,6 +184,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *arguments], capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 def test_commands_understand_a_cache_on_servers(cache: Cache, servers: list[Server]) -> None:
     cache.put_many({f"key {number}": number for number in range(100)})
     cache.get("key 1")

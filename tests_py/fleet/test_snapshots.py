@@ -165,6 +165,7 @@ class PressedError(Exception):
     """Ctrl-C, or a time limit."""
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_save_and_a_restore(
     connect: Callable[..., Cache], tmp_path: Path, alarm: Callable[[BaseException], None]
 ) -> None:

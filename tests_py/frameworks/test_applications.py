@@ -12,6 +12,8 @@ import pytest
 
 from frameworks.sources import PLACES, beside, released
 
+pytestmark = pytest.mark.slow
+
 
 class Application(NamedTuple):
     name: str

@@ -20,7 +20,8 @@ from distributed_consistent_cache import ManualClock
 from distributed_consistent_cache.contrib.cachelib import Cache
 from frameworks.sources import PLACES, passed, released
 from helpers import wait_until
-from local.test_examples import free_port, runs
+from local.test_examples import runs
+from servers import free_port
 
 HERE = Path(__file__).parent
 EXAMPLE = HERE.parents[1] / "examples" / "flask"
@@ -33,6 +34,7 @@ def stub(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 @PLACES
 def test_cachelibs_own_tests_pass(place: str, stub: Path) -> None:
     theirs = released("cachelib")
@@ -43,6 +45,7 @@ def test_cachelibs_own_tests_pass(place: str, stub: Path) -> None:
     assert left_out == 0
 
 
+@pytest.mark.slow
 @PLACES
 def test_flask_cachings_own_tests_pass(place: str, stub: Path) -> None:
     theirs = released("flask_caching")
@@ -117,6 +120,7 @@ def test_what_flask_caching_has_on_a_network_is_signed_with_a_key_made_of_the_ap
     assert stranger.failures["SerializationError"] > 0
 
 
+@pytest.mark.slow
 @outside.needs("server")
 @outside.needs("gunicorn")
 def test_the_workers_of_the_example_share_reports_and_sessions(tmp_path: Path) -> None:

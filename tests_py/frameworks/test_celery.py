@@ -27,6 +27,7 @@ HERE = Path(__file__).parent
 EXAMPLE = HERE.parents[1] / "examples" / "celery"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["memory://", pytest.param("local://", marks=outside.needs("server"))])
 def test_celerys_own_tests_pass(place: str) -> None:
     theirs = released("celery")
@@ -53,6 +54,7 @@ def worker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield folder
 
 
+@pytest.mark.slow
 @outside.needs("server")
 def test_a_worker_runs_groups_chords_and_retries(
     worker: Path, run_program: RunProgram, monkeypatch: pytest.MonkeyPatch
@@ -86,12 +88,14 @@ def test_a_worker_runs_groups_chords_and_retries(
     """)
 
 
+@pytest.mark.slow
 @outside.needs("server")
 def test_the_example_runs(worker: Path, run_program: RunProgram, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(worker)
     assert run_program("import runpy; runpy.run_module('tasks', run_name='__main__')") == "9 words\n"
 
 
+@pytest.mark.slow
 @outside.needs("server")
 def test_a_chord_outlives_a_server(tmp_path: Path, run_program: RunProgram, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet = [servers.Server() for _ in range(3)]
@@ -126,6 +130,7 @@ def backend(url: str, **settings: Any) -> Backend:
     return Backend(app, url)
 
 
+@pytest.mark.timing
 @outside.needs("server")
 def test_a_result_waits_for_the_server_that_is_to_keep_it() -> None:
     server = servers.Server()

@@ -22,7 +22,8 @@ import outside
 import servers
 from distributed_consistent_cache.contrib.django import Cache
 from frameworks.sources import released
-from local.test_examples import ask, free_port, runs
+from local.test_examples import ask, runs
+from servers import free_port
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -39,6 +40,7 @@ def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
     cache.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("location", ["", pytest.param("local:django-{}", marks=outside.needs("server"))])
 def test_djangos_own_tests_pass(location: str) -> None:
     paths = [str(released("django") / "tests"), str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
@@ -158,6 +160,7 @@ def test_one_place_is_one_cache_in_every_thread_and_another_is_another() -> None
     one.clear()
 
 
+@pytest.mark.slow
 @outside.needs("server")
 @outside.needs("gunicorn")
 def test_the_workers_of_the_example_share_what_one_has_made(tmp_path: Path) -> None:

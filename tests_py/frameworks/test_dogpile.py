@@ -4,6 +4,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+import pytest
 from dogpile.cache import CacheRegion, register_backend
 from dogpile.cache.api import NO_VALUE
 
@@ -22,6 +23,7 @@ def region(location: str, **how: Any) -> CacheRegion:
     return CacheRegion(**how).configure(BACKEND, arguments=arguments)
 
 
+@pytest.mark.slow
 @PLACES
 def test_dogpiles_own_tests_pass(place: str) -> None:
     cases = Path(__file__).with_name("dogpile_cases.py")
@@ -31,6 +33,8 @@ def test_dogpiles_own_tests_pass(place: str) -> None:
     assert left_out == (0 if place else 5)
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @outside.needs("server")
 def test_of_all_who_miss_a_key_one_creates_its_value(run_program: RunProgram, run_threads: RunThreads) -> None:
     # On a busy machine the server may take its time to answer.
@@ -65,6 +69,7 @@ def test_of_all_who_miss_a_key_one_creates_its_value(run_program: RunProgram, ru
     assert (len(values), len(set(values))) == (24, 1)
 
 
+@pytest.mark.slow
 @outside.needs("server")
 def test_a_process_that_dies_while_it_creates_is_replaced(run_program: RunProgram) -> None:
     location = f"local:{uuid.uuid4().hex}"

@@ -7,17 +7,20 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import httpx
+import pytest
 from fastapi import Depends, FastAPI
 
 import outside
 from distributed_consistent_cache import Cache
 from frameworks.web import at_once
 from helpers import wait_until
-from local.test_examples import ask, free_port, runs
+from local.test_examples import ask, runs
+from servers import free_port
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "fastapi"
 
 
+@pytest.mark.slow
 @outside.needs("server")
 def test_what_one_worker_made_all_have_until_it_changes(tmp_path: Path) -> None:
     port = free_port()

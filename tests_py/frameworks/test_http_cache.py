@@ -15,7 +15,8 @@ from distributed_consistent_cache import Cache
 from frameworks.sources import PLACE, fetch
 from frameworks.web import Said, serving
 from helpers import wait_until
-from local.test_examples import ask, free_port, runs
+from local.test_examples import ask, runs
+from servers import free_port
 
 GOOD = {"Cache-Control": "max-age=60"}
 SIGNED_IN = {"Authorization": "Bearer 1"}
@@ -100,6 +101,7 @@ def suite() -> Path:
     return folder / "node_modules" / "http-cache-tests"
 
 
+@pytest.mark.slow
 @outside.needs("uvicorn")
 def test_the_middleware_does_what_a_cache_must(suite: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     origin, port = free_port(), free_port()

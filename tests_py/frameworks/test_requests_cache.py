@@ -22,6 +22,7 @@ THEIR_TOOLS = ("requests-mock", "rich", "markdown-it-py", "mdurl", "time-machine
 OF_HTTPBIN = ("brotlicffi", "cffi", "pycparser", "flasgger", "mistune", "jsonschema", "jsonschema-specifications")
 
 
+@pytest.mark.slow
 @PLACES
 def test_requests_caches_own_tests_pass(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("USE_PYTEST_HTTPBIN", "true")
@@ -80,6 +81,7 @@ def test_responses_may_end_by_themselves(site: str) -> None:
     assert not is_cached(session, f"{site}/7")
 
 
+@pytest.mark.timing
 @outside.needs("server")
 def test_a_session_goes_on_while_nobody_can_reach_the_cache(site: str) -> None:
     server = servers.Server()

@@ -86,6 +86,7 @@ def test_of_many_who_miss_a_page_one_calls_the_app(cache: Cache) -> None:
     assert len(calls) == 1
 
 
+@pytest.mark.timing
 def test_nobody_waits_for_what_is_not_kept_or_fails() -> None:
     """All are within the app at once: else nobody would leave it."""
     within = 0
@@ -107,6 +108,7 @@ def test_nobody_waits_for_what_is_not_kept_or_fails() -> None:
         assert {answer.status_code for answer in at_once(client, 10, "/fails")} == {500}
 
 
+@pytest.mark.timing
 def test_who_goes_away_takes_nobodys_answer(cache: Cache) -> None:
     calls, may_answer = [], threading.Event()
 
@@ -301,6 +303,7 @@ def test_a_cache_without_nodes_fails_no_request(cache: Cache) -> None:
         assert client.get("/", params=GOOD).text == "1"
 
 
+@pytest.mark.timing
 @outside.needs("server")
 def test_a_server_that_dies_fails_no_request_and_its_cache_comes_back() -> None:
     server, said = servers.Server(), Said()

@@ -15,9 +15,13 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 import outside
 from helpers import wait_until
-from local.test_examples import free_port
+from servers import free_port
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 HAS_WHEEL = any((ROOT / "dist").glob("*.whl"))

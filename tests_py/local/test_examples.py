@@ -4,7 +4,6 @@ import json
 import os
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import urllib.request
@@ -17,8 +16,9 @@ import pytest
 
 import outside
 from helpers import wait_until
+from servers import free_port
 
-pytestmark = outside.needs("server")
+pytestmark = [outside.needs("server"), pytest.mark.slow]
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "local"
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -54,13 +54,6 @@ def runs(command: list[str], folder: Path) -> Iterator[Path]:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-
-
-def free_port() -> int:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port: int = free.getsockname()[1]
-        return port
 
 
 def ask(port: int, path: str) -> dict[str, Any] | None:

@@ -101,6 +101,7 @@ def test_processes_of_multiprocessing_share_it(method: str, temporary: Path, run
     assert run_program(program) == ""
 
 
+@pytest.mark.slow
 def test_a_server_ends_after_its_last_user_however_that_ended() -> None:
     source = """
 from distributed_consistent_cache import Cache
@@ -134,6 +135,7 @@ os.wait()
     held.close()
 
 
+@pytest.mark.slow
 def test_a_server_that_dies_is_started_again_with_the_memory_that_it_had() -> None:
     with Cache.local("shop", memory="64MiB") as cache:
         cache.put("key", 1)
@@ -144,6 +146,7 @@ def test_a_server_that_dies_is_started_again_with_the_memory_that_it_had() -> No
         assert cache.servers()[0].bytes_max == 64 << 20
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends a server with its keeper")
 def test_who_notices_that_server_and_keeper_are_gone_starts_them_again() -> None:
     with Cache.local("shop") as cache:
@@ -154,6 +157,7 @@ def test_who_notices_that_server_and_keeper_are_gone_starts_them_again() -> None
         assert pid_of_keeper("shop") > 1
 
 
+@pytest.mark.slow
 def test_a_folder_that_somebody_removes_is_made_again(temporary: Path) -> None:
     with Cache.local("shop") as cache:
         before = pid_of_server("shop")

@@ -17,7 +17,7 @@ import servers
 from distributed_consistent_cache import Cache, Server
 from outside import CHROMIUM, needs
 
-pytestmark = needs("browser")
+pytestmark = [needs("browser"), pytest.mark.slow]
 
 ARGUMENTS = [
     "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
@@ -135,6 +135,7 @@ def test_charts_follow_what_happens(cache: Cache, server: Server, open_page: Any
         thread.join(30)
 
 
+@pytest.mark.timing
 def test_a_failed_node_shows_within_two_seconds_and_its_return(cache: Cache, server: Server, open_page: Any) -> None:
     page = open_page(server)
     for lose_memory, state in ((True, "failed"), (False, "cut off")):
@@ -227,6 +228,7 @@ def test_a_lost_connection_is_said_and_found_again(cache: Cache, open_page: Any)
         assert page.locator("#nodes tr").count() == 2
 
 
+@pytest.mark.timing
 def test_nothing_is_touched_while_nothing_changes(open_page: Any) -> None:
     with Cache(3, gossip_interval=None) as cache:
         cache.put("key", 1)
@@ -253,6 +255,7 @@ def test_nothing_is_touched_while_nothing_changes(open_page: Any) -> None:
         page.wait_for_function("() => window.touched.length > 0")
 
 
+@pytest.mark.timing
 def test_it_rests_while_it_is_not_seen(server: Server, open_page: Any) -> None:
     page = open_page(server)
     asked = []

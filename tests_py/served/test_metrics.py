@@ -125,6 +125,7 @@ def test_openmetrics_text_is_complete_and_described(cache: Cache) -> None:
 ENDINGS = ("_total", "_info", "_bucket", "_sum", "_count")
 
 
+@pytest.mark.timing
 def test_the_gauges_that_look_at_every_key_are_counted_at_most_once_a_second() -> None:
     with Cache(3, 1) as cache:
         counted: list[float] = []
@@ -217,6 +218,7 @@ def test_the_grafana_dashboard_and_the_alerts_ask_for_metrics_that_there_are() -
             assert name in known, f"{name} of {text[:200]}"
 
 
+@pytest.mark.slow
 @needs("prometheus")
 def test_a_real_prometheus_scrapes_a_running_cache(cache: Cache, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:

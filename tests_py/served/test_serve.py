@@ -380,6 +380,7 @@ def test_no_bytes_end_it(server: Server) -> None:
     assert ask(server, "/healthz")[0] == 200
 
 
+@pytest.mark.slow
 def test_a_client_that_says_nothing_is_hung_up_on(server: Server) -> None:
     started = time.monotonic()
     with ExitStack() as stack:
@@ -393,6 +394,8 @@ def test_a_client_that_says_nothing_is_hung_up_on(server: Server) -> None:
     assert 4 < time.monotonic() - started < 20
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_clients_that_ask_again_and_again_and_read_nothing_have_no_probe_reset(server: Server) -> None:
     asked = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n" * 50
     stop = threading.Event()
@@ -429,6 +432,7 @@ def test_clients_that_ask_again_and_again_and_read_nothing_have_no_probe_reset(s
         holder.join()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("sent", [b"", b"GET /metr", b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n" * 30], ids=len)
 def test_clients_that_hold_on_to_their_places_keep_nobody_out(sent: bytes, server: Server) -> None:
     """They say nothing, half of a request, or ask for much and read none of it; and come again when sent away."""
@@ -497,6 +501,7 @@ def test_many_threads_ask_at_once(cache: Cache, server: Server, run_threads: Run
     run_threads(8, work)
 
 
+@pytest.mark.timing
 def test_requests_that_are_under_way_at_its_end_are_answered(cache: Cache, run_threads: RunThreads) -> None:
     for _ in range(10):
         server = cache.serve()
@@ -601,6 +606,8 @@ while time.monotonic() < until:
 """
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_it_answers_while_python_holds_the_gil(server: Server) -> None:
     client = subprocess.Popen([sys.executable, "-c", CLIENT, str(server.port)], stdout=subprocess.PIPE, text=True)
     assert client.stdout
