@@ -5,6 +5,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
+STAGE := tools/stage
 
 # What the wheel is made of. A stamp newer than all of it means that there is nothing to build.
 SOURCES := Cargo.toml $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
@@ -15,33 +16,60 @@ export PYO3_PYTHON := $(abspath $(BIN)/python)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-# One step after the other, also under `make -j`: cargo uses every core by itself, and a log is read from top to bottom.
+# Targets run one at a time, also under `make -j`, because tests must not compete with a compiler. Only the targets given to
+# $(IN_PARALLEL) overlap.
+ifndef PARALLEL
 .NOTPARALLEL:
-.PHONY: help demo docs release-check test bench beside simulate faults collide mutants fuzz wheel lint clean lint-python lint-rust test-rust test-python tools
+endif
+IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
+IN_ORDER := --no-print-directory
+.PHONY: help demo check test bench beside simulate faults collide mutants fuzz docs wheel release-check clean tools \
+  lint lint-python lint-rust clippy check-python test-rust test-python test-simulators build-rust-tests
 
 help:
 	@echo "make demo      build the package, install it into .venv and run it on real input"
-	@echo "make test      every check and every test, Rust and Python"
-	@echo "make lint      only the checks: formats, lints, types"
-	@echo "make bench     measure the speed beside a plain dict and beside other caches; BENCH=--quick for a look"
-	@echo "make beside    the last table of that alone: a get and a put here, in lru_cache, cachetools, diskcache, Redis"
-	@echo "make simulate  run clusters in a bad world; SEEDS=1000000 for many of them"
-	@echo "make faults    bad days of real servers, which are killed, stopped, emptied and cut off; MINUTES=30"
-	@echo "make collide   Rust tests and seeds of the simulator where a hash of a key has three bits"
-	@echo "make mutants   remove one rule after the other: does anybody notice? MUTANTS='--by test' takes minutes"
-	@echo "make fuzz      feed nodes and decoders what a fuzzer makes up; needs nightly Rust and cargo-fuzz"
-	@echo "make docs      build the documentation site into target/site; it needs no network to be read"
+	@echo "make check     for everyday work: lints, types, Rust tests, fast Python tests and $(SEEDS_CHECKED) seeds, on a quick build"
+	@echo "make test      what CI runs: every lint, every test and $(SEEDS_TESTED) seeds, on the release build"
+	@echo "make lint      formatting, lints and types only"
+	@echo "make bench     compare the speed with a dict and with other caches; BENCH=--quick for a short run"
+	@echo "make beside    only the comparison with other caches: lru_cache, cachetools, diskcache, Redis"
+	@echo "make simulate  run the seeded fault simulation; SEEDS=1000000 for a long run"
+	@echo "make faults    inject faults into real servers (kill, pause, flush, network partition); MINUTES=30"
+	@echo "make collide   run Rust tests and the simulator with 3-bit key hashes, so that keys collide"
+	@echo "make mutants   mutation testing: break one rule at a time and expect a failure"
+	@echo "make fuzz      fuzz the nodes and the decoders; needs nightly Rust and cargo-fuzz"
+	@echo "make docs      build the documentation site into target/site; it can be read offline"
 	@echo "make wheel     build the release wheel into dist"
-	@echo "make release-check  build what a release publishes, and try it on every CPython here"
-	@echo "make clean     remove everything that was built, .venv included"
-	@echo "Another Python than python3:  make clean demo PYTHON=python3.12"
+	@echo "make release-check  build the release files and test them on every CPython found"
+	@echo "make clean     remove everything that was built, including .venv"
+	@echo "To use another Python than python3:  make clean demo PYTHON=python3.12"
 
 demo: $(VENV)/installed
 	@$(BIN)/python -m distributed_consistent_cache demo
 
-test: lint test-rust test-python
-	@echo "== all checks and tests passed"
+# Seeds of each simulator.
+SEEDS_CHECKED := 1000
+SEEDS_TESTED := 20000
+
+# The quick build is installed here and found through PYTHONPATH. .venv only ever holds the release build.
+QUICK := target/quick-package
+
+check: | tools
+	@$(STAGE) --begin
+	@$(MAKE) $(IN_PARALLEL) $(QUICK)/installed lint-python clippy build-rust-tests
+	@$(MAKE) $(IN_ORDER) test-rust check-python
+	@$(STAGE) --report
 	@cat $(VENV)/left-out
+	@echo "== the quick check passed; make test runs the slow tests too"
+
+# The release build ends with minutes of link-time optimisation on one core. The other builds use the idle cores.
+test: | tools
+	@$(STAGE) --begin
+	@$(MAKE) $(IN_PARALLEL) dist/.built lint-python lint-rust build-rust-tests
+	@$(MAKE) $(IN_ORDER) test-rust test-simulators test-python
+	@$(STAGE) --report
+	@cat $(VENV)/left-out
+	@echo "== all checks and tests passed"
 
 # The same extension without statistics, to measure what they cost.
 WITHOUT_STATISTICS := target/without-statistics/release/libdistributed_consistent_cache
@@ -66,9 +94,6 @@ beside: $(VENV)/installed $(BESIDE)/made
 	@$(BESIDE)/bin/python benches/near.py
 	@$(BESIDE)/bin/python benches/memoized.py
 	@$(BESIDE)/bin/python benches/django_pages.py
-
-# Seeds in `make test`: half a minute on two cores.
-SEEDS_TESTED := 20000
 
 simulate: $(VENV)/installed
 	@$(BIN)/python -m distributed_consistent_cache simulate --seeds $(or $(SEEDS),10000) --first-seed $(or $(FIRST_SEED),0)
@@ -119,43 +144,60 @@ wheel: dist/.built
 lint: lint-python lint-rust
 
 lint-python: $(VENV)/dev-tools
-	@echo "== ruff: lints"
-	@$(BIN)/ruff check --quiet .
-	@echo "== ruff: format"
-	@$(BIN)/ruff format --quiet --check --diff .
-	@echo "== mypy: types of the package and the benches"
-	@$(BIN)/mypy
-	@echo "== mutants: each still applies"
-	@$(BIN)/python tests_rs/mutants.py --list >/dev/null
+	@$(STAGE) "ruff: lints" $(BIN)/ruff check --quiet .
+	@$(STAGE) "ruff: format" $(BIN)/ruff format --quiet --check --diff .
+	@$(STAGE) "mypy: types" $(BIN)/mypy
+	@$(STAGE) "mutants: each still applies" sh -c '$(BIN)/python tests_rs/mutants.py --list >/dev/null'
 
-lint-rust: $(VENV)/build-tools
-	@echo "== rustfmt: format"
-	@cargo fmt --check
-	@echo "== clippy: the crate"
-	@cargo clippy --quiet --all-targets -- -D warnings
-	@echo "== clippy: the crate with its Python side"
-	@cargo clippy --quiet --all-targets --features python -- -D warnings
+clippy: $(VENV)/made
+	@$(STAGE) "rustfmt" cargo fmt --check
+	@$(STAGE) "clippy: with the Python binding" cargo clippy --quiet --all-targets --features python -- -D warnings
 
-test-rust: tools
+lint-rust: clippy
+	@$(STAGE) "clippy: without the Python binding" cargo clippy --quiet --all-targets -- -D warnings
+	@$(STAGE) "cargo check: the fuzz targets" \
+	  cargo check --quiet --manifest-path fuzz/Cargo.toml --no-default-features --target-dir target
+
+build-rust-tests: | tools
+	@$(STAGE) "cargo: build the Rust tests" cargo test --quiet --no-run --lib --tests
+
+test-rust: | tools
 	@if cargo nextest --version >/dev/null 2>&1; then \
-	  echo "== cargo nextest: Rust tests"; \
-	  cargo nextest run --status-level slow; \
+	  $(STAGE) "nextest: Rust tests" cargo nextest run --cargo-quiet --lib --tests; \
 	else \
-	  echo "== cargo test: Rust tests (cargo-nextest would run them faster, and is not installed)"; \
-	  cargo test --quiet --lib --tests; \
+	  $(STAGE) "cargo test: Rust tests (cargo-nextest is not installed)" cargo test --quiet --lib --tests; \
 	fi
-	@echo "== cargo test: examples in the Rust documentation"
-	@cargo test --quiet --doc
+	@$(STAGE) "cargo test: examples in the Rust documentation" cargo test --quiet --doc
+
+# $(call simulators,SEEDS)
+define simulators
+	@$(STAGE) "simulator: $(1) seeds of nodes" $(BIN)/python -m distributed_consistent_cache simulate --seeds $(1)
+	@$(STAGE) "simulator: $(1) seeds of servers" $(BIN)/python -m distributed_consistent_cache simulate --fleet --seeds $(1)
+endef
+
+# Many tests wait for a server or a timer, so one worker per core would leave the cores idle.
+WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
+# Without cached bytecode, each worker and each program that a test starts would compile its modules again.
+PYTEST := PYTHONDONTWRITEBYTECODE= LEFT_OUT=$(VENV)/left-out $(BIN)/python -m pytest --durations=10
+
+# $(call python-tests,CONDITION): the tests whose markers meet the condition. Those marked `timing` have the machine alone.
+define python-tests
+	@$(STAGE) "stubtest: _core.pyi matches the native module" $(BIN)/python -m mypy.stubtest distributed_consistent_cache._core
+	@rm -f $(VENV)/left-out
+	@$(STAGE) "pytest: timing tests, one at a time" env $(PYTEST) -m "timing $(1)"
+	@$(STAGE) "pytest: other tests, $(WORKERS) workers" env $(PYTEST) -m "not timing $(1)" --numprocesses $(WORKERS)
+endef
+
+check-python: export PYTHONPATH := $(abspath $(QUICK)/site)
+check-python: $(QUICK)/installed $(VENV)/dev-tools
+	$(call simulators,$(SEEDS_CHECKED))
+	$(call python-tests,and not slow)
+
+test-simulators: $(VENV)/installed
+	$(call simulators,$(SEEDS_TESTED))
 
 test-python: $(VENV)/installed $(VENV)/dev-tools
-	@echo "== stubtest: _core.pyi tells the truth about the native module"
-	@$(BIN)/python -m mypy.stubtest distributed_consistent_cache._core
-	@echo "== pytest: Python tests"
-	@LEFT_OUT=$(VENV)/left-out $(BIN)/python -m pytest
-	@echo "== simulator: $(SEEDS_TESTED) seeds"
-	@$(BIN)/python -m distributed_consistent_cache simulate --seeds $(SEEDS_TESTED)
-	@echo "== simulator: $(SEEDS_TESTED) seeds of fleets of servers"
-	@$(BIN)/python -m distributed_consistent_cache simulate --fleet --seeds $(SEEDS_TESTED)
+	$(call python-tests)
 
 release-check: $(VENV)/build-tools
 	@$(PIP) install --group release && $(BIN)/python tools/release_check.py
@@ -197,9 +239,8 @@ $(VENV)/build-tools: $(VENV)/made pyproject.toml
 	@touch $@
 
 $(VENV)/dev-tools: $(VENV)/build-tools
-	@echo "== .venv: the tools that test and check"
-	@$(PIP) install --group dev
-	@$(PIP) install --group uwsgi >$(VENV)/uwsgi.log 2>&1 || true
+	@$(STAGE) ".venv: the tools that test and check" $(PIP) install --group dev
+	@$(STAGE) ".venv: uwsgi, if it compiles here" sh -c '$(PIP) install --group uwsgi >$(VENV)/uwsgi.log 2>&1 || true'
 	@touch $@
 
 $(BESIDE)/made: pyproject.toml | tools
@@ -211,14 +252,20 @@ $(BESIDE)/made: pyproject.toml | tools
 	@touch $@
 
 dist/.built: $(VENV)/build-tools $(SOURCES)
-	@echo "== maturin: the release wheel (the first time takes a few minutes)"
 	@rm -rf dist
 	@# cargo shows its progress to a person and keeps quiet in a log.
 	@quiet=--quiet; if [ -t 2 ]; then quiet=; fi; \
-	$(BIN)/maturin build $$quiet --release --out dist --interpreter $(BIN)/python
+	$(STAGE) "maturin: the release wheel (the first time takes a few minutes)" \
+	  $(BIN)/maturin build $$quiet --release --out dist --interpreter $(BIN)/python
 	@touch $@
 
 $(VENV)/installed: dist/.built
 	@echo "== .venv: the wheel is installed"
 	@$(PIP) install --force-reinstall --no-deps dist/*.whl
+	@touch $@
+
+$(QUICK)/installed: $(VENV)/build-tools $(SOURCES)
+	@rm -rf $(QUICK)
+	@$(STAGE) "maturin: the quick build" $(BIN)/maturin build --quiet --profile quick --out $(QUICK) --interpreter $(BIN)/python
+	@$(BIN)/python -m zipfile --extract $(QUICK)/*.whl $(QUICK)/site
 	@touch $@

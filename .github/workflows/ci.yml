@@ -29,3 +29,4 @@ jobs:
       - if: runner.os == 'macOS'
         run: brew install valkey
       - run: make test PYTHON=python
+      - run: make docs PYTHON=python
