@@ -106,7 +106,9 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     assert ask(three[0], "RENAME", '"shop:key 1"', "elsewhere") == "+OK\r\n"
     with Cache.connect([three[1].url, three[2].url], prefix="shop:") as cache:
         assert cache.put("key 2", "newer", 2)
-    keys = [ask(server, "DBSIZE") for server in three]
+    # The repair lease of the closed client must expire first, or it would count as a change.
+    wait_until(lambda: all(server.ask("PTTL", key) == -1 for server in three for key in server.ask("KEYS", "shop:~*")))
+    keys = [set(server.ask("KEYS", "*")) for server in three]
     done = run("check", **where)
     assert (done.returncode, done.stderr, fits(done.stdout)) == (3, "", True)
     assert "1,997 agree" in done.stdout
@@ -115,7 +117,7 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     said = json.loads(run("check", "--json", **where).stdout)
     assert {of["key"] for of in said["named"]} == {"key 1", "key 7", "key 8"}
     assert (said["well"], said["keys"], said["missing"], said["older"]) == (False, 2000, 3, 0)
-    assert [ask(server, "DBSIZE") for server in three] == keys
+    assert [set(server.ask("KEYS", "*")) for server in three] == keys
     done = run("repair", **where)
     assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True)
     assert "Every server has what it should." in done.stdout
