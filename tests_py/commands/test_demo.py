@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import outside
-from distributed_consistent_cache._cli import demo_servers
+from distributed_consistent_cache._cli import demo_cluster, demo_servers
 
 pytestmark = pytest.mark.slow
 
@@ -21,17 +21,17 @@ CLAIMS = """\
 every module was a miss
 every module is in the cache now
 every module was a hit
-every index came back as it was put
-the cache knows that the node is down
-nothing is lost: every module was a hit
-the other nodes stand in: 3 copies of everything again
-what has changed was parsed again, and nothing else
+every index was read back unchanged
+the cache reports the node as failed
+no entry is lost: every module was a hit
+the other nodes took over: 3 replicas of every entry again
+only the modified files were parsed again
 the new indexes have the function that was added
-100 writers come late with the older version: all are refused
-the newer version is still what is read
+100 late writes of the older version were all rejected
+reads still return the newer version
 the nodes have converged
-asked alone, it knows the newest version of each of them
-all 3 owners of every module agree
+read directly, it has the newest version of each
+all 3 replicas of every module agree
 every module was a hit, in its newest version
 all nodes are live
 nothing was evicted
@@ -46,6 +46,12 @@ def dccache(*arguments: str) -> subprocess.CompletedProcess[str]:
 def commands() -> list[str]:
     """Of all processes of this machine."""
     return subprocess.run(["ps", "-eo", "args"], capture_output=True, text=True, check=True).stdout.splitlines()
+
+
+def claims_under(heading: str, output: str) -> list[str]:
+    """The claims of one part of the demo, with N for each number."""
+    part = output.partition(f"\n{heading}\n")[2].partition("\n\n")[0]
+    return [re.sub(r"\d+(,\d+)*", "N", line) for line in part.splitlines() if line.startswith("  ok: ")]
 
 
 @pytest.fixture(scope="module")
@@ -64,14 +70,12 @@ def test_the_demo_shows_that(claim: str, demo: subprocess.CompletedProcess[str])
 
 @outside.needs("server")
 def test_the_demo_goes_on_with_servers_and_loses_nothing_with_one(demo: subprocess.CompletedProcess[str]) -> None:
-    _, _, told = demo.stdout.partition("\nThe same on three servers, shared by four processes\n")
-    claims = [re.sub(r"\d[\d,]*", "N", line) for line in told.splitlines() if line.startswith("  ok: ")]
-    assert claims == [
+    assert claims_under("A fleet of three servers, shared by four processes", demo.stdout) == [
         "  ok: the servers are live",
         "  ok: every module is on the servers now",
-        "  ok: none of N reads of the workers was a miss",
-        "  ok: nothing is lost of N writes: each is read back",
-        "  ok: it comes back empty, and is given its part again",
+        "  ok: all N reads by the workers were hits",
+        "  ok: all N writes were read back",
+        "  ok: the server restarts empty and is resynced from the others",
     ]
 
 
@@ -81,6 +85,27 @@ def test_where_there_is_no_server_it_says_how_to_get_one(
     monkeypatch.setattr(demo_servers, "program", lambda: None)
     demo_servers.tell({"key": (1, 1)}, tmp_path, lambda *_: pytest.fail("nothing is claimed"))
     assert "apt install redis-server" in capsys.readouterr().out
+
+
+@outside.needs("server")
+def test_the_demo_shows_a_cluster_that_loses_a_primary(demo: subprocess.CompletedProcess[str]) -> None:
+    assert claims_under("A Cluster of three shards loses a primary", demo.stdout) == [
+        "  ok: the cache found all N primaries",
+        "  ok: every module is in the Cluster now",
+        "  ok: the replica of shard N has caught up with its primary",
+        "  ok: the other shards keep answering: N reads, all hits",
+        "  ok: writes to shard N resume",
+        "  ok: the cache now uses the promoted replica",
+        "  ok: every entry survived the failover",
+    ]
+
+
+def test_the_cluster_is_skipped_without_a_server_program(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    monkeypatch.setattr(demo_cluster, "program", lambda: None)
+    demo_cluster.show({"key": (1, 1)}, tmp_path, lambda *_: pytest.fail("nothing is claimed"))
+    assert capsys.readouterr().out == "  Skipped: this needs valkey-server or redis-server on the PATH.\n"
 
 
 def test_the_demo_counts_its_claims(demo: subprocess.CompletedProcess[str]) -> None:
@@ -107,7 +132,13 @@ def test_a_log_of_the_demo_has_plain_short_lines(demo: subprocess.CompletedProce
         assert line.isprintable(), line
 
 
-@pytest.mark.parametrize("at", ["cold pass:", pytest.param("is killed while", marks=outside.needs("server"))])
+@pytest.mark.parametrize(
+    "at",
+    [
+        "cold pass:",
+        *(pytest.param(at, marks=outside.needs("server")) for at in ("is killed while", "is killed. It held")),
+    ],
+)
 def test_ctrl_c_ends_the_demo_with_one_line_and_all_that_it_started(at: str) -> None:
     # A test run in the background of a script inherits that Ctrl-C is ignored; the demo on a terminal does not.
     listening = (

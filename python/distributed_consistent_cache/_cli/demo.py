@@ -6,7 +6,8 @@ the timestamp of its entry:
     file modified at 10:00 --get--> miss, or an older entry ---> parse, put(path, index, 10:00)
                                 \--> entry from 10:00        ---> hit: no parsing
 
-It never writes to the standard library; it modifies copies in a temporary folder. `demo_servers` is its last part.
+It never writes to the standard library; it modifies copies in a temporary folder. `demo_servers` and `demo_cluster` run
+the same index on real servers.
 """
 
 import argparse
@@ -26,10 +27,10 @@ from typing import Any, Final, TypeAlias
 
 from .. import _text
 from .._core import Cache, NodeStatus
-from . import demo_servers
+from . import demo_cluster, demo_servers
 from .progress import Progress
 
-HELP: Final = "index Python's standard library in a cache of 5 nodes and on 3 servers; fail some"
+HELP: Final = "index Python's standard library in a cache while nodes and servers fail"
 
 NODES: Final = 5
 REPLICAS: Final = 3
@@ -87,7 +88,7 @@ def run(_: argparse.Namespace) -> int:
             _Demo(cache, Path(folder)).run()
     except ClaimError as error:
         sys.stdout.flush()
-        print(f"NOT TRUE: {error}", file=sys.stderr)
+        print(f"CLAIM FAILED: {error}", file=sys.stderr)
         return 1
     return 0
 
@@ -105,14 +106,16 @@ class _Demo:
         modules = standard_library()
         self.claim(bool(modules), "the source of Python's standard library is on this machine", quiet=True)
         print(f"An index of the standard library of Python {platform.python_version()}: {len(modules):,} source files.")
-        print(f"A cache of {NODES} nodes of {NODE_CAPACITY}, with {REPLICAS} copies of every entry.")
+        print(f"A cache of {NODES} nodes of {NODE_CAPACITY}, with {REPLICAS} replicas of every entry.")
         cold = self.fill(modules)
         self.fail(modules, cold.known)
         modules, known = self.touch(modules, cold.known)
         self.recover(modules, known)
         self.look_at_nodes()
-        heading("The same on three servers, shared by four processes")
+        heading("A fleet of three servers, shared by four processes")
         demo_servers.tell(known, self.folder, self.claim)
+        heading("A Cluster of three shards loses a primary")
+        demo_cluster.show(known, self.folder, self.claim)
         print(f"\nAll {self.claims} claims hold.")
 
     def fill(self, modules: Sequence[Module]) -> Pass:
@@ -123,14 +126,14 @@ class _Demo:
         if unparsed:
             print(f"  {unparsed} files are not valid Python (test data): their index holds the error.")
         pickled = sum(len(pickle.dumps(index, protocol=5)) for index, _ in cold.known.values())
-        print(f"  The indexes take {_text.size(pickled)} pickled, every one of them {REPLICAS} times.")
+        print(f"  The indexes take {_text.size(pickled)} pickled, before replication.")
         self.claim(cold.hits == 0, "every module was a miss")
         self.claim(len(self.cache) == len(modules), "every module is in the cache now")
 
-        heading("Warm pass: the same again")
+        heading("Warm pass: every file is looked up again")
         warm = self.look_up(modules, "warm pass")
         self.claim(warm.hits == len(modules), "every module was a hit")
-        self.claim(warm.known == cold.known, "every index came back as it was put")
+        self.claim(warm.known == cold.known, "every index was read back unchanged")
         print(f"  The warm pass was {cold.seconds / warm.seconds:,.0f} times as fast as the cold one.")
         return cold
 
@@ -139,12 +142,12 @@ class _Demo:
         heading(f"Node {FAILING_NODE} fails and loses its memory")
         held = self.status(FAILING_NODE).entries
         self.cache.fail_node(FAILING_NODE)
-        print(f"  It held {held:,} entries; {self.status(FAILING_NODE).state!r} is its state now.")
-        self.claim(self.status(FAILING_NODE).state == "failed", "the cache knows that the node is down")
+        print(f"  It held {held:,} entries. Its state is now {self.status(FAILING_NODE).state!r}.")
+        self.claim(self.status(FAILING_NODE).state == "failed", "the cache reports the node as failed")
         found = self.look_up(modules, "with a node down")
-        self.claim(found.hits == len(modules) and found.known == known, "nothing is lost: every module was a hit")
+        self.claim(found.hits == len(modules) and found.known == known, "no entry is lost: every module was a hit")
         self.sync()
-        self.claim_copies(known, f"the other nodes stand in: {REPLICAS} copies of everything again")
+        self.claim_copies(known, f"the other nodes took over: {REPLICAS} replicas of every entry again")
 
     def touch(self, modules: Sequence[Module], known: Known) -> tuple[list[Module], Known]:
         """Modify copies of some files. The newer index must win, and a late write of the older one must be rejected."""
@@ -154,37 +157,37 @@ class _Demo:
         heading(f"{len(touched)} files are modified (copies of them, in a temporary folder)")
         modules = [touched.get(module.key, module) for module in modules]
         now = self.look_up(modules, "after the change")
-        self.claim(now.hits == len(modules) - len(touched), "what has changed was parsed again, and nothing else")
+        self.claim(now.hits == len(modules) - len(touched), "only the modified files were parsed again")
         self.claim(
             all(TOUCHED_FUNCTION in now.known[key][0]["functions"] for key in touched),
             "the new indexes have the function that was added",
         )
         late = [self.cache.put(key, *known[key]) for key in touched]
-        self.claim(not any(late), f"{len(late)} writers come late with the older version: all are refused")
+        self.claim(not any(late), f"{len(late)} late writes of the older version were all rejected")
         self.claim(
-            all(self.cache.get(key) == now.known[key] for key in touched), "the newer version is still what is read"
+            all(self.cache.get(key) == now.known[key] for key in touched), "reads still return the newer version"
         )
         return modules, now.known
 
     def recover(self, modules: Sequence[Module], known: Known) -> None:
         """Recover the node with empty memory, and let it resynchronize."""
-        heading(f"Node {FAILING_NODE} comes back with an empty memory")
+        heading(f"Node {FAILING_NODE} recovers with empty memory")
         started = time.perf_counter()
         self.cache.recover_node(FAILING_NODE)
         seconds = time.perf_counter() - started
         print(
-            f"  Back after {_text.duration(seconds)}, it has already pulled"
+            f"  It recovered in {_text.duration(seconds)} and pulled"
             f" {self.status(FAILING_NODE).entries:,} entries from the others."
         )
         self.sync()
         owned = [key for key in known if FAILING_NODE in self.cache.owners(key)]
         node = self.cache.node(FAILING_NODE)
-        self.claim(bool(owned), f"it is an owner of {len(owned):,} modules")
+        self.claim(bool(owned), f"it holds a replica of {len(owned):,} modules")
         self.claim(
             all(node.get(key) == known[key] for key in owned),
-            "asked alone, it knows the newest version of each of them",
+            "read directly, it has the newest version of each",
         )
-        self.claim_copies(known, f"all {REPLICAS} owners of every module agree")
+        self.claim_copies(known, f"all {REPLICAS} replicas of every module agree")
         found = self.look_up(modules, "after the recovery")
         self.claim(found.hits == len(modules) and found.known == known, "every module was a hit, in its newest version")
 

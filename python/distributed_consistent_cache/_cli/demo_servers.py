@@ -1,4 +1,4 @@
-"""The last part of the `demo` command: four processes share a cache on three servers while one server is killed.
+"""The fleet part of the `demo` command: four processes share a cache on three servers while one server is killed.
 
 Each worker reads the index and writes its own keys. Each entry has two replicas.
 """
@@ -10,12 +10,13 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from .. import _text
 from .._core import Cache
+from .loopback import process
 
 if sys.platform != "win32":
     from .._local import program
@@ -29,14 +30,14 @@ SECONDS: Final = 1.0
 SECONDS_MAX: Final = 30.0
 
 NO_SERVER: Final = """\
-  Left out: there is no Valkey or Redis server on this machine.
-  To see it, install one, as with `apt install redis-server`, and then run this again."""
+  Skipped: there is no Valkey or Redis server on this machine.
+  Install one (`apt install redis-server`) and run the demo again."""
 
 
 def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[bool, str], None]) -> None:
     """Run this part of the demo with these entries. Every process that it starts is stopped before it returns."""
     if sys.platform == "win32":
-        print("  Left out: no server is started on Windows.")
+        print("  Skipped: the demo starts no servers on Windows.")
         return
     found = program()
     if found is None:
@@ -46,10 +47,10 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
     logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
     with contextlib.ExitStack() as stack:
         sockets = [folder / f"server-{number}" for number in range(SERVERS)]
-        servers = [stack.enter_context(_process(found, *_options(socket))) for socket in sockets]
+        servers = [stack.enter_context(process(found, *_options(socket))) for socket in sockets]
         urls = [f"unix://{socket}" for socket in sockets]
         cache = stack.enter_context(_connect(urls))
-        print(f"  {SERVERS} x {cache.servers()[0].version}, {WORKERS} worker processes, 2 copies of every entry.")
+        print(f"  {SERVERS} x {cache.servers()[0].version}, {WORKERS} worker processes, 2 replicas of every entry.")
         claim(_are_live(cache), "the servers are live")
         cache.put_many((key, *entry) for key, entry in entries.items())
         claim(len(cache) == len(entries), "every module is on the servers now")
@@ -60,18 +61,18 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
             worker.stdout.readline()
         time.sleep(SECONDS)
         servers[KILLED].kill()
-        print(f"  Server {KILLED} is killed while they work.", flush=True)
+        print(f"  Server {KILLED} is killed while the workers run.", flush=True)
         time.sleep(SECONDS)
         reads, misses, writes, lost, slowest = zip(
             *(json.loads(worker.communicate()[0]) for worker in workers), strict=True
         )
-        claim(sum(misses) == 0, f"none of {sum(reads):,} reads of the workers was a miss")
-        claim(sum(lost) == 0, f"nothing is lost of {sum(writes):,} writes: each is read back")
-        print(f"  The slowest call took {_text.duration(max(slowest))}: it found out that the server is gone.")
+        claim(sum(misses) == 0, f"all {sum(reads):,} reads by the workers were hits")
+        claim(sum(lost) == 0, f"all {sum(writes):,} writes were read back")
+        print(f"  The slowest call took {_text.duration(max(slowest))}.")
 
-        servers[KILLED] = stack.enter_context(_process(found, *_options(sockets[KILLED])))
+        servers[KILLED] = stack.enter_context(process(found, *_options(sockets[KILLED])))
         began = time.perf_counter()
-        claim(_are_live(cache) and cache.sync().converged, "it comes back empty, and is given its part again")
+        claim(_are_live(cache) and cache.sync().converged, "the server restarts empty and is resynced from the others")
         print(f"  That took {_text.duration(time.perf_counter() - began)}.")
 
 
@@ -117,22 +118,4 @@ def _options(socket: Path) -> list[str]:
 
 def _worker(urls: list[str], number: int) -> contextlib.AbstractContextManager[subprocess.Popen[str]]:
     program = f"from {__name__} import work; work({urls!r}, {number})"
-    return _process(sys.executable, "-c", program)
-
-
-@contextlib.contextmanager
-def _process(*command: str) -> Iterator[subprocess.Popen[str]]:
-    """Run a process, and kill it at the end of the block. It does not receive the Ctrl-C that stops the demo."""
-    process = subprocess.Popen(
-        command,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
-        start_new_session=True,
-    )
-    with process:
-        try:
-            yield process
-        finally:
-            process.kill()
+    return process(sys.executable, "-c", program)
