@@ -89,6 +89,7 @@ beside: $(VENV)/installed $(BESIDE)/made
 	@$(BESIDE)/bin/python -m pip --quiet --disable-pip-version-check install --force-reinstall --no-deps dist/*.whl
 	@$(BESIDE)/bin/python benches/beside.py $(if $(findstring --quick,$(BENCH)),--quick)
 	@$(BESIDE)/bin/python benches/fleet.py
+	@$(BESIDE)/bin/python benches/cluster.py $(if $(findstring --quick,$(BENCH)),--quick)
 	@$(BESIDE)/bin/python benches/fleet_load.py
 	@$(BESIDE)/bin/python benches/awaited.py
 	@$(BESIDE)/bin/python benches/near.py
