@@ -54,7 +54,7 @@ def test_status_shows_the_nodes(cache: Cache, url: str) -> None:
     lines = done.stdout.splitlines()
     assert lines[0] == "3 nodes, all live"
     assert lines[1] == "101 gets, 99.0 % hits; misses: never seen 1"
-    assert lines[2] == "100 keys, 2.00 copies of each; 0 writes that not every owner has seen"
+    assert lines[2] == "100 keys, 2.00 replicas of each; 0 writes not yet on every replica"
     assert lines[4].startswith(f"process {os.getpid()}")
     assert all(len(line) <= 80 for line in lines)
     assert [line.split()[:2] for line in lines[-3:]] == [["0", "live"], ["1", "live"], ["2", "live"]]
@@ -95,8 +95,8 @@ def test_top_prints_one_look_after_the_other_where_there_is_no_terminal(url: str
     assert (done.returncode, done.stderr) == (0, "")
     assert "\x1b" not in done.stdout
     assert all(len(line) <= 80 for line in done.stdout.splitlines())
-    assert done.stdout.count("since it was made") == 1
-    assert done.stdout.count("a second, over the last ") == 2
+    assert done.stdout.count("since it was created") == 1
+    assert done.stdout.count("per second, over the last ") == 2
     looks = run("top", "--json", "--url", url, "--interval", "0.2", "--count", "2").stdout.splitlines()
     assert [json.loads(look)["hits"] for look in looks] == [100, 100]
 
@@ -361,7 +361,7 @@ def test_every_answer_fits_in_80_columns(cache: Cache, url: str) -> None:
     said = run("explain", "large", url=url).stdout
     assert str(10**18 + 7) in said
     headers = [line.split() for line in said.splitlines() if line.startswith("node")]
-    assert headers == [["node", "state", "synced", "knows", "timestamp", "value", "age", "ttl"], ["node", "idle"]]
+    assert headers == [["node", "state", "synced", "holds", "timestamp", "value", "age", "ttl"], ["node", "idle"]]
 
 
 @pytest.mark.slow

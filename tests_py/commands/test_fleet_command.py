@@ -11,12 +11,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 import outside
 import servers
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._cli import loopback
 from helpers import wait_until
 
 pytestmark = outside.needs("server")
@@ -68,7 +70,7 @@ def test_status_tells_how_servers_are(three: list[servers.Server]) -> None:
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
         done = run("status", **where)
         assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True), done.stdout
-        assert done.stdout.startswith("3 servers, 2 copies of each entry; all live\n")
+        assert done.stdout.startswith("3 servers, 2 replicas of each entry; all live\n")
         assert all(server.url in done.stdout.replace("\n  ", "") for server in three)
         ask(three[0], "CONFIG", "SET", "maxmemory", "0")
         three[1].kill()
@@ -84,11 +86,40 @@ def test_status_tells_how_servers_are(three: list[servers.Server]) -> None:
         assert "nothing listens there" in " ".join(text.split())
 
 
+def test_a_cluster_shows_its_primaries_and_refuses_membership_changes(three: list[servers.Server]) -> None:
+    with loopback.cluster(servers.program(), Path(three[0].folder.name, "cluster")) as cluster:
+        where = {"DCCACHE_SERVERS": cluster.primaries[0].url}
+        with Cache.connect(cluster.primaries[0].url, decode="plain", timeout=20) as cache:
+            assert cache.put_many({f"key {number}": number for number in range(100)}, 1) == []
+        done = run("repair", **where)
+        assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True), done.stdout
+        assert "3 servers, each entry written to one of them; all live" in done.stdout
+        assert all(f":{primary.port}\n" in done.stdout for primary in cluster.primaries)
+        done = run("check", **where)
+        assert (done.returncode, done.stdout.partition(":")[0]) == (0, "100 keys, each written to one server")
+        for action in (["add", three[0].url], ["remove", "0"]):
+            done = run(*action, **where)
+            assert (done.returncode, done.stdout) == (2, "")
+            assert "own tools" in done.stderr
+        cluster.primaries[1].process.kill()
+        done = run("check", **where)
+        assert done.returncode == 3
+        assert done.stdout.endswith("A server is down, and its keys were not counted.\n")
+
+
 def test_where_there_is_no_cache_none_is_made(three: list[servers.Server]) -> None:
     for action in (["status"], ["check"], ["repair"], ["add", three[1].url], ["remove", "0"]):
-        done = run(*action, "--server", three[0].url, "--prefix", "nobody:")
+        done = run(*action, "--server", three[0].url, "--server", three[2].url, "--prefix", "nobody:")
         assert (done.returncode, done.stdout) == (1, "")
         assert 'prefix "nobody:"' in done.stderr
+    assert ask(three[0], "DBSIZE") == ":0\r\n"
+
+
+def test_a_single_server_needs_no_membership_record_and_gets_none(three: list[servers.Server]) -> None:
+    done = run("status", "--server", three[0].url)
+    assert (done.returncode, done.stdout.splitlines()[0]) == (0, "1 server; live")
+    done = run("check", "--server", three[0].url)
+    assert (done.returncode, done.stdout.partition(",")[0]) == (0, "0 keys")
     assert ask(three[0], "DBSIZE") == ":0\r\n"
 
 
@@ -100,7 +131,7 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     done = run("check", **where)
     assert (done.returncode, done.stderr) == (0, "")
     # A bar is for people.
-    assert done.stdout == "2,000 keys: all copies agree\n"
+    assert done.stdout == "2,000 keys: all replicas agree\n"
     # Behind the back of all clients.
     assert ask(three[0], "DEL", '"shop:key 7"', '"shop:key 8"') == ":2\r\n"
     assert ask(three[0], "RENAME", '"shop:key 1"', "elsewhere") == "+OK\r\n"
@@ -120,7 +151,7 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     assert [set(server.ask("KEYS", "*")) for server in three] == keys
     done = run("repair", **where)
     assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True)
-    assert "Every server has what it should." in done.stdout
+    assert "All servers are up and in sync." in done.stdout
     assert run("check", **where).returncode == 0
 
 
@@ -132,7 +163,7 @@ def test_servers_join_and_leave_and_what_they_have_is_handed_over(three: list[se
         assert cache.put_many({f"key {number}": number for number in range(300)}, 1) == []
         done = run("add", third.url, **where)
         assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True), done.stdout
-        assert "3 servers, 1 copy of each entry; all live" in done.stdout
+        assert "3 servers, each entry written to one of them; all live" in done.stdout
         assert int(ask(third, "DBSIZE")[1:]) > 50
         gone = next(server.id for server in cache.servers() if server.address == second.url)
         done = run("remove", str(gone), "--json", **where)
@@ -154,7 +185,7 @@ def test_wrong_usage_is_told_and_no_password_is_printed(three: list[servers.Serv
     for arguments in (
         ["status"],
         ["status", secret],
-        ["status", "--server", "valkey://app:se/same@127.0.0.1"],
+        ["status", "--server", "valkey://app:se/same@127.0.0.1:no-port"],
         ["remove", "x", "--server", secret],
         ["status", "--server", secret, f"--json={secret}"],
     ):

@@ -21,13 +21,13 @@ ROWS = [
     "faults",
     "puts and removes",
     "gets",
-    "calls refused",
+    "calls rejected",
     "evictions",
     "simulated time of nodes",
     "wall time",
     "seeds per second",
-    "rounds to agree, p50 / p99 / max",
-    "promises broken",
+    "rounds to converge, p50 / p99 / max",
+    "violations",
 ]
 
 
@@ -82,21 +82,21 @@ def done() -> subprocess.CompletedProcess[str]:
 
 def test_a_simulation_without_violations_succeeds(done: subprocess.CompletedProcess[str]) -> None:
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.endswith("\nEvery promise was kept.\n")
+    assert done.stdout.endswith("\nEvery invariant held.\n")
 
 
 def test_a_log_has_a_line_at_the_start_and_one_at_the_end(done: subprocess.CompletedProcess[str]) -> None:
     first, second = done.stdout.splitlines()[:2]
     assert first == "seeds: 100 to do"
-    assert re.fullmatch(r"seeds: 100 done in [\d.]+ \w+, every promise kept", second)
+    assert re.fullmatch(r"seeds: 100 done in [\d.]+ \w+, no violations", second)
 
 
 def test_a_table_says_what_was_simulated(done: subprocess.CompletedProcess[str]) -> None:
     table = done.stdout.split("\n\n")[1].splitlines()[2:]
     rows = dict(re.split(r"\s{2,}", line) for line in table)
     assert list(rows) == ROWS
-    assert (rows["seeds"], rows["promises broken"]) == ("100", "0")
-    assert re.fullmatch(r"\d+ / \d+ / \d+", rows["rounds to agree, p50 / p99 / max"])
+    assert (rows["seeds"], rows["violations"]) == ("100", "0")
+    assert re.fullmatch(r"\d+ / \d+ / \d+", rows["rounds to converge, p50 / p99 / max"])
     assert rows["simulated time of nodes"].endswith(" hours")
 
 
@@ -138,9 +138,9 @@ def test_a_broken_promise_is_told_with_the_line_that_replays_it(capsys: pytest.C
     assert main(["simulate", "--seeds", "1", "--first-seed", "17"]) == 1
     out = capsys.readouterr().out
     assert "seeds: 0 done in" in out
-    assert ", 1 broken\n" in out
+    assert ", 1 violated\n" in out
     assert out.endswith(
-        "\nBROKEN: I7, seed 17, at 3.250000 s of virtual time\n"
+        "\nVIOLATED: I7, seed 17, at 3.250000 s of virtual time\n"
         "  owners have different values of key 3\n"
         "replay: python -m distributed_consistent_cache simulate --seeds 1 --first-seed 17\n"
     )
@@ -160,8 +160,8 @@ def test_a_replay_has_the_sizes_that_were_given(capsys: pytest.CaptureFixture[st
 def test_of_many_broken_promises_the_first_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seeds", "1000"]) == 1
     out = capsys.readouterr().out
-    assert out.count("BROKEN: ") == out.count("replay: ") == 5
-    assert out.endswith("\n995 more seeds broke a promise; --json lists them all.\n")
+    assert out.count("VIOLATED: ") == out.count("replay: ") == 5
+    assert out.endswith("\n995 more seeds violated an invariant; --json lists them all.\n")
 
 
 @pytest.mark.usefixtures("broken")
@@ -205,7 +205,7 @@ def test_a_replay_of_one_seed_tells_the_fewest_faults_that_break_it(
     assert main(["simulate", "--seeds", "1", "--first-seed", "8", "--nodes", "4"]) == 1
     assert asked == [(8, {"nodes": 4})]
     assert capsys.readouterr().out.endswith(
-        "\n\nIt takes 2 of its faults:\n"
+        "\n\nIt reproduces with 2 of its faults:\n"
         "  1.250000 s: Crash { node: 2, noticed_us: 0 }\n"
         "  1.500000 s: Recover { node: 2 }\n"
     )
@@ -266,7 +266,7 @@ def test_a_terminal_gets_a_bar() -> None:
     shown = done.stdout.decode()
     assert re.search(r"\rseeds \[#*\.*\] +\d+ of 40\x1b\[K", shown)
     assert "seeds: 40 to do" not in shown
-    assert shown.endswith("\r\nEvery promise was kept.\r\n")
+    assert shown.endswith("\r\nEvery invariant held.\r\n")
 
 
 @pytest.mark.parametrize(

@@ -765,7 +765,7 @@ def test_verify_says_that_a_snapshot_is_whole(saved: Path) -> None:
     first, second = done.stdout.splitlines()[:2]
     assert re.fullmatch(r"blocks: \d+ to do", first)
     assert re.fullmatch(r"blocks: \d+ done in [\d.]+ \w+", second)
-    assert "\nThe file is whole: every byte was checked, " in done.stdout
+    assert "\nThe file is intact: every byte was checked, " in done.stdout
     for line in done.stdout.splitlines():
         assert len(line) <= 80, line
         assert line.isascii(), line

@@ -21,17 +21,17 @@ def test_a_server_that_was_started_stays_until_it_is_stopped() -> None:
     with Cache.local("shop") as cache:
         cache.put("key", "value")
         used = run("stop", "shop")
-        assert (used.returncode, used.stdout) == (3, "It is used, and ends 10 seconds after its last user.\n")
+        assert (used.returncode, used.stdout) == (3, "The server is in use. It stops 10 seconds after its last user.\n")
         assert cache.get("key")[0] == "value"
     said = json.loads(run("start", "shop", "--json").stdout)
     assert (said["name"], said["runs"], said["stays"], said["bytes_max"]) == ("shop", True, True, 64 << 20)
     stopped = run("stop", "shop")
-    assert (stopped.returncode, stopped.stdout, stopped.stderr) == (0, "It does not run.\n", "")
+    assert (stopped.returncode, stopped.stdout, stopped.stderr) == (0, "The server is not running.\n", "")
     assert run("status", "shop").returncode == 3
 
 
 def test_those_that_run_are_listed_and_names_do_nothing_to_a_terminal() -> None:
-    assert run("list").stdout == "No server of Cache.local runs for this user.\n"
+    assert run("list").stdout == "No Cache.local server is running for this user.\n"
     with Cache.local("shop"), Cache.local("\x1b[2J" + "x" * 100):
         done = run("list")
         assert (done.returncode, done.stderr) == (0, "")
@@ -47,4 +47,4 @@ def test_wrong_usage_and_what_cannot_be_done_are_told() -> None:
     assert run("start", "shop", "--memory", "much").returncode == 2
     assert run("stop").returncode == 2
     missing = run("stop", "nobody")
-    assert (missing.returncode, missing.stdout) == (0, "It does not run.\n")
+    assert (missing.returncode, missing.stdout) == (0, "The server is not running.\n")

@@ -76,11 +76,11 @@ def run(arguments: argparse.Namespace) -> int:
         for one in results
     ]
     print()
-    print(table(["a call", "cache", "dict + pickle", "ratio"], rows))
+    print(table(["call", "cache", "dict + pickle", "ratio"], rows))
     print(
-        f"\n{THREADS} threads, 95 gets to 5 puts of a small record: {rates[0]:,.0f} a second,\n"
-        f"{rates[0] / rates[1]:.2f} x those of the dict. Three nodes, two copies; "
-        "the dict has one\nand forgets nothing."
+        f"\n{THREADS} threads, 95 gets to 5 puts of a small record: {rates[0]:,.0f} calls/s,\n"
+        f"{rates[0] / rates[1]:.2f} x the dict's rate. The cache has three nodes and two replicas.\n"
+        "The dict has no replication and no eviction."
     )
     return 0
 

@@ -38,7 +38,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def summary(explained: dict[str, Any]) -> str:
     """Format the result of a get, and the state of each replica."""
-    headers = ["node", "state", "synced", "knows", "timestamp", "value", "age", "ttl", "idle"]
+    headers = ["node", "state", "synced", "holds", "timestamp", "value", "age", "ttl", "idle"]
     rows = [
         [
             str(owner["node"]),

@@ -5,6 +5,9 @@
     check        compare the replicas of all keys
     repair       reconcile the replicas
 
+On a single server, Sentinel or a Cluster, the client writes each entry to one primary. There, `status` lists the
+primaries, and `check` and `repair` have no replicas to work on.
+
 Invariant: no password is printed, and text from servers is escaped. Ctrl-C is safe at any time.
 """
 
@@ -36,11 +39,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's actions and their options."""
     actions = parser.add_subparsers(dest="action", metavar="action", required=True)
     for action, what in (
-        ("status", "show the state and the configuration problems of each server"),
-        ("add", "add a server and rebalance the keys"),
-        ("remove", "remove a server and move its keys to the others; it can then be shut down"),
-        ("repair", "copy missing and outdated entries to every replica"),
-        ("check", "compare the replicas of all keys; changes nothing"),
+        (
+            "status",
+            "show the state and configuration problems of each server; with Sentinel or a Cluster, of each primary",
+        ),
+        ("add", "add a server to a fleet or to a single server, and rebalance the keys"),
+        ("remove", "remove a server from a fleet and move its keys; it can then be shut down"),
+        ("repair", "copy missing and outdated entries to every replica in a fleet"),
+        ("check", "compare the replicas of all keys in a fleet; changes nothing"),
     ):
         subparser = actions.add_parser(action, help=what, description=what)
         if action == "add":
@@ -59,8 +65,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
         subparser.set_defaults(parser=subparser)
     parser.epilog = (
-        "Exit code: 0 if healthy, 3 if a server is not live or replicas differ, 1 if no server answers or "
-        "there is no such cache, 2 for wrong usage, 130 if interrupted."
+        "Sentinel and Cluster manage their own members and replicas: `add` and `remove` are refused there, and `check` "
+        "and `repair` reach only the primaries. Exit code: 0 if healthy, 3 if a server is not live or replicas "
+        "differ, 1 if no server answers or there is no such fleet, 2 for wrong usage, 130 if interrupted."
     )
 
 
@@ -74,7 +81,7 @@ def run(arguments: argparse.Namespace) -> int:
         parser.error(f"no server given: pass --server URL, or set {SERVERS_VARIABLE}")
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE, "dcc:")
     try:
-        # For every action: this fails if the cache does not exist, where `connect` would create it.
+        # For every action: this fails if a fleet does not exist, where `connect` would create it.
         with _core.look_at_servers(urls, prefix=prefix) as cache:
             if arguments.action in LOOKS:
                 return _report(arguments, *LOOKS[arguments.action](arguments, cache))
@@ -122,11 +129,10 @@ def status_text(said: dict[str, Any]) -> str:
         ]
         for server in servers
     ]
-    copies = f"{said['replicas']} {'copy' if said['replicas'] == 1 else 'copies'} of each entry"
     lines = [
-        f"{_counted(len(servers), 'server')}, {copies}; " + (f"{unwell} not live" if unwell else "all live"),
+        _headline(len(servers), said["replicas"], unwell),
         "",
-        tables(["server", "state", "answers in", "used", "of", "when full", "missed", "version"], rows, left=2),
+        tables(["server", "state", "round trip", "used", "limit", "eviction", "missed", "version"], rows, left=2),
         "",
     ]
     for server in servers:
@@ -134,6 +140,14 @@ def status_text(said: dict[str, Any]) -> str:
         wrong = [server["trouble"], *(advice for advice in server["advice"] if advice not in server["trouble"])]
         lines.extend(wrapped(f"  {what}") for what in wrong if what)
     return "\n".join(lines)
+
+
+def _headline(servers: int, replicas: int, not_live: int) -> str:
+    if servers == 1:
+        return f"1 server; {'not live' if not_live else 'live'}"
+    # Not "1 replica": the primaries of a Cluster may have replicas that the client does not see.
+    placement = "each entry written to one of them" if replicas == 1 else f"{replicas} replicas of each entry"
+    return f"{servers:,} servers, {placement}; " + (f"{not_live} not live" if not_live else "all live")
 
 
 def _or_dash(value: float | None, text: Callable[[float], str]) -> str:
@@ -149,27 +163,36 @@ def _check(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
     counts = {what: found[what] for what in ("agree", "missing", "older", "unknown")}
     keys = sum(counts.values())
     named = [{"key": key, "is": what, "on": servers} for key, what, servers in found["named"]]
-    return {"well": keys == counts["agree"], "keys": keys, **counts, "named": named}, check_text
+    said = {"well": keys == counts["agree"], "keys": keys, **counts, "named": named}
+    if cache.replicas > 1 or not said["well"]:
+        return said, check_text
+    # No other server lists the keys of one that is down, so the counts do not show that some were left out.
+    return said | {"well": all(server.state != "down" for server in cache.servers())}, _unreplicated_text
+
+
+def _unreplicated_text(said: dict[str, Any]) -> str:
+    text = f"{_counted(said['keys'], 'key')}, each written to one server: there are no replicas to compare"
+    return wrapped(text) + ("" if said["well"] else "\nA server is down, and its keys were not counted.")
 
 
 def check_text(said: dict[str, Any]) -> str:
     """Format the number of consistent keys, and a sample of the inconsistent ones."""
     if said["well"]:
-        return f"{_counted(said['keys'], 'key')}: all copies agree"
+        return f"{_counted(said['keys'], 'key')}: all replicas agree"
     width = len(f"{said['keys']:,}")
     counts = [f"{said[what]:>{width},} {text}" for what, text in KINDS.items() if said[what]]
     rows = [[of["key"], of["is"], ", ".join(map(str, of["on"]))] for of in said["named"]]
-    named = tables(["some of them", "copies", "on servers"], rows, left=3)
+    named = tables(["sample key", "replicas", "on servers"], rows, left=3)
     return "\n".join([f"{said['keys']:,} keys:", *counts, "", named, "", HOW_TO_MEND])
 
 
 KINDS: Final[Mapping[str, str]] = {
     "agree": "agree",
     "missing": "are missing on a server that should have them",
-    "older": "are older on a server than on another",
-    "unknown": "cannot be compared, as a server does not answer",
+    "older": "are outdated on a server",
+    "unknown": "cannot be compared, because a server is down",
 }
-HOW_TO_MEND: Final = "`dccache fleet repair` brings them what they lack, if they have room for it."
+HOW_TO_MEND: Final = "`dccache fleet repair` updates the replicas, if their servers have free memory."
 
 
 def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
@@ -180,8 +203,8 @@ def _repair(arguments: argparse.Namespace, cache: Cache[Any]) -> Said:
 
 
 ENDS: Final[Mapping[bool, str]] = {
-    True: "Every server has what it should.",
-    False: "Not every server has what it should: one is down, or has no room.",
+    True: "All servers are up and in sync.",
+    False: "The repair is incomplete: a server is down or out of memory.",
 }
 
 

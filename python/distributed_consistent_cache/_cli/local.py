@@ -108,8 +108,8 @@ def _list(_: argparse.Namespace) -> Said:
 def list_text(servers: list[dict[str, Any]]) -> str:
     """Format a table of the running servers."""
     if not servers:
-        return "No server of Cache.local runs for this user."
-    headers = ["name", "caches", "used", "of", "evicted", "runs for", "stays"]
+        return "No Cache.local server is running for this user."
+    headers = ["name", "caches", "used", "limit", "evicted", "uptime", "kept running"]
     rows = [
         [
             server["name"],
@@ -128,7 +128,7 @@ def list_text(servers: list[dict[str, Any]]) -> str:
 def _status(arguments: argparse.Namespace) -> Said:
     server = look(_local.folder_of(arguments.name))
     if not server["runs"]:
-        return server | {"name": arguments.name}, "It does not run. Cache.local starts it.", EXIT_NOT_SO
+        return server | {"name": arguments.name}, "The server is not running. Cache.local starts it.", EXIT_NOT_SO
     result = all_shown(server)
     return server, "\n".join([list_text([result]), "", result["version"], result["url"]]), 0
 
@@ -147,8 +147,12 @@ def _stop(arguments: argparse.Namespace) -> Said:
         _shut_down(folder)
     server = look(folder)
     if server["runs"]:
-        return server, f"It is used, and ends {supervisor.IDLE_SECONDS:g} seconds after its last user.", EXIT_NOT_SO
-    return server | {"name": arguments.name}, "It does not run.", 0
+        return (
+            server,
+            f"The server is in use. It stops {supervisor.IDLE_SECONDS:g} seconds after its last user.",
+            EXIT_NOT_SO,
+        )
+    return server | {"name": arguments.name}, "The server is not running.", 0
 
 
 def _shut_down(folder: Path) -> None:

@@ -109,7 +109,7 @@ def _simulate(what: Run, *, show: bool) -> simulation.SimulationReport:
     if show:
         with Progress("seeds", what.seeds) as progress:
             report = what.simulate(progress.step)
-            progress.note = "every promise kept" if not report.violations else f"{len(report.violations):,} broken"
+            progress.note = "no violations" if not report.violations else f"{len(report.violations):,} violated"
             return report
     # With --json, stdout carries only the result, so the bar goes to stderr.
     if sys.stderr.isatty():
@@ -127,13 +127,13 @@ def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> s
         ["faults", f"{report.faults:,}"],
         ["puts and removes", f"{report.writes:,}"],
         ["gets", f"{report.reads:,}"],
-        ["calls refused", f"{report.refused:,}"],
+        ["calls rejected", f"{report.refused:,}"],
         ["evictions", f"{report.evictions:,}"],
         ["simulated time of servers" if what.fleet else "simulated time of nodes", virtual_time(report.node_seconds)],
         ["wall time", _text.duration(seconds)],
         ["seeds per second", f"{report.seeds / seconds:,.0f}"],
-        ["repairs to agree" if what.fleet else "rounds to agree, p50 / p99 / max", rounds],
-        ["promises broken", f"{len(report.violations):,}"],
+        ["repairs to converge" if what.fleet else "rounds to converge, p50 / p99 / max", rounds],
+        ["violations", f"{len(report.violations):,}"],
     ]
     return _text.table(["what", "measured"], rows)
 
@@ -141,19 +141,19 @@ def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> s
 def verdict(what: Run, report: simulation.SimulationReport) -> str:
     """Format the violations with their replay commands, or say that there were none."""
     if not report.violations:
-        return "Every promise was kept."
+        return "Every invariant held."
     shown = report.violations[:VIOLATIONS_SHOWN]
     blocks = [f"{_described(violation)}\nreplay: {what.replay(violation.seed)}" for violation in shown]
     if what.seeds == 1 and not what.fleet:
         blocks += _shrunken(what)
     more = len(report.violations) - len(shown)
     if more:
-        blocks.append(f"{more:,} more seeds broke a promise; --json lists them all.")
+        blocks.append(f"{more:,} more seeds violated an invariant; --json lists them all.")
     return "\n\n".join(blocks)
 
 
 def _described(violation: simulation.Violation) -> str:
-    lines = [f"BROKEN: {violation.invariant}, seed {violation.seed}, at {violation.at_seconds:.6f} s of virtual time"]
+    lines = [f"VIOLATED: {violation.invariant}, seed {violation.seed}, at {violation.at_seconds:.6f} s of virtual time"]
     for line in violation.what.splitlines():
         lines += textwrap.wrap(line, COLUMNS_MAX - 1, initial_indent="  ", subsequent_indent="    ")
     if len(lines) > LINES_SHOWN:
@@ -166,7 +166,7 @@ def _shrunken(what: Run) -> list[str]:
     faults = _core.shrink(what.first_seed, **what.sizes())
     if faults is None:
         return []
-    lines = [f"It takes {len(faults):,} of its faults:"]
+    lines = [f"It reproduces with {len(faults):,} of its faults:"]
     for fault in faults:
         lines += textwrap.wrap(fault, COLUMNS_MAX - 1, initial_indent="  ", subsequent_indent="    ")
     return ["\n".join(lines)]

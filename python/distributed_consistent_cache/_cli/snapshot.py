@@ -59,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
     print(summary(info))
     if arguments.action == "verify":
         speed = _text.size(info.file_bytes / seconds)
-        print(f"\nThe file is whole: every byte was checked, {speed} a second.")
+        print(f"\nThe file is intact: every byte was checked, {speed} per second.")
     return 0
 
 
@@ -85,7 +85,7 @@ def summary(info: _core.SnapshotInfo) -> str:
         ["entries", f"{info.entries:,}"],
         ["removed keys", f"{info.removes:,}"],
         ["blocks", f"{info.blocks:,}"],
-        ["records, unpacked", _text.size(info.record_bytes)],
+        ["records, uncompressed", _text.size(info.record_bytes)],
         ["file", _text.size(info.file_bytes)],
         ["nodes", str(info.nodes)],
         ["replicas", str(info.replicas)],

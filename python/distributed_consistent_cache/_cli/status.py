@@ -37,13 +37,13 @@ def summary(stats: dict[str, Any]) -> str:
     down = sum(not node["live"] for node in stats["nodes"])
     reasons = sorted(stats["misses_by_reason"].items(), key=lambda pair: -pair[1])
     why = ", ".join(f"{name.replace('_', ' ')} {count:,}" for name, count in reasons if count)
-    unseen = "missed writes that wait" if on_servers else "writes that not every owner has seen"
-    beside = f"{stats['fleet']['retries']:,} calls asked again" if on_servers else f"{stats['evictions']:,} evictions"
+    unseen = "missed writes awaiting repair" if on_servers else "writes not yet on every replica"
+    beside = f"{stats['fleet']['retries']:,} retries" if on_servers else f"{stats['evictions']:,} evictions"
     lines = [
         f"{len(stats['nodes'])} {'server' if on_servers else 'node'}{'s' if len(stats['nodes']) > 1 else ''}, "
         + _health(stats["nodes"], down),
         f"{gets:,} gets, {percent(stats['hits'], gets)} hits" + (f"; misses: {why}" if why else ""),
-        f"{counted(stats, 'keys')} keys, {copies(stats)} copies of each; {counted(stats, 'unseen_writes')} {unseen}",
+        f"{counted(stats, 'keys')} keys, {copies(stats)} replicas of each; {counted(stats, 'unseen_writes')} {unseen}",
         f"{size(stats['bytes_used'])} of {limit(stats)} used; {beside}",
         process(stats),
         *(f"server {node['id']}: {why}" for node in stats["nodes"] for why in troubles(node)),
@@ -60,7 +60,7 @@ def _health(nodes: list[dict[str, Any]], down: int) -> str:
     if down:
         return f"{down} of them down"
     late = sum(node["state"] != "live" for node in nodes)
-    return f"{late} of them being brought what it lacks" if late else "all live"
+    return f"{late} of them catching up" if late else "all live"
 
 
 def troubles(node: dict[str, Any]) -> list[str]:
@@ -93,7 +93,7 @@ def nodes_table(nodes: list[dict[str, Any]]) -> str:
     """Format a table with one row per node or server."""
     if any("address" in node for node in nodes):
         return _servers_table(nodes)
-    headers = ["node", "state", "hits", "misses", "entries", "evictions", "used", "of"]
+    headers = ["node", "state", "hits", "misses", "entries", "evictions", "used", "limit"]
     rows = [
         [
             str(node["id"]),
@@ -111,7 +111,7 @@ def nodes_table(nodes: list[dict[str, Any]]) -> str:
 
 
 def _servers_table(servers: list[dict[str, Any]]) -> str:
-    headers = ["server", "state", "hits", "misses", "answers in", "missed", "used", "of", "address"]
+    headers = ["server", "state", "hits", "misses", "round trip", "missed", "used", "limit", "address"]
     rows = [
         [
             str(server["id"]),

@@ -88,7 +88,7 @@ def _watch(arguments: argparse.Namespace, url: str, *, on_terminal: bool) -> int
                 print(f"error: {error}", file=sys.stderr)
                 return http_client.EXIT_UNREACHABLE
             # On a terminal, keep polling: the cache may come back.
-            sys.stdout.write(f"{CLEAR}{error}\n\nlooking again every {arguments.interval:g} s; Ctrl-C ends\n")
+            sys.stdout.write(f"{CLEAR}{error}\n\nretrying every {arguments.interval:g} s; Ctrl-C to quit\n")
         else:
             before, previously_sampled_at = stats, sampled_at
             if on_terminal:
@@ -116,9 +116,9 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
     """Format one sample: rates since the previous one, or totals since the cache was created if it is the first."""
     now, on_servers = _counts(stats), is_on_servers(stats)
     if before is None:
-        title, since, per = "since it was made", dict.fromkeys(now, 0), 1.0
+        title, since, per = "since it was created", dict.fromkeys(now, 0), 1.0
     else:
-        title, since, per = f"a second, over the last {duration(seconds)}", _counts(before), seconds
+        title, since, per = f"per second, over the last {duration(seconds)}", _counts(before), seconds
 
     def rate(count: int) -> str:
         a_second = count / per
@@ -129,19 +129,19 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
     gets = moved["hits"] + moved["misses"]
     calls = [
         ["gets", rate(gets)],
-        ["  of them hits", percent(moved["hits"], gets)],
+        ["  hit rate", percent(moved["hits"], gets)],
         ["puts", rate(moved["puts"])],
         ["removes", rate(moved["removes"])],
-        ["asked again", rate(moved["retries"])] if on_servers else ["evictions", rate(moved["evictions"])],
+        ["retries", rate(moved["retries"])] if on_servers else ["evictions", rate(moved["evictions"])],
         ["gossip", size(moved["gossip_bytes"] / per)],
     ]
     held = [
         ["keys", counted(stats, "keys")],
-        ["copies of each", copies(stats)],
+        ["replicas per key", copies(stats)],
         ["missed writes" if on_servers else "unseen writes", counted(stats, "unseen_writes")],
         ["unsynced partitions", f"{stats['unsynced_partitions']:,}"],
         ["used", size(stats["bytes_used"])],
-        ["of", limit(stats)],
+        ["limit", limit(stats)],
     ]
     if on_servers:
         # Only in-process nodes gossip.
@@ -153,10 +153,10 @@ def page(url: str, stats: dict[str, Any], before: dict[str, Any] | None, seconds
     ]
     parts = [
         f"{url}  {time.strftime('%H:%M:%S')}  {title}\n{wrapped(process(stats))}",
-        _side_by_side(table(["calls", ""], calls), table(["held now", ""], held)),
+        _side_by_side(table(["calls", ""], calls), table(["contents", ""], held)),
     ]
     if latencies:
-        parts.append(tables(["time of a", "p50", "p90", "p99", "p99.9", "max"], latencies))
+        parts.append(tables(["latency", "p50", "p90", "p99", "p99.9", "max"], latencies))
     parts.append(nodes_table(stats["nodes"]))
     return "\n\n".join(parts)
 
