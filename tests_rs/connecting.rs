@@ -88,6 +88,8 @@ fn a_sentinel_is_accepted_only_where_one_is_expected() {
         let info = connect(&accepting(&real.url(), Accepts::Sentinel)).expect("a Sentinel");
         assert_eq!((info.mode, info.scripts.len(), info.value_bytes_max), (Mode::Sentinel, 0, None));
         assert_eq!(connect(&accepting(&real.url(), Accepts::Deployment)), Err(ServerErrorKind::Sentinel));
+        let with_login = real.url().replace("//", "//unknown:wrong@");
+        assert_eq!(connect(&accepting(&with_login, Accepts::Sentinel)), Err(ServerErrorKind::SentinelLogin));
     }
 }
 
@@ -109,9 +111,6 @@ fn the_advised_acl_rule_allows_what_a_cache_needs_and_nothing_dangerous() {
     with_each(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()], |real| {
         let admin = accepting(&real.url(), Accepts::Deployment);
         assert_eq!(say(&admin, &format!("ACL SETUSER app on >pw ~dcc:* {ACL_RULE}")), "OK");
-        if connect(&admin).expect("it is up").version.starts_with("6.") {
-            return println!("Redis 6 has no ACL DRYRUN");
-        }
         let allows = |command: &&str| say(&admin, &format!("ACL DRYRUN app {command}")) == "OK";
         let needed = "SELECT 1,CLIENT TRACKING ON BCAST,CLIENT SETNAME a,CLUSTER SLOTS,ASKING,TIME,INFO server,PING,\
                       SCRIPT LOAD a,EVAL a 0,EVALSHA a 0,GET dcc:a,SET dcc:a b,UNLINK dcc:a,SCAN 0,HRANDFIELD dcc:a";

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NoReturn, Protocol, TextIO
 
-from . import __version__, _text
+from . import __version__, _core, _text
 from ._cli import bench, demo, explain, fleet, local, metrics, simulate, snapshot, status, top
 
 
@@ -104,7 +104,7 @@ class _Parser(argparse.ArgumentParser):
     """Escapes control characters and hides passwords in usage errors. Subparsers use this class too."""
 
     def error(self, message: str) -> NoReturn:
-        super().error(_text.without_passwords(_text.shown(message)))
+        super().error(_core.mask_urls(_text.shown(message)))
 
 
 def _parser() -> argparse.ArgumentParser:

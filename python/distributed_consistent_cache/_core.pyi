@@ -65,6 +65,7 @@ __all__ = [
     "Violation",
     "_Answer",
     "_Conversations",
+    "_CredentialSlot",
     "_Feed",
     "_Memo",
     "__version__",
@@ -73,6 +74,7 @@ __all__ = [
     "check_servers",
     "key_hash",
     "look_at_servers",
+    "mask_urls",
     "repair_servers",
     "run_fleet_scenario",
     "run_scenario",
@@ -80,6 +82,9 @@ __all__ = [
     "simulate",
     "simulate_fleet",
     "snapshot_info",
+    "split_urls",
+    "urls_timeout",
+    "urls_use_network",
     "verify_snapshot",
 ]
 
@@ -218,6 +223,17 @@ class _Memo:
     def _hits(self) -> int:
         """Calls that were answered here."""
     def __call__(self, *given: Any, **named: Any) -> Any: ...
+
+@final
+class _CredentialSlot:
+    """Where the refresh thread stores credentials."""
+    def store(self, username: str | None, password: str) -> None:
+        """Store the result of a fetch."""
+    def wait(self, least: float, most: float) -> bool:
+        """Mark a fetch as finished, and wait until the next one is due: after
+        `most` seconds, or after `least` if a server rejects the credentials.
+        Returns False when the cache is closed.
+        """
 
 @final
 class _Feed:
@@ -1167,47 +1183,61 @@ class Cache(Generic[_Value]):
         signing_key: bytes | list[bytes] | tuple[bytes, ...] | None = None,
         unsigned: bool = False,
         clock: ManualClock | None = None,
+        credentials: Callable[[], str | tuple[str, str]] | None = None,
     ) -> Cache[Any]:
-        """A cache over Valkey or Redis servers that run already: independent
-        ones, each with a part of the entries and `replicas` copies of each.
-        All processes that connect with the same prefix share it.
+        """Connect to running Valkey or Redis servers. All processes that connect
+        with the same prefix share one cache.
 
-        urls: one, or an iterable of valkey:// valkeys:// (TLS) redis://
-        rediss:// unix://, with user, password and port; cacert=, cert= and
-        key= name PEM files. They are where the fleet is looked for: who
-        belongs to it, is known to the servers, and changes with `add_server`
-        and `remove_server`.
+        urls: a str or an iterable of str. A str may list several URLs, separated
+        by commas, semicolons or whitespace. One URL names a single server, any
+        node of a cluster, or Sentinels. Several standalone servers form a fleet,
+        whose member list is stored on the servers and changes with `add_server`
+        and `remove_server`. The forms are:
 
-        replicas: copies of each entry, 1 to as many as there are servers;
-        None for 2, or 1 if there is one server. remember_removes: seconds
-        that a remove refuses older puts. A fleet that is there has its own.
+            redis://user:password@host:6379/0    also valkey://
+            rediss://host?ssl_ca_certs=ca.pem    TLS; also valkeys://
+            unix:///run/valkey.sock?db=0
+            redis+sentinel://host:26379,host2:26379/service/0
 
-        prefix: all keys on the servers begin with it. It must not begin
-        with that of another cache there, whose `clear` would take them.
+        redis-py's query options are accepted. `socket_timeout` and
+        `socket_connect_timeout` apply when `timeout` and `connect_timeout` are
+        not given.
 
-        timeout: seconds that a call waits for a server, once: then it counts
-        as down, and is tried again beside the calls. connect_timeout:
-        seconds that it is tried to reach one at all; None begins without:
-        gets miss and puts raise NoLiveNodeError until one is there.
+        credentials: a callable that returns a password or `(username,
+        password)`, for rotating passwords and IAM tokens. It replaces the URL's
+        password. It is called once here, then by a background thread every 60
+        seconds and whenever a server rejects the credentials. If a later call
+        raises, the error is logged and the last credentials are kept.
 
-        near: bytes of a cache in this process in front of the servers, such
-        as "64MiB"; None for none. What was read is kept in it, and forgotten
-        when any process changes it. staleness: no answer is more than so
-        many seconds behind the servers that can be reached; from 0.1 on.
-        near_ttl: seconds that an entry stays in it at most; None for no such
-        bound. A read with a read_quorum asks the servers.
+        replicas: replicas of each entry in a fleet, from 1 to the number of
+        servers; None for 2, or 1 with one server. remember_removes: seconds for
+        which a tombstone rejects older puts. An existing fleet keeps its own.
 
-        write_quorum, read_quorum, default_ttl, serializer, decode,
-        compression, signing_key, clock: see the class; "zstd-dict" is "zstd"
-        here.
+        prefix: the prefix of all keys on the servers. It must not start with the
+        prefix of another cache there, whose `clear` would delete them.
 
-        Values from a network are pickles, and reading one runs what it says:
-        give a signing_key, decode="plain" or a serializer, or say
-        unsigned=True. Over unix:// only, none of that is asked for.
+        timeout: seconds that a call waits for a connected server. The server
+        then counts as down, and is retried in the background. connect_timeout:
+        seconds that this method tries to reach a server. With None it returns
+        without one: gets miss and puts raise NoLiveNodeError until one is up.
 
-        Returns a Cache. Raises ValueError or TypeError for a bad argument,
-        NoLiveNodeError when no server can be reached or is of use, with what
-        to do; nothing was written.
+        near: the size of the near cache in this process, such as "64MiB"; None
+        turns it off. Any process's write invalidates its entries. staleness: no
+        answer is more than this many seconds behind the reachable servers; at
+        least 0.1. near_ttl: the longest that an entry stays in the near cache,
+        in seconds; None for no limit. A read with a read_quorum bypasses it.
+
+        write_quorum, read_quorum, default_ttl, serializer, decode, compression,
+        signing_key, clock: see the class; "zstd-dict" means "zstd" here.
+
+        Unpickling a value from a network can run arbitrary code. So pass
+        signing_key, decode="plain", a serializer or unsigned=True, unless all
+        URLs are Unix sockets.
+
+        Returns a Cache. Raises ValueError or TypeError for a bad argument, and
+        NoLiveNodeError, with advice, if no server can be reached or used. Unless
+        connect_timeout is None, it also raises what `credentials` raises. In all
+        these cases nothing was written.
         """
     # The options are arguments of `connect`, by keyword.
     @staticmethod
@@ -2189,6 +2219,22 @@ def verify_snapshot(path: _Path, *, progress: Callable[[int], object] | None = N
     """
 
 # What the command `fleet` needs.
+def split_urls(text: str) -> list[str]:
+    """Split a list of server URLs as `Cache.connect` does. Does not validate them."""
+
+def mask_urls(text: str) -> str:
+    """Replace the passwords of all URLs in a text with `**`."""
+
+def urls_use_network(text: str) -> bool:
+    """Return whether the text is a valid list of URLs and one of them is not a
+    Unix socket.
+    """
+
+def urls_timeout(text: str) -> float | None:
+    """Return the first `socket_timeout` in a valid list of URLs, in seconds, or
+    None.
+    """
+
 def look_at_servers(urls: str | Iterable[str], *, prefix: str) -> Cache[Any]:
     """Connects read-only: it creates no cache where none exists, and runs no
     background repair.

@@ -1,7 +1,6 @@
 """Text formatting for commands and messages: ASCII tables, sizes, durations, and escaping of untrusted text."""
 
 import json
-import re
 import reprlib
 import sys
 import textwrap
@@ -35,11 +34,6 @@ def quoted(value: object) -> str:
     short.maxstring = short.maxother = WIDTH
     short.maxlevel = 1
     return shown(short.repr(value))
-
-
-def without_passwords(text: str) -> str:
-    """Remove user names and passwords from the URLs in a text."""
-    return re.sub(r"://\S*@", "://...@", text)
 
 
 def all_shown(value: Any) -> Any:

@@ -1,9 +1,6 @@
-//! ```text
-//!   Cache.connect(urls, ..)  ->  is it safe to unpickle what comes from there?  ->  Servers::connect  ->  a Cache
-//! ```
-//! A cache over Valkey or Redis servers, from Python's arguments.
+//! Turns the arguments of `Cache.connect` and `Cache.local` into a cache on servers.
 //!
-//! Promise: what a network sends is unpickled only if somebody signed it, or the caller said in so many words that it may be.
+//! Invariant: values from a network are unpickled only if they are signed, or if the caller passed `unsigned=True`.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -14,6 +11,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 
 use super::convert::{self, Given};
+use super::credentials::Refresher;
 use super::engine::Engine;
 use super::errors::{not_on_windows, raise};
 use super::handle::Cache;
@@ -22,20 +20,21 @@ use super::runtime::interrupts::interruptible;
 use super::runtime::unwinding::Run;
 use super::timestamps;
 use crate::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
+use crate::model::error::Error;
 use crate::model::lifetime::Ttl;
 use crate::near;
 use crate::remote::connect::Options;
 use crate::remote::engine::Servers;
-use crate::remote::transport::endpoint;
 use crate::values::ValueCodec;
+use crate::wire::{Target, parse_urls};
 
-/// A server uses one or two MiB when it is empty, and each process that is connected some more.
+/// An empty server uses 1 to 2 MiB, and each connected process adds to that.
 const LOCAL_BYTES_MIN: u64 = 8 << 20;
 
-/// How old an answer may be.
+/// The valid range of `staleness`.
 const STALENESS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(86_400);
 
-/// The arguments of `Cache.connect` beside the servers.
+/// The arguments of `Cache.connect` other than `urls`.
 pub(super) struct Arguments<'a, 'py> {
     pub(super) replicas: Option<&'a Bound<'py, PyAny>>,
     pub(super) prefix: Option<&'a Bound<'py, PyAny>>,
@@ -54,7 +53,8 @@ pub(super) struct Arguments<'a, 'py> {
     pub(super) signing_key: Given<'py>,
     pub(super) unsigned: Option<&'a Bound<'py, PyAny>>,
     pub(super) clock: Option<&'a Bound<'py, PyAny>>,
-    /// See [`Options`].
+    pub(super) credentials: Option<&'a Bound<'py, PyAny>>,
+    /// See [`Options::only_looks`].
     pub(super) read_only: bool,
 }
 
@@ -62,20 +62,29 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     let urls = urls_of(urls)?;
     let format = Format::new(given.serializer, given.decode)?;
     let config = values_of(&given)?;
-    let unsigned = given.unsigned;
-    let options = options_of(urls.len(), given)?;
-    if cfg!(windows) && urls.iter().any(|url| url.starts_with("unix://")) {
+    let (unsigned, credentials) = (given.unsigned, given.credentials);
+    // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
+    let targets = urls.iter().map(|url| parse_urls(url)).collect::<Result<Vec<_>, _>>().map(|lists| lists.concat());
+    let options = options_of(targets.as_ref().map_or(urls.len(), Vec::len), targets.as_deref().unwrap_or(&[]), given)?;
+    let mut targets = targets.map_err(|why| raise(Error::Url { why: why.to_string() }))?;
+    if cfg!(windows) && targets.iter().any(Target::is_local) {
         return Err(not_on_windows(py, "unix://"));
     }
-    // A URL that makes no sense is told before what it would need.
-    urls.iter().try_for_each(|url| endpoint(url).map(drop)).map_err(raise)?;
-    let only_local = check_safe(&urls, &format, config.keys().is_empty(), unsigned)?;
+    let only_local = check_safe(&targets, &format, config.keys().is_empty(), unsigned)?;
     let options = Options { only_local, ..options };
-    let servers = interruptible(py, |go_on| Servers::connect_while(&urls, options, go_on))?.map_err(raise)?;
-    Cache::of(py, Engine::Servers(servers), format, Arc::new(ValueCodec::new(&config)))
+    let refresher = credentials.map(|given| Refresher::start(given, options.connect_timeout.is_some())).transpose()?;
+    if let Some(refresher) = &refresher {
+        targets = targets.into_iter().map(|target| target.with_credentials(refresher.provider())).collect();
+    }
+    let servers = interruptible(py, |should_continue| Servers::connect_to(targets, options, should_continue))?;
+    let cache = Cache::of(py, Engine::Servers(servers.map_err(raise)?), format, Arc::new(ValueCodec::new(&config)))?;
+    if let Some(refresher) = refresher {
+        cache.background()?.credentials.get_or_init(|| refresher);
+    }
+    Ok(cache)
 }
 
-/// Over a server of this host that is started if there is none: Python does that.
+/// `Cache.local`. The Python module `_local` starts the server if none is running.
 pub(super) fn connect_locally<'py>(
     name: &Bound<'py, PyAny>,
     memory: Option<&Bound<'py, PyAny>>,
@@ -97,14 +106,10 @@ pub(super) fn connect_locally<'py>(
     py.import("distributed_consistent_cache._local")?.run_method("connect", (name, bytes.transpose()?, options))
 }
 
-/// One URL or some, which may be the words of one str.
+/// The texts in the `urls` argument. Each may be a list of URLs.
 fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
-    if let Ok(words) = urls.cast::<PyString>() {
-        let words = words.to_string_lossy();
-        // The path of a socket may have spaces.
-        let are_urls = words.split_whitespace().all(|word| word.contains("://"));
-        let several = || words.split_whitespace().map(str::to_owned).collect();
-        return Ok(if are_urls && !words.trim().is_empty() { several() } else { vec![words.into_owned()] });
+    if let Ok(text) = urls.cast::<PyString>() {
+        return Ok(vec![text.to_string_lossy().into_owned()]);
     }
     convert::check_iterable("urls", "a str or an iterable of str", urls)?;
     let text = |url: PyResult<Bound<'_, PyAny>>| {
@@ -116,7 +121,7 @@ fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
     if all.is_empty() { Err(PyValueError::new_err("urls names no server; nothing was connected")) } else { Ok(all) }
 }
 
-/// How values are packed. Without dictionaries: what one process trains others could not read, so Zstandard alone does it.
+/// Compression and signing. Dictionaries are off, because other processes could not read what one has trained.
 fn values_of(given: &Arguments<'_, '_>) -> PyResult<Config> {
     let mut config = Config::new(1, None).map_err(raise)?;
     if let Given(Some(compression)) = &given.compression {
@@ -132,10 +137,9 @@ fn values_of(given: &Arguments<'_, '_>) -> PyResult<Config> {
     Ok(config)
 }
 
-/// Unpickling what a network sends is running what a network sends. Whether that is well only as long as all servers are of this
-/// machine.
+/// Refuses to unpickle unsigned values from a network. Returns whether the cache is safe only while all servers are local.
 fn check_safe(
-    urls: &[String],
+    targets: &[Target],
     format: &Format,
     has_no_key: bool,
     unsigned: Option<&Bound<'_, PyAny>>,
@@ -144,7 +148,7 @@ fn check_safe(
     if !format.runs_pickles() || !has_no_key || is_unsigned {
         return Ok(false);
     }
-    if urls.iter().all(|url| url.starts_with("unix://")) {
+    if targets.iter().all(Target::is_local) {
         return Ok(true);
     }
     Err(PyValueError::new_err(
@@ -153,10 +157,12 @@ fn check_safe(
     ))
 }
 
-fn options_of(servers: usize, given: Arguments<'_, '_>) -> PyResult<Options> {
+fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> PyResult<Options> {
     let clock = timestamps::given_clock(given.clock)?;
     let near = near_of(&given)?;
     let mut options = Options { only_looks: given.read_only, clock, near, ..Options::default() };
+    options.timeout = targets.iter().find_map(Target::timeout).unwrap_or(options.timeout);
+    options.connect_timeout = targets.iter().find_map(Target::connect_timeout).or(options.connect_timeout);
     if let Some(replicas) = given.replicas {
         let most = servers.min(100) as u64;
         let count = convert::whole("replicas", replicas, 1..=most, &format!("from 1 to {most}"))?;
@@ -194,7 +200,7 @@ fn options_of(servers: usize, given: Arguments<'_, '_>) -> PyResult<Options> {
     Ok(options)
 }
 
-/// The cache in this process in front of the servers.
+/// The near cache's settings; `None` if it is turned off.
 fn near_of(given: &Arguments<'_, '_>) -> PyResult<Option<near::Settings>> {
     let mut settings = near::Settings::default();
     if let Some(staleness) = given.staleness {

@@ -12,6 +12,7 @@ mod calls;
 mod compared;
 mod connect;
 mod convert;
+mod credentials;
 mod engine;
 mod errors;
 mod events;
@@ -27,6 +28,7 @@ mod servers;
 mod simulation;
 mod snapshot;
 mod timestamps;
+mod urls;
 mod views;
 
 use pyo3::prelude::*;
@@ -49,6 +51,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     errors::add_to(module)?;
     module.add_class::<asyncio::answer::PendingCall>()?;
     module.add_class::<asyncio::awaited::LoopExecutor>()?;
+    module.add_class::<credentials::CredentialSlot>()?;
     module.add_class::<handle::Cache>()?;
     module.add_class::<keys::KeyIterator>()?;
     module.add_class::<memo::Memo>()?;
@@ -87,6 +90,10 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(servers::look_at_servers, module)?)?;
     module.add_function(wrap_pyfunction!(servers::check_servers, module)?)?;
     module.add_function(wrap_pyfunction!(servers::repair_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(urls::split_urls, module)?)?;
+    module.add_function(wrap_pyfunction!(urls::mask_urls, module)?)?;
+    module.add_function(wrap_pyfunction!(urls::urls_use_network, module)?)?;
+    module.add_function(wrap_pyfunction!(urls::urls_timeout, module)?)?;
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;
     module.add_function(wrap_pyfunction!(timestamps::seconds, module)?)?;
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;

@@ -42,6 +42,7 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         signing_key: Given(None),
         unsigned: None,
         clock: None,
+        credentials: None,
         read_only: true,
     };
     connect(py, urls, arguments)

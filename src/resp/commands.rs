@@ -1,16 +1,11 @@
-//! ```text
-//!   SET, 2 arguments   *3\r\n $3\r\nSET\r\n
-//!   shop: + user:1     $11\r\nshop:user:1\r\n        one argument made of parts, with no buffer of its own
-//!   header + value     $9\r\n....Ada..\r\n
-//! ```
-//! Commands that wait to be sent.
+//! Encodes commands in RESP.
 //!
-//! Promise: a buffer that was cleared takes no memory anew for what fitted into it before, unless it had become large.
+//! Invariant: a cleared buffer keeps its capacity, up to 1 MiB.
 
-/// A buffer that was larger is given back when it is cleared: the next commands are short again.
+/// Clearing shrinks a larger buffer, because the next commands are usually short.
 const KEPT_BYTES_MAX: usize = 1024 * 1024;
 
-/// Commands, one after the other, as a server reads them. As many replies will come.
+/// A pipeline of encoded commands. Each gets one reply.
 ///
 /// ```
 /// # use distributed_consistent_cache::resp::Commands;
@@ -22,7 +17,7 @@ const KEPT_BYTES_MAX: usize = 1024 * 1024;
 pub struct Commands {
     bytes: Vec<u8>,
     len: usize,
-    /// The last command still wants so many arguments.
+    /// The number of arguments that the last command still needs.
     missing: usize,
     /// Where the last command starts in `bytes`.
     last_start: usize,
@@ -32,7 +27,7 @@ pub struct Commands {
 }
 
 impl Commands {
-    /// Begins a command that has so many arguments, which must follow.
+    /// Starts a command. Exactly `arguments` arguments must follow.
     pub fn command(&mut self, name: &[u8], arguments: usize) -> &mut Self {
         debug_assert_eq!(self.missing, 0, "the command before has all its arguments");
         (self.longest_earlier, self.last_start) = (self.longest_command(), self.bytes.len());
@@ -47,7 +42,7 @@ impl Commands {
         self.argument_of(&[bytes])
     }
 
-    /// The next argument, made of parts that follow each other.
+    /// The next argument, concatenated from `parts`.
     pub fn argument_of(&mut self, parts: &[&[u8]]) -> &mut Self {
         debug_assert!(self.missing > 0, "the command has this argument");
         self.missing = self.missing.saturating_sub(1);
@@ -73,7 +68,7 @@ impl Commands {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// How many commands there are, and replies will come.
+    /// The number of commands, and so of replies.
     pub const fn len(&self) -> usize {
         self.len
     }
@@ -93,13 +88,13 @@ impl Commands {
         self.longest_argument
     }
 
-    /// What is sent.
+    /// The encoded commands.
     pub fn bytes(&self) -> &[u8] {
         debug_assert_eq!(self.missing, 0, "the last command has all its arguments");
         &self.bytes
     }
 
-    /// Makes room for other commands.
+    /// Removes all commands.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(KEPT_BYTES_MAX);
@@ -107,7 +102,7 @@ impl Commands {
     }
 }
 
-/// The digits of a number, at the end of so many places, and where they begin.
+/// The digits of a number, right-aligned in a buffer, and the index of the first.
 fn decimal(mut number: u64) -> ([u8; 20], usize) {
     let mut digits = [b'0'; 20];
     let mut from = digits.len() - 1;

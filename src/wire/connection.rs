@@ -1,12 +1,13 @@
-//! ```text
-//!   A, B, C write     GET a   GET b   GET c          in this order; what comes while A writes leaves with A's next write
-//!   A waits first:    reads the socket  -> a is lent to A;  b is kept for B, who is woken
-//!   A goes:           C still waits     -> C is woken, and reads
-//! ```
-//! One connection that many threads share. No thread belongs to it: who waits for an answer reads for everyone.
+//! One pipelined connection that many threads share. It has no thread of its own: one waiting caller reads for all.
 //!
-//! Promise: an answer reaches who asked for it and nobody else. After a time-out, or anything that is not understood, the
-//! connection ends for all: no answer is skipped to find the next. No lock is held while anybody waits for the network.
+//! ```text
+//!   A, B, C write     GET a   GET b   GET c          in this order; commands queued while A writes go out with A's next write
+//!   A waits first:    reads the socket  -> a is lent to A;  b is stored for B, and B is woken
+//!   A returns:        C still waits     -> C is woken, and reads
+//! ```
+//!
+//! Invariants: a reply reaches only the caller that asked for it. A timeout or a malformed reply ends the connection for all
+//! callers, so no reply is ever skipped. No lock is held while a thread waits for the network.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,16 +28,16 @@ use super::suspension;
 use crate::resp::Commands;
 use crate::system::lock::{Condvar, Mutex};
 
-/// Messages up to this length leave with those of whoever writes; longer ones wait for their turn and are not copied.
+/// Requests up to this length are queued for the current writer. Longer ones wait for their turn, to avoid a copy.
 const ALONG_BYTES_MAX: usize = 32 * 1024;
 
-/// For each so many bytes of a long message its server has the time of a call more: it copies them some times.
+/// A long request gets one more timeout per this many bytes, because the server copies it several times.
 const COPIED_BYTES: usize = 16 << 20;
 
-/// Who wakes so much later than it should had no time to run, and cannot say that the server was slow.
+/// A thread that wakes this late was not scheduled, so it cannot blame the server.
 const LATE: Duration = Duration::from_millis(10);
 
-/// A server may have hung up on a connection that was quiet for so long: it is looked at before it is used again.
+/// After this idle time, the connection is checked before use: the server may have closed it.
 const QUIET: Duration = Duration::from_millis(10);
 
 /// One connection.
@@ -47,9 +48,9 @@ pub(super) struct Connection {
     traffic: Mutex<Traffic>,
     may_write: Condvar,
     opened: Instant,
-    /// When something was sent last, in milliseconds since it was opened.
+    /// The time of the last request, in milliseconds since `opened`.
     used: AtomicU64,
-    /// Until when others wait, because something long is on its way, in the same milliseconds.
+    /// A long transfer extends all deadlines to this time, in milliseconds since `opened`.
     renewed: AtomicU64,
     /// The version of the credentials that were sent last.
     credentials_version: AtomicU64,
@@ -58,20 +59,20 @@ pub(super) struct Connection {
 }
 
 struct Traffic {
-    /// Whoever reads has it.
+    /// `None` while a thread is reading.
     reading: Option<Reading>,
-    /// What was sent since whoever reads looked last.
+    /// Requests that the reader has not yet seen.
     sent: VecDeque<Arc<Pending>>,
-    /// Commands that leave with whoever writes.
+    /// Commands queued for the current writer.
     outbox: Vec<u8>,
     is_writing: bool,
-    /// Whoever wrote has gone, and the next one who receives goes on with it.
+    /// The writer has returned, and the next thread in `receive` must write the outbox.
     is_left_to_write: bool,
-    /// So many threads wait for their turn to write.
+    /// The number of threads that wait for their turn to write.
     want_to_write: usize,
-    /// So many messages were sent, or are in the outbox.
+    /// The number of requests that were sent or queued.
     messages: u64,
-    /// So many were given to the socket, and so many before the last writing began.
+    /// The number of requests passed to the socket, now and before the last write began.
     given: u64,
     given_before: u64,
     ended: Option<ConnectionError>,
@@ -99,7 +100,7 @@ impl Connection {
         Self { stream, info, on_push, traffic, may_write, opened, used, renewed, credentials_version, last_resume }
     }
 
-    /// What the server said of itself.
+    /// The information from the handshake.
     pub(super) const fn info(&self) -> &Arc<ServerInfo> {
         &self.info
     }
@@ -109,7 +110,7 @@ impl Connection {
         self.traffic.lock().ended.clone()
     }
 
-    /// Ends it if the server has hung up while nobody used it.
+    /// Ends the connection if the server closed it while it was idle.
     pub(super) fn check_if_idle(&self, now: Instant) {
         let now_ms = u64::try_from(now.saturating_duration_since(self.opened).as_millis()).unwrap_or(u64::MAX);
         let quiet_ms = now_ms.saturating_sub(self.used.load(Ordering::Relaxed));
@@ -119,7 +120,7 @@ impl Connection {
         if u128::from(quiet_ms) < QUIET.as_millis() || self.stream.socket.is_silent() {
             return;
         }
-        // The end of the connection, or of its TLS session, or a push.
+        // Something has arrived: the end of the connection or of its TLS session, or a push message.
         let Some(reading) = self.traffic.lock().reading.take() else { return };
         let mut turn = Turn { connection: self, reading: Some(reading) };
         let Some(reading) = &mut turn.reading else { return };
@@ -131,7 +132,7 @@ impl Connection {
         }
     }
 
-    /// Waits until then for what the server says unasked, unless somebody reads who would hear it.
+    /// Reads push messages until `until`. Returns at once if another thread is reading.
     pub(super) fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
         let Some(reading) = self.traffic.lock().reading.take() else { return Ok(()) };
         let mut turn = Turn { connection: self, reading: Some(reading) };
@@ -139,7 +140,7 @@ impl Connection {
         let nobody = Arc::new(Pending::new(0, 0));
         let mut own = Own { message: &nobody, lent: 0, each: &mut |_, _| {} };
         loop {
-            // A server that others write to may never be quiet.
+            // Push messages may never pause, so the time is checked after each batch.
             let go_on =
                 self.hand_out(reading, &mut own).and_then(|_| in_time(until).map_err(|_| ConnectionError::Timeout));
             match go_on.and_then(|()| self.fill(reading, until)) {
@@ -168,7 +169,7 @@ impl Connection {
     /// Sends commands.
     ///
     /// # Errors
-    /// When nothing of them left, so that they can be sent over another connection.
+    /// If no byte was sent, so that the commands can be retried on another connection.
     pub(super) fn send(&self, commands: &Commands, deadline: Instant) -> Result<Arc<Pending>, ConnectionError> {
         let bytes = commands.bytes();
         let mut traffic = self.traffic.lock();
@@ -199,7 +200,7 @@ impl Connection {
         Ok(pending)
     }
 
-    /// Writes, as the one whose turn it is. When that fails the connection ends; false if not even one byte had left.
+    /// Writes as the current writer. A failure ends the connection. Returns false if no byte was sent.
     fn write(&self, bytes: &[u8], mut deadline: Instant) -> bool {
         let is_long = bytes.len() > STEP_BYTES;
         let patience = if is_long { deadline.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
@@ -217,14 +218,14 @@ impl Connection {
             return has_left;
         }
         if is_long {
-            // It is copied there before it is answered.
+            // The server copies the request before it replies.
             let copies = u32::try_from(bytes.len() / COPIED_BYTES).unwrap_or(u32::MAX).saturating_add(1);
             self.renew(deadline, patience.saturating_mul(copies));
         }
         true
     }
 
-    /// Something long goes on: a call has its time anew, and so have those who wait for it to pass.
+    /// Restarts the timeout of this call, and of those queued behind it, while a long transfer makes progress.
     fn renew(&self, deadline: Instant, patience: Duration) -> Instant {
         let until = deadline.max(Instant::now() + patience);
         let until_ms = u64::try_from(until.saturating_duration_since(self.opened).as_millis()).unwrap_or(u64::MAX);
@@ -232,7 +233,7 @@ impl Connection {
         until
     }
 
-    /// A deadline, or the time until when something long is waited for.
+    /// `deadline`, extended by any long transfer.
     fn until(&self, deadline: Instant) -> Instant {
         deadline.max(self.opened + Duration::from_millis(self.renewed.load(Ordering::Relaxed)))
     }
@@ -241,7 +242,7 @@ impl Connection {
         self.until(deadline).saturating_duration_since(Instant::now())
     }
 
-    /// Writes what others have put into the outbox meanwhile, and gives up the turn.
+    /// Writes what other threads have queued, and gives up the writer's turn.
     fn write_for_others(&self, deadline: Instant) {
         let (mut batch, mut is_second) = (Vec::new(), false);
         loop {
@@ -256,7 +257,7 @@ impl Connection {
                 }
                 return;
             }
-            // On a busy connection there is always more: one of those who sleep goes on with it.
+            // On a busy connection the outbox never empties, so a sleeping caller takes over.
             let next = if is_second { traffic.sleepers().next() } else { None };
             if let Some(next) = next {
                 traffic.is_left_to_write = true;
@@ -273,7 +274,7 @@ impl Connection {
         }
     }
 
-    /// Waits for the replies to a message that was sent then, and lends each of them.
+    /// Waits for the replies to a request that was sent at `sent`, and lends each of them.
     pub(super) fn receive(
         &self,
         pending: &Arc<Pending>,
@@ -299,7 +300,7 @@ impl Connection {
                 drop(traffic);
                 return self.read(reading, pending, sent, deadline, each);
             }
-            // With the lock: whoever reads now looks for those who wait before it goes.
+            // Under the lock, so that the current reader sees this waiter before it returns.
             if !pending.begin_to_wait(waker_of_thread) {
                 break;
             }
@@ -312,10 +313,10 @@ impl Connection {
             }
             let slept = Instant::now();
             std::thread::park_timeout(left);
-            // Also if nobody woke it: who reads must not be taken for one who sleeps, and be left the writing.
+            // Deregister even after a timeout: a running thread must not be handed the writer's turn.
             drop(pending.sleeper());
             if !was_late && slept.elapsed() > left + LATE {
-                // So had whoever reads, perhaps: it may be about to hand out the answer.
+                // The reader may have been delayed too, and may be about to deliver the reply.
                 (was_late, deadline) = (true, Instant::now() + deadline.saturating_duration_since(sent));
             }
         }
@@ -323,7 +324,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads for everyone until the replies to this message have been lent.
+    /// Reads for all callers until this request's replies have been lent.
     fn read(
         &self,
         reading: Reading,
@@ -334,7 +335,7 @@ impl Connection {
     ) -> Result<(), ConnectionError> {
         let mut turn = Turn { connection: self, reading: Some(reading) };
         let Some(reading) = &mut turn.reading else { return Ok(()) };
-        // Whoever read before may have come to some of them.
+        // An earlier reader may have stored some of them.
         let lent = message.lend(each);
         let mut own = Own { message, lent, each };
         let (patience, mut arrived) = (deadline.saturating_duration_since(sent), 0);
@@ -357,7 +358,7 @@ impl Connection {
         };
         self.end(why.clone());
         match why {
-            // What is wrong came after all that was asked for here.
+            // The failure came after this request's last reply.
             _ if own.lent == message.replies => Ok(()),
             ConnectionError::Timeout => Err(why),
             why => Err(self.ended().unwrap_or(why).after_sending()),
@@ -368,7 +369,7 @@ impl Connection {
         reading.hand_out(own, self.on_push.as_ref(), || std::mem::take(&mut self.traffic.lock().sent))
     }
 
-    /// Waits for more to arrive; how much it is.
+    /// Waits for more bytes, and returns their number.
     fn fill(&self, reading: &mut Reading, deadline: Instant) -> Result<usize, ConnectionError> {
         match reading.inbox.fill(&self.stream, deadline) {
             Ok(0) => Err(ConnectionError::Lost("the server closed it".into())),
@@ -377,7 +378,7 @@ impl Connection {
         }
     }
 
-    /// Has another one who waits go on with reading.
+    /// Hands the reader's turn to a waiting thread.
     fn pass_on(&self, reading: Reading) {
         let mut traffic = self.traffic.lock();
         traffic.reading = Some(reading);
@@ -386,20 +387,20 @@ impl Connection {
         next.into_iter().for_each(Waker::wake);
     }
 
-    /// Ends the connection for everybody, with the first reason that there is.
+    /// Ends the connection for all callers. The first reason is kept.
     pub(super) fn end(&self, why: ConnectionError) {
         let mut traffic = self.traffic.lock();
         traffic.ended.get_or_insert(why);
         let waiting = traffic.close();
         drop(traffic);
-        // Whoever reads or writes now finds that it is over. Whoever reads tells those that it knows of.
+        // This interrupts the current reader and writer. The reader wakes the waiters that it holds.
         self.stream.socket.hang_up();
         waiting.into_iter().for_each(Waker::wake);
         self.may_write.notify_all();
     }
 }
 
-/// Who reads, until it goes: also when it panics in the middle.
+/// The reader's turn. Dropping it passes the turn on, also after a panic.
 struct Turn<'a> {
     connection: &'a Connection,
     reading: Option<Reading>,
@@ -423,19 +424,19 @@ impl Traffic {
         pending
     }
 
-    /// All that was sent, and what is in the outbox, is given to the socket now.
+    /// Marks all requests so far, including the outbox, as passed to the socket.
     const fn begin_writing(&mut self) {
         self.given_before = self.given;
         self.given = self.messages;
     }
 
-    /// Those who sleep until somebody reads for them, in the order of their messages.
+    /// The threads that wait for the reader, in request order.
     fn sleepers(&self) -> impl Iterator<Item = Waker> {
         let before = self.reading.iter().flat_map(Reading::sent);
         before.chain(&self.sent).filter_map(|pending| pending.sleeper())
     }
 
-    /// Forgets all that will not come; who is to be told.
+    /// Drops all pending requests, and returns the threads to wake.
     fn close(&mut self) -> Vec<Waker> {
         let sleepers = self.sleepers().collect();
         self.reading = None;

@@ -1,13 +1,9 @@
-//! ```text
-//!   event loop  --watches one descriptor-->  [ connection to 0 | connection to 1 | .. ]     something has arrived: a turn
-//!   tasks  --send-->  outboxes                                                              tasks have sent: a turn
-//! ```
-//! What one event loop has of servers: a connection to each, opened when it is first needed. The loop is somebody else's: it is
-//! told which descriptor to watch, and calls [`EventLoop::read`] and [`EventLoop::write`], which wait for nothing.
+//! The connections and timers of one event loop: one connection per server, opened on first use. The loop itself is asyncio's.
+//! It watches one descriptor and calls [`EventLoop::read`] and [`EventLoop::write`], which never block.
 //!
-//! Promise: only the loop's thread uses its connections. A forked child uses nothing of them, takes no lock, and frees nothing.
+//! Invariants: only the loop's thread uses its connections. A forked child does not use, lock or free them.
 //!
-//! Not on Windows, which has no descriptor that stands for many: tasks have threads ask for them there.
+//! Windows has no descriptor that stands for several sockets, so tasks use threads there.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -37,14 +33,14 @@ use crate::system::fork::generation;
 use crate::system::lock::Mutex;
 use crate::system::signals::begin;
 
-/// Something was opened, or woken by another thread.
+/// A connecting thread has finished.
 const OPENED: Token = Token(0);
 
-/// So many connections are heard of at once; the others with the next look.
+/// The most events per poll. The rest follow in the next one.
 const EVENTS_MAX: usize = 64;
 
 thread_local! {
-    /// The one whose task runs on this thread.
+    /// The loop whose task is running on this thread.
     static PRESENT: RefCell<Option<Arc<EventLoop>>> = const { RefCell::new(None) };
 }
 
@@ -65,18 +61,18 @@ struct Own {
 #[derive(Clone)]
 struct Connected {
     connection: Arc<LoopConnection>,
-    /// It is told of when there is something to read.
+    /// Its socket is registered with the poller.
     is_watched: bool,
 }
 
-/// What became of a connection since it was looked at last.
+/// A readiness event.
 struct News {
     of: Token,
     may_read: bool,
     may_write: bool,
 }
 
-/// Commands that leave with the loop's next turn. If nobody waits for their replies, these are thrown away.
+/// Commands queued for the loop's next turn. If it is dropped, their replies are discarded.
 #[must_use = "its replies are there to be received"]
 pub struct SentByLoop {
     connection: Arc<LoopConnection>,
@@ -85,10 +81,10 @@ pub struct SentByLoop {
 }
 
 impl SentByLoop {
-    /// Waits until all replies are there; what the server said of itself.
+    /// Waits for all replies, and returns the handshake's information.
     ///
     /// # Errors
-    /// When they will not come.
+    /// If the connection ended first.
     pub async fn arrive(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
         let arrived = std::future::poll_fn(|task| self.connection.poll(&self.message, task.waker())).await;
         let info = self.connection.info();
@@ -118,10 +114,10 @@ impl SentByLoop {
 }
 
 impl EventLoop {
-    /// One without connections.
+    /// An event loop without connections.
     ///
     /// # Errors
-    /// When the system has no descriptors left.
+    /// If the process is out of file descriptors.
     pub fn new() -> io::Result<Arc<Self>> {
         let poll = Poll::new()?;
         let opened = Arc::new(Waker::new(poll.registry(), OPENED)?);
@@ -131,18 +127,18 @@ impl EventLoop {
         Ok(Arc::new(Self { generation: generation(), own: Arc::new(own) }))
     }
 
-    /// What the loop is to watch: when there is something to read, it is to call [`EventLoop::read`].
+    /// The descriptor to watch. When it is readable, call [`EventLoop::read`].
     #[cfg(unix)]
     pub fn descriptor(&self) -> RawFd {
         self.own.poll.lock().0.as_raw_fd()
     }
 
-    /// Whether it is of this process, and not of its parent.
+    /// Whether it belongs to this process, and not to its parent.
     pub fn is_here(&self) -> bool {
         self.generation == generation()
     }
 
-    /// Runs what a task does: what it sends goes over these connections.
+    /// Runs one step of a task, whose requests then use these connections.
     pub fn during<T>(self: &Arc<Self>, run: impl FnOnce() -> T) -> T {
         struct Before(Option<Arc<EventLoop>>);
         impl Drop for Before {
@@ -154,15 +150,15 @@ impl EventLoop {
         run()
     }
 
-    /// That of the task that runs on this thread, if one does.
+    /// The loop of the task that is running on this thread, if any.
     pub fn present() -> Option<Arc<Self>> {
         PRESENT.with_borrow(Clone::clone)
     }
 
-    /// Has commands leave for a server, which may be quiet for so long while it owes an answer.
+    /// Queues commands for a server. Once connected, the server may stay silent for `patience` while a reply is due.
     ///
     /// # Errors
-    /// When there is no way to it: nothing was sent.
+    /// If the breaker is open, the request is too large, or no thread can be started. Nothing was sent.
     pub fn send(
         &self,
         server: &Arc<Server>,
@@ -193,7 +189,7 @@ impl EventLoop {
         self.own.timers.sleep_until(Instant::now() + duration)
     }
 
-    /// Begins a connection. Until it is there, what is sent waits.
+    /// Starts to connect in a thread. Requests are queued until it has finished.
     fn open(
         &self,
         server: &Arc<Server>,
@@ -204,7 +200,7 @@ impl EventLoop {
         let (opening, opened) = (Arc::clone(&connection), Arc::clone(&self.own.opened));
         let open = move || {
             opening.open();
-            // If this fails, the loop finds it with its next turn.
+            // If the wake-up fails, the loop notices in its next turn.
             let _ = opened.wake();
         };
         begin("cache-connect", open).map_err(|error| ConnectionError::Down(error.to_string().into()))?;
@@ -214,7 +210,7 @@ impl EventLoop {
         Ok(connection)
     }
 
-    /// Hands out what has arrived.
+    /// Delivers the replies that have arrived.
     pub fn read(&self) {
         let (now, news) = (Instant::now(), self.own.news());
         self.own.watch_opened(now);
@@ -230,8 +226,8 @@ impl EventLoop {
         }
     }
 
-    /// Sends what is to leave, and ends connections to servers that have been quiet for too long. When to call it again at the
-    /// latest, if nothing arrives.
+    /// Writes queued commands, fires timers, and closes connections that timed out or were replaced. Returns the time
+    /// until it must be called again if nothing arrives.
     pub fn write(&self) -> Option<Duration> {
         let now = Instant::now();
         let all: Vec<_> = self.own.connections.lock().iter().map(|(token, one)| (*token, one.clone())).collect();
@@ -254,7 +250,7 @@ impl EventLoop {
 impl Own {
     fn news(&self) -> Vec<News> {
         let (poll, events) = &mut *self.poll.lock();
-        // When a signal comes in between, the loop is told again.
+        // If a signal interrupts the poll, the descriptor stays readable.
         if poll.poll(events, Some(Duration::ZERO)).is_err() {
             return Vec::new();
         }
@@ -266,7 +262,7 @@ impl Own {
         events.iter().map(news).collect()
     }
 
-    /// Has those watched that were opened since.
+    /// Registers newly opened connections with the poller.
     fn watch_opened(&self, now: Instant) {
         let new: Vec<_> = {
             let mut all = self.connections.lock();
@@ -281,14 +277,14 @@ impl Own {
         for (token, connection) in new {
             let Some(stream) = connection.stream() else { continue };
             match self.watch(&stream.socket, token) {
-                // Over TLS something may have arrived with the last words of the handshake.
+                // The TLS session may hold bytes that arrived with the end of the handshake.
                 Ok(()) => connection.read(now),
                 Err(error) => connection.end(ConnectionError::Down(error.to_string().into())),
             }
         }
     }
 
-    /// Forgets a connection that has ended.
+    /// Removes a connection that has ended.
     fn leave(&self, token: Token, connection: &LoopConnection, is_watched: bool) {
         if let Some(stream) = connection.stream().filter(|_| is_watched) {
             self.unwatch(&stream.socket);
@@ -306,7 +302,7 @@ impl Own {
     }
 
     fn unwatch(&self, socket: &Socket) {
-        // It is closed with the connection in any case.
+        // Closing the socket deregisters it anyway.
         let _ = self.poll.lock().0.registry().deregister(&mut SourceFd(&socket.as_raw_fd()));
     }
 }
@@ -326,7 +322,7 @@ impl Drop for EventLoop {
             let all = std::mem::take(&mut *self.own.connections.lock());
             all.values().for_each(|one| one.connection.end(ConnectionError::Lost("its event loop has ended".into())));
         } else {
-            // Another thread of the parent may have been in the middle of changing it.
+            // Another thread of the parent may have been changing it.
             std::mem::forget(Arc::clone(&self.own));
         }
     }

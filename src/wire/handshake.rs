@@ -105,6 +105,9 @@ fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -
         let error = ServerError::of(error);
         let kind = match (step, error.kind) {
             (Step::Hello, ServerErrorKind::UnknownCommand) => ServerErrorKind::TooOld,
+            (Step::Hello, kind) if kind.is_authentication() && accepts == Accepts::Sentinel => {
+                ServerErrorKind::SentinelLogin
+            }
             (Step::Select, ServerErrorKind::Other | ServerErrorKind::UnknownCommand) => ServerErrorKind::Database,
             (Step::Script, ServerErrorKind::Other | ServerErrorKind::UnknownCommand) => ServerErrorKind::NoScripting,
             (Step::Hello | Step::Select | Step::Script, kind) => kind,

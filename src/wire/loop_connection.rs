@@ -1,12 +1,7 @@
-//! ```text
-//!   tasks  A  B  C      GET a, GET b, GET c  ->  outbox  --the loop's next turn-->  socket
-//!          |     |
-//!          a     c, kept for them            <-  inbox   <--the loop's next turn--  b is for nobody: B was cancelled
-//! ```
-//! A connection that an event loop has for itself. Tasks leave commands here, and they leave together.
+//! An event loop's own connection to a server. Tasks queue commands, and the loop's next turn writes them together.
 //!
-//! Promise: nothing here waits but `open`, which has a thread of its own. An answer reaches who asked for it and nobody else. When
-//! a server says nothing for as long as a call may take, while it owes an answer, the connection ends for all.
+//! Invariants: only `open` blocks, on a thread of its own. A reply reaches only the task that asked for it. If the server stays
+//! silent for a call's timeout while a reply is due, the connection ends for all tasks.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -28,7 +23,7 @@ use crate::system::lock::Mutex;
 
 pub(super) struct LoopConnection {
     server: Arc<Server>,
-    /// So long a server may say nothing that owes an answer.
+    /// How long the server may stay silent while a reply is due.
     patience: Duration,
     /// [`Server::epoch`] and [`suspension::last_resume`] at its creation. It takes no new requests once either has changed.
     epoch: u64,
@@ -39,33 +34,33 @@ pub(super) struct LoopConnection {
 }
 
 struct State {
-    /// Nothing until it is open.
+    /// `None` until it is open.
     open: Option<(Arc<Stream>, Arc<ServerInfo>)>,
-    /// Whoever reads has it.
+    /// `None` until it is open, and while it is being read.
     reading: Option<Reading>,
-    /// What was sent since whoever reads looked last.
+    /// Requests that the reader has not yet seen.
     sent: VecDeque<Arc<Pending>>,
-    /// Commands that leave with the next turn.
+    /// Commands for the next turn.
     outbox: Vec<u8>,
     leaving: Leaving,
-    /// So many messages were sent or are in the outbox, and so many were given to the socket.
+    /// The number of requests so far, and of those passed to the socket.
     messages: u64,
     given: u64,
-    /// Since when the server has neither answered nor taken much, while it owes an answer.
+    /// Since when the server has made no progress, while a reply is due.
     quiet_since: Option<Instant>,
     /// The version of the credentials that were sent last.
     credentials_version: u64,
     ended: Option<ConnectionError>,
 }
 
-/// What the socket was given, as far as it takes it.
+/// A write in progress.
 #[derive(Default)]
 struct Leaving {
     bytes: Vec<u8>,
     taken: usize,
-    /// So much of it when it was last noted that it goes on.
+    /// `taken` when progress was last recorded.
     noted: usize,
-    /// The socket takes no more for now.
+    /// The socket's buffer is full.
     is_blocked: bool,
 }
 
@@ -91,7 +86,7 @@ impl LoopConnection {
         &self.server
     }
 
-    /// Connects. It waits for the server, so it has a thread of its own.
+    /// Connects. It blocks, so it runs on a thread of its own.
     pub(super) fn open(&self) {
         let about = self.server.about();
         let (began, timeout) = (Instant::now(), about.settings.connect_timeout);
@@ -139,10 +134,10 @@ impl LoopConnection {
         state.sent.is_empty() && state.reading.as_ref().is_some_and(|reading| reading.sent().next().is_none())
     }
 
-    /// Has commands leave with the next turn.
+    /// Queues commands for the next turn.
     ///
     /// # Errors
-    /// When the connection has ended: nothing of them was sent.
+    /// If the connection has ended. Nothing was sent.
     pub(super) fn send(&self, commands: &Commands) -> Result<Arc<Pending>, ConnectionError> {
         let endpoint = self.server.endpoint();
         let version = endpoint.credentials_version();
@@ -165,13 +160,13 @@ impl LoopConnection {
         Ok(pending)
     }
 
-    /// Whether all replies to a message are there. If not, the task is woken when they are, or will not come.
+    /// Whether all replies to a request have arrived. If not, the task is woken when they have, or on failure.
     pub(super) fn poll(&self, message: &Pending, waker: &Waker) -> Poll<Result<(), ConnectionError>> {
         let state = self.state.lock();
         match &state.ended {
             _ if message.is_whole() => Poll::Ready(Ok(())),
             Some(why) => Poll::Ready(Err(why.clone())),
-            // With the lock: whoever ends the connection wakes those who wait.
+            // Under the lock, so that `end` sees this waiter.
             None if message.begin_to_wait(|| waker.clone()) => Poll::Pending,
             None => Poll::Ready(Ok(())),
         }
@@ -182,7 +177,7 @@ impl LoopConnection {
         message.number < self.state.lock().given
     }
 
-    /// Gives the socket what it takes. `may_take` says that it takes something again.
+    /// Writes as much as the socket accepts. `may_take` reports that it is writable again.
     pub(super) fn write(&self, now: Instant, may_take: bool) {
         loop {
             let mut state = self.state.lock();
@@ -210,7 +205,7 @@ impl LoopConnection {
         }
     }
 
-    /// Hands out what has arrived.
+    /// Delivers the replies that have arrived.
     pub(super) fn read(&self, now: Instant) {
         let mut state = self.state.lock();
         let (Some(mut reading), Some((stream, _))) = (state.reading.take(), &state.open) else { return };
@@ -243,7 +238,7 @@ impl LoopConnection {
         }
     }
 
-    /// Ends it when the server has been quiet for too long; until when it may be.
+    /// Ends the connection if it has timed out. Otherwise returns its deadline, if a reply is due.
     pub(super) fn look_after(&self, now: Instant) -> Option<Instant> {
         let until = self.state.lock().quiet_since? + self.patience;
         if now < until {
@@ -272,7 +267,7 @@ impl LoopConnection {
         self.end(why);
     }
 
-    /// Ends it for all, with the first reason that there is.
+    /// Ends the connection for all tasks. The first reason is kept.
     pub(super) fn end(&self, why: ConnectionError) {
         let mut state = self.state.lock();
         state.ended.get_or_insert(why);
@@ -291,7 +286,7 @@ impl LoopConnection {
 }
 
 impl Leaving {
-    /// Gives the socket more, first what it has not taken yet.
+    /// Continues the write in progress, or starts one with `outbox`.
     fn go_on(&mut self, stream: &Stream, outbox: Vec<u8>, now: Instant) -> Result<(), ConnectionError> {
         if self.bytes.is_empty() {
             self.bytes = stream.seal(outbox).map_err(|error| ConnectionError::of(&error))?;

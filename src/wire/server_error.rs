@@ -10,7 +10,7 @@ pub const ACL_RULE: &str = "+@read +@write +@scripting +@connection -@dangerous 
                             +client|setname +client|tracking +cluster|slots";
 
 /// The ACL rule for a Sentinel's user.
-const SENTINEL_ACL_RULE: &str = "+ping +subscribe +sentinel|get-master-addr-by-name &+switch-master";
+const SENTINEL_ACL_RULE: &str = "+ping +subscribe +sentinel|master +sentinel|get-master-addr-by-name &+switch-master";
 
 /// Why a server rejects a command, or why the client rejects the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -64,6 +64,8 @@ pub enum ServerErrorKind {
     NotSentinel,
     /// It cannot load Lua scripts.
     NoScripting,
+    /// It is a Sentinel whose own username or password is missing or wrong.
+    SentinelLogin,
 }
 
 /// What an error means for later commands.
@@ -115,6 +117,9 @@ impl ServerErrorKind {
             Self::NoScripting => "it cannot load Lua scripts, which the cache needs: enable SCRIPT LOAD and EVALSHA",
             Self::NoPassword => "it requires a password: put it in the URL, as in valkey://user:password@host",
             Self::WrongPassword => "the user or the password is wrong, or the user is disabled",
+            Self::SentinelLogin => {
+                "the Sentinel's login is missing or wrong: set sentinel_password= (and sentinel_username=) in the URL's query"
+            }
             Self::NoPermission => "the ACL user lacks a permission",
             Self::Cluster => {
                 "it is a cluster node, and a fleet needs standalone servers (cluster-enabled no): to use the cluster, name \

@@ -1,12 +1,9 @@
-//! ```text
-//!   a call has 250 ms:  the kernel lets a read wait for 187  ..  the next call has 250 ms:  187 is still set, no call for that
-//!                       nothing came: 63 are left, so it is set to 47  ..  until nothing is left
-//! ```
-//! A socket that is connected, and waits no longer than it is told.
+//! A connected socket whose reads and writes have deadlines.
 //!
-//! Promise: as long as calls have equally much time, a read is one system call and so is a write.
+//! The kernel's timeout is set to 3/4 of the time left, and kept while it is between half and all of it. So when calls have
+//! similar timeouts, a read or a write is one system call.
 //!
-//! On Windows each is two. A call that times out there may lose bytes, so no read or write waits: a poll before it does.
+//! On Windows each is two: a call that times out there may lose bytes, so a poll does the waiting.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -25,17 +22,16 @@ use super::endpoint::Address;
 use super::inherited::Entry;
 use crate::system::signals::begin;
 
-/// A connection on which nothing is said is asked by the kernel whether it is still there: firewalls forget those that are
-/// quiet, some after a minute.
+/// TCP keepalive starts after this idle time. Some firewalls drop idle connections after a minute.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// The pause between unanswered keepalive probes. With the system's default, a dead connection is found after 11 minutes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The kernel waits for this at least: also a thread that comes late finds what has arrived.
+/// The shortest wait, so that a thread that is late still reads what has arrived.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 
-/// A peer that is gone is an error, not a signal that ends the process.
+/// A closed peer must cause an error, not SIGPIPE.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const NO_SIGNAL: i32 = libc::MSG_NOSIGNAL;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
@@ -52,10 +48,10 @@ pub(super) struct Socket {
     write_wait: Wait,
 }
 
-/// A write that ended before its end.
+/// An incomplete write.
 #[derive(Debug)]
 pub(super) struct Cut {
-    /// So many bytes were taken.
+    /// The number of bytes that the socket accepted.
     pub(super) written: usize,
     pub(super) error: io::Error,
 }
@@ -83,8 +79,8 @@ impl Socket {
         })
     }
 
-    /// Reads what there is, and waits for it if there is nothing. None at the end of the connection. What is there is read also
-    /// when the time is over: this process may have been stopped meanwhile.
+    /// Reads available bytes, or waits for some. Returns 0 at the end of the connection. Available bytes are read even
+    /// after the deadline, because this process may have been stopped.
     pub(super) fn read(&self, into: &mut [u8], deadline: Instant) -> io::Result<usize> {
         use std::io::Read;
         loop {
@@ -119,12 +115,12 @@ impl Socket {
         write().map_err(|error| Cut { written, error })
     }
 
-    /// From now on nothing waits, whatever time there is: what cannot be done at once has timed out.
+    /// Makes the socket non-blocking: an operation that would block times out.
     pub(super) fn begin_not_to_wait(&self) -> io::Result<()> {
         self.raw.set_nonblocking(true)
     }
 
-    /// Whether nothing has arrived, not even the end of the connection. Waits for nothing.
+    /// Whether nothing has arrived, not even the end of the connection. Does not block.
     #[cfg(unix)]
     pub(super) fn is_silent(&self) -> bool {
         let mut byte = [std::mem::MaybeUninit::uninit()];
@@ -137,7 +133,7 @@ impl Socket {
         self.raw.peek(&mut [std::mem::MaybeUninit::uninit()]).is_err_and(|error| is_early(&error))
     }
 
-    /// Waits until it is ready for this, or has ended, or the time is over: the next read or write finds out which.
+    /// Waits for readiness, the end of the connection or the deadline. The next read or write finds out which.
     #[cfg(windows)]
     fn wait_for(&self, events: i16, deadline: Instant) -> io::Result<()> {
         use std::os::windows::io::AsRawSocket;
@@ -149,7 +145,7 @@ impl Socket {
         if ready < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Ends the connection, and the wait of whoever reads or writes.
+    /// Shuts the connection down, which interrupts its reader and writer.
     pub(super) fn hang_up(&self) {
         // It may have ended by itself.
         let _ = self.raw.shutdown(std::net::Shutdown::Both);
@@ -163,14 +159,14 @@ impl AsRawFd for Socket {
     }
 }
 
-/// How long the kernel was told to let a call wait, in nanoseconds.
+/// The socket's current timeout, in nanoseconds.
 #[cfg(unix)]
 #[derive(Default)]
 struct Wait(AtomicU64);
 
 #[cfg(unix)]
 impl Wait {
-    /// Has the kernel wait for no longer than is left, and for half of that at least.
+    /// Keeps the socket's timeout between half and all of the time left.
     fn set(&self, deadline: Instant, set: impl FnOnce(Duration) -> io::Result<()>) -> io::Result<()> {
         let left = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
         let is = Duration::from_nanos(self.0.load(Ordering::Relaxed));
@@ -184,7 +180,7 @@ impl Wait {
     }
 }
 
-/// Whether a call of the kernel's ended only because it had waited for as long as it was told, or because of a signal.
+/// Whether a system call ended because of the socket's timeout or a signal.
 fn is_early(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }
@@ -199,7 +195,7 @@ fn connect(address: &SockAddr, deadline: Instant) -> io::Result<Raw> {
     Ok(raw)
 }
 
-/// The first of several addresses that answers. Each has its part of the time that is left.
+/// Connects to the first address that answers. Each gets an equal share of the time left.
 fn connect_first(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Raw> {
     let mut last = io::Error::new(ErrorKind::NotFound, "the host has no address");
     for (tried, address) in addresses.iter().enumerate() {
@@ -213,7 +209,7 @@ fn connect_first(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Raw>
     Err(last)
 }
 
-/// The addresses of a host. The system's resolver takes as long as it likes, so it does that on a thread of its own.
+/// Resolves a host name. The system's resolver has no timeout, so it runs on a thread of its own.
 fn resolve(host: &str, port: u16, deadline: Instant) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
@@ -221,7 +217,7 @@ fn resolve(host: &str, port: u16, deadline: Instant) -> io::Result<Vec<SocketAdd
     let (tell, told) = channel();
     let name = host.to_owned();
     let ask = move || {
-        // Whoever asked may have given up.
+        // The caller may have given up.
         let _ = tell.send((name.as_str(), port).to_socket_addrs().map(Vec::from_iter));
     };
     begin("cache-resolve", ask)?;

@@ -15,10 +15,10 @@ use rustls::{ClientConfig, ClientConnection};
 use super::socket::{Cut, Socket};
 use crate::system::lock::Mutex;
 
-/// What is read from the socket at once: the longest record, and the head of the next.
+/// The size of one read: the longest record, and the header of the next.
 const RECORD_BYTES: usize = 18 * 1024;
 
-/// What is made into records at once, while whoever reads has to wait for the session.
+/// How much is encrypted at a time. The reader waits for the session's lock meanwhile.
 const WRITE_BYTES: usize = 64 * 1024;
 
 /// One connection's session.
@@ -26,15 +26,15 @@ pub(super) struct Session(Mutex<Inner>);
 
 struct Inner {
     tls: ClientConnection,
-    /// Records as they came. Whoever waits at the socket has it.
+    /// Received records. The reader takes the buffer while it waits for the socket.
     arrived: Vec<u8>,
-    /// What of it is not read yet.
+    /// The range of `arrived` that is not yet processed.
     from: usize,
     to: usize,
 }
 
 impl Session {
-    /// Shakes hands.
+    /// Runs the TLS handshake. A TLS error has the kind `InvalidData`.
     pub(super) fn open(
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
@@ -52,12 +52,12 @@ impl Session {
             if inner.from == inner.to {
                 (inner.from, inner.to) = (0, socket.read(&mut inner.arrived, deadline)?);
             }
-            let understood = inner.understand();
-            if understood.is_err() {
-                // The server is told why, if there is a way to tell it.
+            let processed = inner.process();
+            if processed.is_err() {
+                // Send the alert, if the socket still works.
                 let _ = inner.records().map(|records| socket.write(&records, deadline));
             }
-            understood?;
+            processed?;
         }
     }
 
@@ -65,7 +65,7 @@ impl Session {
         loop {
             let mut arrived = {
                 let mut inner = self.0.lock();
-                if let Some(len) = inner.words(into)? {
+                if let Some(len) = inner.plaintext(into)? {
                     return Ok(len);
                 }
                 std::mem::take(&mut inner.arrived)
@@ -81,38 +81,38 @@ impl Session {
         }
     }
 
-    pub(super) fn write(&self, socket: &Socket, words: &[u8], deadline: Instant) -> Result<(), Cut> {
+    pub(super) fn write(&self, socket: &Socket, plaintext: &[u8], deadline: Instant) -> Result<(), Cut> {
         let mut written = 0;
-        while written < words.len() {
-            let (len, records) = self.seal_some(&words[written..]).map_err(|error| Cut { written, error })?;
-            // Some of these records may have left: nobody knows how many words are in them.
+        while written < plaintext.len() {
+            let (len, records) = self.seal_some(&plaintext[written..]).map_err(|error| Cut { written, error })?;
+            // Some records may have been sent. The count only tells whether any were.
             socket.write(&records, deadline).map_err(|cut| Cut { written: written + cut.written, error: cut.error })?;
             written += len;
         }
         Ok(())
     }
 
-    /// All words as records, to be sent by somebody else.
-    pub(super) fn seal(&self, words: &[u8]) -> io::Result<Vec<u8>> {
-        let (mut sealed, mut all) = (0, Vec::with_capacity(words.len()));
-        while sealed < words.len() {
-            let (len, records) = self.seal_some(&words[sealed..])?;
+    /// Encrypts `plaintext` for the caller to send.
+    pub(super) fn seal(&self, plaintext: &[u8]) -> io::Result<Vec<u8>> {
+        let (mut sealed, mut all) = (0, Vec::with_capacity(plaintext.len()));
+        while sealed < plaintext.len() {
+            let (len, records) = self.seal_some(&plaintext[sealed..])?;
             all.extend(records);
             sealed += len;
         }
         Ok(all)
     }
 
-    /// The first words as records, and how many they are.
-    fn seal_some(&self, words: &[u8]) -> io::Result<(usize, Vec<u8>)> {
+    /// Encrypts the start of `plaintext`. Returns the number of bytes consumed, and the records.
+    fn seal_some(&self, plaintext: &[u8]) -> io::Result<(usize, Vec<u8>)> {
         let mut inner = self.0.lock();
-        let len = inner.tls.writer().write(&words[..words.len().min(WRITE_BYTES)])?;
+        let len = inner.tls.writer().write(&plaintext[..plaintext.len().min(WRITE_BYTES)])?;
         Ok((len, inner.records()?))
     }
 }
 
 impl Inner {
-    /// What is to be sent.
+    /// The records that are ready to be sent.
     fn records(&mut self) -> io::Result<Vec<u8>> {
         let mut records = Vec::new();
         while self.tls.wants_write() {
@@ -121,8 +121,8 @@ impl Inner {
         Ok(records)
     }
 
-    /// Takes some of what has arrived.
-    fn understand(&mut self) -> io::Result<()> {
+    /// Processes some of the received records.
+    fn process(&mut self) -> io::Result<()> {
         let len = self.tls.read_tls(&mut &self.arrived[self.from..self.to])?;
         if len == 0 {
             return Err(ErrorKind::UnexpectedEof.into());
@@ -131,8 +131,8 @@ impl Inner {
         self.tls.process_new_packets().map(drop).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
     }
 
-    /// Words that have arrived: none of them at the end of the session, nothing while there are none.
-    fn words(&mut self, into: &mut [u8]) -> io::Result<Option<usize>> {
+    /// Reads decrypted bytes. Returns `Some(0)` at the end of the session, and `None` if more records are needed.
+    fn plaintext(&mut self, into: &mut [u8]) -> io::Result<Option<usize>> {
         loop {
             match self.tls.reader().read(into) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -141,7 +141,7 @@ impl Inner {
             if self.from == self.to {
                 return Ok(None);
             }
-            self.understand()?;
+            self.process()?;
         }
     }
 }

@@ -10,11 +10,13 @@ import pytest
 import outside
 import servers
 from distributed_consistent_cache import Cache, NoLiveNodeError
+from face.manual import block
 from helpers import wait_until
 
 pytestmark = outside.needs("server")
 
-RIGHTS = ["~shop:*", "+@read", "+@write", "+@scripting", "+@connection", "+time", "-@dangerous", "+info"]
+RULE = block("servers", "text").partition("~shop:* ")[2].strip()
+RIGHTS = ["~shop:*", *RULE.split()]
 
 Start = Callable[..., servers.Server]
 
@@ -80,16 +82,12 @@ def ask(server: servers.Server, *words: str) -> str:
         return connection.recv(1 << 20).decode()
 
 
-@pytest.mark.parametrize(
-    ("without", "rule"),
-    [("-info", "+info"), ("-time", "+time"), ("-getrange", "+getrange"), ("-script|load", "+script|load")],
-)
-def test_a_right_that_is_missing_is_named(without: str, rule: str, start: Start) -> None:
+@pytest.mark.parametrize("without", ["-info", "-time", "-getrange", "-script|load"])
+def test_a_missing_permission_is_answered_with_the_documented_rule(without: str, start: Start) -> None:
     server = start("--user", "app", "on", ">sesame", *RIGHTS, without)
     with pytest.raises(NoLiveNodeError, match="ACL SETUSER") as raised:
         Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", connect_timeout=20)
-    # Redis does not say which command of a script it was.
-    assert rule in str(raised.value) or "+@read +@write" in str(raised.value)
+    assert f"give it the rule {RULE} (ACL SETUSER)" in str(raised.value)
     assert "sesame" not in str(raised.value)
 
 

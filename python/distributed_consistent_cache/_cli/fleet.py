@@ -58,7 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             action="append",
             dest="servers",
             metavar="URL",
-            help="a server of the cache, as for Cache.connect; may be repeated (default: the space-separated URLs "
+            help="a server of the cache, as for Cache.connect; may be repeated (default: the list of URLs "
             f"in ${SERVERS_VARIABLE}, which keeps passwords out of the process list)",
         )
         subparser.add_argument("--prefix", help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}, or dcc:)")
@@ -76,7 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
     # Server problems are part of the output, so do not log them too.
     logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
     parser: argparse.ArgumentParser = arguments.parser
-    urls = arguments.servers or os.environ.get(SERVERS_VARIABLE, "").split()
+    urls = arguments.servers or _core.split_urls(os.environ.get(SERVERS_VARIABLE, ""))
     if not urls:
         parser.error(f"no server given: pass --server URL, or set {SERVERS_VARIABLE}")
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE, "dcc:")

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from .. import AsyncCache, Cache
+from .. import AsyncCache, Cache, _core
 from .._core import CacheError, SerializationError, ValueTooLargeError
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ _REMOVE_OPERATIONS: Final = {"put": "remove", "put_many": "remove_many"}
 
 def wants_key(location: str | Iterable[str], options: Mapping[str, Any]) -> bool:
     """Return whether values come from a network, and the options do not yet say how to read them safely."""
-    urls = location if isinstance(location, str) else ",".join(location)
-    return "://" in urls.replace("unix://", "") and not _READS_SAFELY & options.keys()
+    urls = location if isinstance(location, str) else " ".join(location)
+    return _core.urls_use_network(urls) and not _READS_SAFELY & options.keys()
 
 
 def signing_keys(secrets: Iterable[str | bytes]) -> list[bytes]:
@@ -105,10 +105,9 @@ class Shared:
     def _create(self) -> Cache[Any]:
         location, options = self._location, dict(self._options)
         if not isinstance(location, str) or "://" in location:
-            urls = location if isinstance(location, list) else location.replace(";", ",").split(",")
             # A process that starts while all servers are down runs without them.
             options.setdefault("connect_timeout", None)
-            return Cache.connect([one.strip() for one in urls], **options)
+            return Cache.connect(location, **options)
         if location.startswith(LOCAL):
             return Cache.local(location.removeprefix(LOCAL), **options)
         return Cache(**{"nodes": 1, "node_capacity": "64MiB", **options})

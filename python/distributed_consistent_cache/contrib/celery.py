@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.backends.base import KeyValueStoreBackend
@@ -18,6 +17,7 @@ from celery.exceptions import BackendStoreError, ChordError, ImproperlyConfigure
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
+from .. import _core
 from .._core import NoLiveNodeError, QuorumError
 from ._shared import LOCAL, Shared
 
@@ -30,7 +30,6 @@ _LOG: Final = logging.getLogger("distributed_consistent_cache")
 _CHORD_BASE: Final = 1 << 60
 _UNSENT: Final = 1 << 40
 _NOT_STORED: Final = (NoLiveNodeError, QuorumError)
-_PASSWORD: Final = re.compile(r"(?<=//)([^:/@]*):[^/@]*(?=@)")
 
 
 def _on_retry(error: Exception, pauses: Iterator[float], _: int) -> float:
@@ -58,7 +57,7 @@ class Backend(KeyValueStoreBackend):
         if not url:
             raise ImproperlyConfigured("the result backend needs a URL, such as dccache+local://NAME")
         # With several servers, one that dies may lose the latest count. Celery then polls the results instead.
-        self.implements_incr = "," not in url
+        self.implements_incr = len(_core.split_urls(url)) == 1
         super().__init__(app, url=url, **kwargs)
         scheme, _, name = url.partition("://")
         location = {"local": LOCAL + name, "memory": ""}.get(scheme, url)
@@ -67,7 +66,8 @@ class Backend(KeyValueStoreBackend):
         if location:
             # Most results are read once and are worth waiting for. A separate prefix protects them from a clear of the
             # app's own cache.
-            options = {"near": None, "timeout": 5.0, "write_quorum": "all", "prefix": "celery:", **options}
+            timeout = _core.urls_timeout(url) or 5.0
+            options = {"near": None, "timeout": timeout, "write_quorum": "all", "prefix": "celery:", **options}
         self._shared = Shared.of(location, options)
 
     def _call_with_retry(self, operation: str, *args: Any, retry_on: Any = _NOT_STORED, **kwargs: Any) -> Any:
@@ -139,7 +139,7 @@ class Backend(KeyValueStoreBackend):
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL of the backend, for logs."""
-        return self.url if include_password else _PASSWORD.sub(r"\1:**", self.url)
+        return self.url if include_password else _core.mask_urls(self.url)
 
     def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
         return super().__reduce__(args, {"url": self.url, "expires": self.expires, **(kwargs or {})})

@@ -80,50 +80,63 @@ impl Cache {
         Self::of(py, Engine::Nodes(cluster), format, codec)
     }
 
-    /// A cache over Valkey or Redis servers that run already: independent
-    /// ones, each with a part of the entries and `replicas` copies of each.
-    /// All processes that connect with the same prefix share it.
+    /// Connect to running Valkey or Redis servers. All processes that connect
+    /// with the same prefix share one cache.
     ///
-    /// urls: one, or an iterable of valkey:// valkeys:// (TLS) redis://
-    /// rediss:// unix://, with user, password and port; cacert=, cert= and
-    /// key= name PEM files. They are where the fleet is looked for: who
-    /// belongs to it, is known to the servers, and changes with `add_server`
-    /// and `remove_server`.
+    /// urls: a str or an iterable of str. A str may list several URLs, separated
+    /// by commas, semicolons or whitespace. One URL names a single server, any
+    /// node of a cluster, or Sentinels. Several standalone servers form a fleet,
+    /// whose member list is stored on the servers and changes with `add_server`
+    /// and `remove_server`. The forms are:
     ///
-    /// replicas: copies of each entry, 1 to as many as there are servers;
-    /// None for 2, or 1 if there is one server. remember_removes: seconds
-    /// that a remove refuses older puts. A fleet that is there has its own.
+    ///     redis://user:password@host:6379/0    also valkey://
+    ///     rediss://host?ssl_ca_certs=ca.pem    TLS; also valkeys://
+    ///     unix:///run/valkey.sock?db=0
+    ///     redis+sentinel://host:26379,host2:26379/service/0
     ///
-    /// prefix: all keys on the servers begin with it. It must not begin
-    /// with that of another cache there, whose `clear` would take them.
+    /// redis-py's query options are accepted. `socket_timeout` and
+    /// `socket_connect_timeout` apply when `timeout` and `connect_timeout` are
+    /// not given.
     ///
-    /// timeout: seconds that a call waits for a server, once: then it counts
-    /// as down, and is tried again beside the calls. connect_timeout:
-    /// seconds that it is tried to reach one at all; None begins without:
-    /// gets miss and puts raise NoLiveNodeError until one is there.
+    /// credentials: a callable that returns a password or `(username,
+    /// password)`, for rotating passwords and IAM tokens. It replaces the URL's
+    /// password. It is called once here, then by a background thread every 60
+    /// seconds and whenever a server rejects the credentials. If a later call
+    /// raises, the error is logged and the last credentials are kept.
     ///
-    /// near: bytes of a cache in this process in front of the servers, such
-    /// as "64MiB"; None for none. What was read is kept in it, and forgotten
-    /// when any process changes it. staleness: no answer is more than so
-    /// many seconds behind the servers that can be reached; from 0.1 on.
-    /// near_ttl: seconds that an entry stays in it at most; None for no such
-    /// bound. A read with a read_quorum asks the servers.
+    /// replicas: replicas of each entry in a fleet, from 1 to the number of
+    /// servers; None for 2, or 1 with one server. remember_removes: seconds for
+    /// which a tombstone rejects older puts. An existing fleet keeps its own.
     ///
-    /// write_quorum, read_quorum, default_ttl, serializer, decode,
-    /// compression, signing_key, clock: see the class; "zstd-dict" is "zstd"
-    /// here.
+    /// prefix: the prefix of all keys on the servers. It must not start with the
+    /// prefix of another cache there, whose `clear` would delete them.
     ///
-    /// Values from a network are pickles, and reading one runs what it says:
-    /// give a signing_key, decode="plain" or a serializer, or say
-    /// unsigned=True. Over unix:// only, none of that is asked for.
+    /// timeout: seconds that a call waits for a connected server. The server
+    /// then counts as down, and is retried in the background. connect_timeout:
+    /// seconds that this method tries to reach a server. With None it returns
+    /// without one: gets miss and puts raise NoLiveNodeError until one is up.
     ///
-    /// Returns a Cache. Raises ValueError or TypeError for a bad argument,
-    /// NoLiveNodeError when no server can be reached or is of use, with what
-    /// to do; nothing was written.
+    /// near: the size of the near cache in this process, such as "64MiB"; None
+    /// turns it off. Any process's write invalidates its entries. staleness: no
+    /// answer is more than this many seconds behind the reachable servers; at
+    /// least 0.1. near_ttl: the longest that an entry stays in the near cache,
+    /// in seconds; None for no limit. A read with a read_quorum bypasses it.
+    ///
+    /// write_quorum, read_quorum, default_ttl, serializer, decode, compression,
+    /// signing_key, clock: see the class; "zstd-dict" means "zstd" here.
+    ///
+    /// Unpickling a value from a network can run arbitrary code. So pass
+    /// signing_key, decode="plain", a serializer or unsigned=True, unless all
+    /// URLs are Unix sockets.
+    ///
+    /// Returns a Cache. Raises ValueError or TypeError for a bad argument, and
+    /// NoLiveNodeError, with advice, if no server can be reached or used. Unless
+    /// connect_timeout is None, it also raises what `credentials` raises. In all
+    /// these cases nothing was written.
     #[staticmethod]
-    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None))]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None))]
     #[pyo3(
-        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None)"
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn connect(
@@ -146,6 +159,7 @@ impl Cache {
         signing_key: Given<'_>,
         unsigned: Option<&Bound<'_, PyAny>>,
         clock: Option<&Bound<'_, PyAny>>,
+        credentials: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         let arguments = Arguments {
             replicas,
@@ -165,6 +179,7 @@ impl Cache {
             signing_key,
             unsigned,
             clock,
+            credentials,
             read_only: false,
         };
         connect(py, urls, arguments)

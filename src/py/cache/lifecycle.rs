@@ -23,6 +23,7 @@ impl Cache {
         {
             py.detach(|| engine.store().close());
             background.listeners.end();
+            background.credentials.get().inspect(|refresher| refresher.stop());
         }
     }
 

@@ -16,6 +16,7 @@ use pyo3::{ffi, prelude::*};
 
 use super::unwinding::Run;
 use super::{interpreter, logging};
+use crate::py::credentials::Refresher;
 use crate::py::engine::Engine;
 use crate::py::events::Listeners;
 use crate::py::snapshot::RestoreReport;
@@ -133,6 +134,8 @@ pub(in crate::py) struct Background {
     engine: Engine,
     pub(in crate::py) codec: Arc<ValueCodec>,
     pub(in crate::py) listeners: Arc<Listeners>,
+    /// Set by `Cache.connect` if it was given `credentials=`.
+    pub(in crate::py) credentials: OnceLock<Refresher>,
     pub(in crate::py) restored: Mutex<Option<RestoreReport>>,
     /// The fork generation in which its threads run.
     thread_generation: AtomicU32,
@@ -146,6 +149,7 @@ impl Background {
             engine,
             codec,
             listeners: Arc::default(),
+            credentials: OnceLock::new(),
             restored: Mutex::new(None),
             thread_generation: AtomicU32::new(generation()),
             is_lost: AtomicBool::new(false),
@@ -184,6 +188,7 @@ impl Background {
         if self.thread_generation.swap(here, Ordering::Relaxed) != here && !self.engine.store().is_closed() {
             self.begin();
             self.listeners.begin_anew(py, &self.engine);
+            self.credentials.get().inspect(|refresher| refresher.restart(py));
         }
         true
     }
@@ -216,5 +221,6 @@ impl Forked for Background {
         }
         self.codec.in_child(alone);
         self.listeners.in_child();
+        self.credentials.get().inspect(|refresher| refresher.in_child());
     }
 }

@@ -1,0 +1,62 @@
+"""The thread that calls the `credentials=` callable of `Cache.connect`. Rust imports this module by name."""
+
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from ._threads import log_raised
+
+if TYPE_CHECKING:
+    from ._core import _CredentialSlot
+
+# Well within the 15 minutes of an AWS IAM token, so that several fetches in a row may fail.
+REFRESH_SECONDS: Final = 60.0
+# The pause after a fetch that raised.
+_RETRY_SECONDS: Final = 5.0
+# The shortest pause between fetches, while a server keeps rejecting the credentials.
+_PAUSE_SECONDS: Final = 0.25
+
+
+def start(provider: Callable[[], object], slot: "_CredentialSlot", must_succeed: bool) -> None:
+    """Fetch the first credentials on the caller's thread, then start the refresh thread."""
+    pause = REFRESH_SECONDS
+    try:
+        slot.store(*_parse(provider()))
+    except Exception:
+        if must_succeed:
+            raise
+        log_raised("the credentials callable raised; the cache starts without credentials and tries again")
+        pause = _RETRY_SECONDS
+    _start_thread(provider, slot, pause)
+
+
+def restart(provider: Callable[[], object], slot: "_CredentialSlot") -> None:
+    """Start the refresh thread in a forked child. It fetches at once, because the inherited token may be old."""
+    _start_thread(provider, slot, None)
+
+
+def _start_thread(provider: Callable[[], object], slot: "_CredentialSlot", pause: float | None) -> None:
+    threading.Thread(target=_refresh, args=(provider, slot, pause), name="cache-credentials", daemon=True).start()
+
+
+def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: float | None) -> None:
+    while pause is None or slot.wait(_PAUSE_SECONDS, pause):
+        pause = REFRESH_SECONDS
+        try:
+            slot.store(*_parse(provider()))
+        except BaseException:  # noqa: BLE001 - there is no caller to raise it to
+            log_raised("the credentials callable raised; the cache keeps the last credentials and tries again")
+            pause = min(pause, _RETRY_SECONDS)
+
+
+def _parse(result: object) -> tuple[str | None, str]:
+    """Return the username and password in a provider's result. An error names only its type: it may be a secret."""
+    match result:
+        case str(password) | (str(password),) | (None, str(password)):
+            return None, password
+        case (str(username), str(password)):
+            return username or None, password
+    raise TypeError(
+        f"credentials must return a str or a (username, password) pair of str, not {type(result).__name__}; "
+        "nothing was done"
+    )
