@@ -1,0 +1,1 @@
+"""Tests of the deployment backend on a real Cluster and real Sentinels."""

@@ -1,0 +1,62 @@
+"""Failovers under load. Each scenario also waits until every client uses the new primary and listens to it."""
+
+import asyncio
+
+import pytest
+
+import outside
+from deployment import scenarios
+from distributed_consistent_cache import AsyncCache
+from topologies import slot_of
+
+pytestmark = [outside.needs("server"), pytest.mark.slow, pytest.mark.timing]
+
+OPTIONS = {"rate": 300, "staleness": 1.5, "timeout": 1.5}
+# The target is 2 s. `python -m deployment` measures it; a test must also pass on a busy machine.
+RESUME_SECONDS = 20
+
+
+def check(result):
+    assert result.wrong_answers == []
+    assert result.worst_staleness <= OPTIONS["staleness"]
+    assert max(result.resumed_after.values()) < RESUME_SECONDS
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "planned"])
+def test_clients_follow_a_cluster_failover_and_other_shards_keep_working(fault):
+    result = scenarios.cluster_failover(fault, **OPTIONS)
+    check(result)
+    assert result.other_failures == []
+
+
+@pytest.mark.parametrize("fault", ["kill", "planned"])
+def test_clients_follow_a_sentinel_failover(fault):
+    check(scenarios.sentinel_failover(fault, **OPTIONS))
+
+
+def test_calls_to_other_shards_finish_while_calls_to_a_frozen_shard_wait(cluster, connect, options):
+    cache = connect(cluster.url, staleness=0.5, timeout=60)
+    frozen, keys = cluster.primaries[0], [f"key-{number}" for number in range(30)]
+    stuck = [key for key in keys if cluster.owner(slot_of(options["prefix"] + key)) is frozen]
+    others = [key for key in keys if key not in stuck]
+
+    async def main():
+        async_cache = AsyncCache(cache)
+        frozen.stop()
+        try:
+            waiting = [
+                asyncio.create_task(async_cache.put(stuck[0], "task")),
+                asyncio.create_task(asyncio.to_thread(cache.put, stuck[1], "thread")),
+            ]
+            # Long enough for the background heartbeat to wait for the frozen shard too.
+            for version in range(30):
+                await asyncio.sleep(0.1)
+                await async_cache.put_many(dict.fromkeys(others, version))
+                assert [cache.incr(key) for key in others] == [version + 1] * len(others)
+                assert [(await async_cache.get(key))[0] for key in others] == [version + 1] * len(others)
+            assert not any(call.done() for call in waiting)
+        finally:
+            frozen.go_on()
+        assert await asyncio.gather(*waiting) == [True, True]
+
+    asyncio.run(main())
