@@ -35,6 +35,7 @@ def test_after_a_clear_a_cache_is_as_if_it_were_new(cache: Cache[Any]) -> None:
     assert cache.sync().converged
 
 
+@pytest.mark.timing
 def test_what_is_written_by_the_clock_while_others_clear_is_written(cache: Cache[Any], run_threads: Any) -> None:
     ended = threading.Event()
 
