@@ -2,21 +2,26 @@
 
 /// Connecting to Valkey or Redis servers.
 pub mod servers {
+    #[doc(inline)]
     pub use crate::remote::connect::Options;
+    #[doc(inline)]
     pub use crate::remote::engine::{ServerStatus, Servers};
 }
 
 /// The result of [`Servers::check`](servers::Servers::check).
 pub mod check {
+    #[doc(inline)]
     pub use crate::remote::client::check::{Checked, Copies};
 }
 
 /// A server's memory, as in [`ServerStatus`](servers::ServerStatus).
 pub mod ask {
+    #[doc(inline)]
     pub use crate::remote::protocol::request::Memory;
 }
 
 /// A server's state, as in [`ServerStatus`](servers::ServerStatus).
 pub mod view {
+    #[doc(inline)]
     pub use crate::remote::protocol::member::State;
 }

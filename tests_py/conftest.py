@@ -61,6 +61,8 @@ def _private_temporary_folder(tmp_path_factory: pytest.TempPathFactory) -> Itera
         tempfile.TemporaryDirectory(prefix="dcc-", dir="/tmp", ignore_cleanup_errors=True) as folder,
         pytest.MonkeyPatch.context() as patch,
     ):
+        # Some tests drop root privileges and then use a folder of their own in here.
+        Path(folder).chmod(0o711)
         patch.setenv("TMPDIR", folder)
         patch.setattr(tempfile, "tempdir", None)
         yield

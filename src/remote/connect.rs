@@ -184,9 +184,13 @@ impl Servers {
             if let Some(fleet) = servers.backend().fleet().filter(|_| servers.backend().is_fleet()) {
                 warn_if_unused(&fleet.unused_addresses(), fleet.replicas(), replicas);
             }
+            if !servers.backend().is_fleet() && !servers.backend().exists() {
+                // Marks the prefix as in use, even if this process ends before its first background tick.
+                block_on(servers.backend().repair_tick());
+            }
             servers.start();
             servers.wait_until_in_sync(should_continue)?;
-        } else if servers.backend().roster().epoch == 0 {
+        } else if !servers.backend().exists() {
             let why = format!("none has a cache with the prefix {}", Quoted(&options.prefix));
             return Err(Error::Unreachable { why });
         }

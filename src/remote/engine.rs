@@ -15,6 +15,7 @@ use super::client::Client;
 use super::client::check::Checked;
 use super::events::ServerEvents;
 use super::invalidation::Trackers;
+use super::protocol::member::State;
 use super::selection::Selection;
 pub use super::status::ServerStatus;
 use super::status::same_as;
@@ -131,6 +132,12 @@ impl Servers {
             }
             _ => {}
         }
+        if !backend.is_fleet()
+            && let Some(single) = backend.roster().servers.iter().find(|of| of.state != State::Live || of.run == 0)
+        {
+            let why = "a fleet can only start from a server that is up and reports its run_id in INFO";
+            return Err(Error::Unreachable { why: format!("{}: {why}", single.member.address) });
+        }
         block_on(backend.found_fleet());
         block_on(fleet.add_server(&address, 1))?;
         let joined = self.status().into_iter().find(|server| server.address == address).map(|server| server.id);
@@ -146,8 +153,8 @@ impl Servers {
         block_on(backend.ready())?;
         let fleet = backend.fleet().ok_or_else(|| managed_by_servers(&server.to_string()))?;
         if !backend.is_fleet() {
-            // A single server is the last one: this only finds the right error.
-            return fleet.view().topology.without(server).map(drop);
+            let expected = "a server of a fleet: the only server cannot be removed".to_owned();
+            return Err(Error::Invalid { argument: "server", value: server.to_string(), expected });
         }
         block_on(fleet.remove_server(server))
     }

@@ -71,6 +71,11 @@ impl Selection {
         (self.is_fleet() || self.deployment.is_single_server()).then_some(&self.fleet)
     }
 
+    /// Whether the servers hold a cache with this prefix.
+    pub(super) fn exists(&self) -> bool {
+        if self.is_fleet() { self.fleet.roster().epoch > 0 } else { self.deployment.has_metadata() }
+    }
+
     /// Turns a single server into a fleet of one, so that another server can join it.
     pub(super) async fn found_fleet(&self) {
         if !self.is_fleet() {

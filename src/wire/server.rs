@@ -213,10 +213,11 @@ impl Server {
     }
 
     /// Reports an error reply. If the server became a replica, lost its primary or unexpectedly joined a cluster, the breaker
-    /// opens until a new connection finds the server usable. With [`Accepts::Deployment`], cluster errors are the caller's.
+    /// opens until a new connection finds the server usable. With [`Accepts::Deployment`], cluster errors leave it closed.
     pub fn refuse(&self, refusal: Arc<ServerError>) {
         match refusal.kind {
-            ServerErrorKind::Cluster if self.about.settings.accepts == Accepts::Deployment => {}
+            // A new connection would accept the node again, so the breaker would not stay open.
+            ServerErrorKind::Cluster if self.about.settings.accepts == Accepts::Deployment => self.remember(refusal),
             ServerErrorKind::TooLarge => {}
             ServerErrorKind::Replica | ServerErrorKind::MasterDown | ServerErrorKind::Cluster => {
                 self.here().link.trip(&ConnectionError::Refused(refusal), true);
@@ -226,8 +227,13 @@ impl Server {
                 self.about.endpoint.provider.iter().for_each(|provider| provider.0.refresh(Instant::now()));
                 self.reconnect();
             }
-            _ => self.here().refused.store(Some(Arc::new((Instant::now(), refusal)))),
+            _ => self.remember(refusal),
         }
+    }
+
+    /// Keeps an error for [`Health::refused`].
+    fn remember(&self, refusal: Arc<ServerError>) {
+        self.here().refused.store(Some(Arc::new((Instant::now(), refusal))));
     }
 
     /// Ends the shared connection, so that the next call resolves the host name and connects again. Event loops send nothing

@@ -107,20 +107,23 @@ def test_a_cluster_shows_its_primaries_and_refuses_membership_changes(three: lis
         assert done.stdout.endswith("A server is down, and its keys were not counted.\n")
 
 
-def test_where_there_is_no_cache_none_is_made(three: list[servers.Server]) -> None:
+@pytest.mark.parametrize("given", [1, 2])
+def test_where_there_is_no_cache_none_is_made(three: list[servers.Server], given: int) -> None:
+    urls = " ".join(server.url for server in three[::2][:given])
     for action in (["status"], ["check"], ["repair"], ["add", three[1].url], ["remove", "0"]):
-        done = run(*action, "--server", three[0].url, "--server", three[2].url, "--prefix", "nobody:")
+        done = run(*action, "--server", urls, "--prefix", "nobody:")
         assert (done.returncode, done.stdout) == (1, "")
         assert 'prefix "nobody:"' in done.stderr
     assert ask(three[0], "DBSIZE") == ":0\r\n"
 
 
 def test_a_single_server_needs_no_membership_record_and_gets_none(three: list[servers.Server]) -> None:
+    Cache.connect(three[0].url).close()
     done = run("status", "--server", three[0].url)
     assert (done.returncode, done.stdout.splitlines()[0]) == (0, "1 server; live")
     done = run("check", "--server", three[0].url)
     assert (done.returncode, done.stdout.partition(",")[0]) == (0, "0 keys")
-    assert ask(three[0], "DBSIZE") == ":0\r\n"
+    assert three[0].ask("KEYS", "*") == [b"dcc:~ledger"]
 
 
 def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(three: list[servers.Server]) -> None:

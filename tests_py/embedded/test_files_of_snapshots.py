@@ -116,8 +116,10 @@ with Cache.load({str(folder / "cache")!r}, gossip_interval=None) as cache: print
 os.chmod({str(folder)!r}, 0o700)
 print([line for line in said if "cannot be synced" in line and "loss of power" in line] != [])
 """
-    for parent in [tmp_path, *tmp_path.parents][:3]:
-        parent.chmod(parent.stat().st_mode | 0o055)
+    # pytest makes its folders private. Under xdist there is one more of them.
+    for parent in [tmp_path, *tmp_path.parents]:
+        if not parent.stat().st_mode & 0o001 and "/pytest-of-" in str(parent):
+            parent.chmod(parent.stat().st_mode | 0o055)
     assert run_program(program) == "2\n2\nTrue\n"
 
 

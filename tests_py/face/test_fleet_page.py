@@ -72,7 +72,7 @@ def test_a_server_with_tls_is_reached_as_it_says(tmp_path: Path) -> None:
 @outside.needs("server")
 def test_the_documented_fleet_commands_succeed() -> None:
     started = [servers.Server() for _ in range(3)]
-    where = {"DCCACHE_SERVERS": started[0].url, "DCCACHE_PREFIX": "shop:"}
+    where = {"DCCACHE_SERVERS": f"{started[0].url},{started[1].url}", "DCCACHE_PREFIX": "shop:"}
     calls = commands("fleet", "dccache")
     assert [call[1] for call in calls] == ["status", "add", "remove", "check", "repair"]
     with Cache.connect([server.url for server in started[:2]], prefix="shop:") as cache:

@@ -9,7 +9,7 @@ import pytest
 
 import outside
 import servers
-from distributed_consistent_cache import Cache, NoLiveNodeError
+from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError
 from face.manual import block
 from helpers import wait_until
 
@@ -65,8 +65,8 @@ def test_advice_is_logged_once(
     with Cache.connect(server.url) as cache, Cache.connect(server.url, prefix="another:") as another:
         assert [of.advice for of in cache.servers() + another.servers()] == [[advice]] * 2
         wait_until(lambda: logged(caplog, server) != [])
-        # Some beats later.
-        wait_until(lambda: ask(server, "CLIENT", "LIST").count("name=dccache ") == 2)
+        # Each client has one connection for reads and one for writes.
+        wait_until(lambda: ask(server, "CLIENT", "LIST").count("name=dccache ") == 4)
         cache.sync()
         another.sync()
         assert logged(caplog, server) == [f"{server.url}: {advice}"]
@@ -82,11 +82,16 @@ def ask(server: servers.Server, *words: str) -> str:
         return connection.recv(1 << 20).decode()
 
 
-@pytest.mark.parametrize("without", ["-info", "-time", "-getrange", "-script|load"])
-def test_a_missing_permission_is_answered_with_the_documented_rule(without: str, start: Start) -> None:
-    server = start("--user", "app", "on", ">sesame", *RIGHTS, without)
+@pytest.mark.parametrize(
+    ("without", "count"),
+    # A single server does without INFO, and needs GETRANGE only for some calls: see single/test_restricted_servers.py.
+    [("-info", 2), ("-getrange", 2), ("-time", 2), ("-script|load", 2), ("-time", 1), ("-script|load", 1)],
+)
+def test_a_missing_permission_is_answered_with_the_documented_rule(without: str, count: int, start: Start) -> None:
+    started = [start("--user", "app", "on", ">sesame", *RIGHTS, without) for _ in range(count)]
+    urls = [server.url.replace("unix://", "unix://app:sesame@") for server in started]
     with pytest.raises(NoLiveNodeError, match="ACL SETUSER") as raised:
-        Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", connect_timeout=20)
+        Cache.connect(urls, prefix="shop:", connect_timeout=20)
     assert f"give it the rule {RULE} (ACL SETUSER)" in str(raised.value)
     assert "sesame" not in str(raised.value)
 
@@ -104,6 +109,8 @@ def test_a_user_that_may_not_write_is_told_while_the_cache_is_there(
     with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:") as cache:
         assert cache.put("key", 1, 1)
         ask(server, "ACL", "SETUSER", "app", "-set")
+        with pytest.raises(CacheError, match="ACL SETUSER"):
+            cache.put("key", 2, 2)
         wait_until(lambda: any("the rule +" in advice for advice in cache.servers()[0].advice))
         wait_until(lambda: any("the rule +" in line for line in logged(caplog, server)))
 
@@ -127,7 +134,7 @@ def test_who_may_not_ask_for_the_memory_has_a_cache_all_the_same(start: Start) -
 def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(options: tuple[str, ...], advice: str, start: Start) -> None:
     server, good = start(*options), start()
     with pytest.raises(NoLiveNodeError, match=advice):
-        Cache.connect(server.url, connect_timeout=0.5)
+        Cache.connect(server.url, connect_timeout=0.5, unsigned=True)
     with Cache.connect([server.url, good.url]) as cache:
         of_no_use = next(status for status in cache.servers() if status.address == server.url)
         assert of_no_use.state == "down"
@@ -158,8 +165,8 @@ def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start:
 
 
 def test_who_asks_for_more_copies_than_the_fleet_has_is_told(start: Start, caplog: pytest.LogCaptureFixture) -> None:
-    first, second = start(), start()
-    Cache.connect(first.url).close()
-    assert "is there already" not in caplog.text
-    with Cache.connect([first.url, second.url], replicas=2):
-        wait_until(lambda: "stays as it is: servers 1, replicas 1 (asked for: 2, 2)" in caplog.text)
+    urls = [start().url, start().url]
+    Cache.connect(urls, replicas=1).close()
+    assert "keeps its replicas" not in caplog.text
+    with Cache.connect(urls, replicas=2):
+        wait_until(lambda: "keeps its replicas=1 (asked for: 2)" in caplog.text)

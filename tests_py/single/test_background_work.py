@@ -18,14 +18,15 @@ def calls(server):
     return {name: int(count) for name, count in found}
 
 
-def test_connecting_scans_nothing_and_stores_nothing(start):
+def test_connecting_scans_nothing_and_stores_no_address(start):
     server = start()
     server.ask("SET", "other", 1)
     with Cache.connect(server.url, timeout=20) as cache:
         assert cache.servers()[0].state == "live"
         assert cache.sync().converged
     assert "scan" not in calls(server)
-    assert server.ask("KEYS", "*") == [b"other"]
+    assert set(server.ask("KEYS", "*")) == {b"other", b"dcc:~ledger"}
+    assert server.ask("HGETALL", "dcc:~ledger") == [b"sweep", b"0 0"]
 
 
 @pytest.mark.slow
@@ -51,7 +52,7 @@ def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start):
         assert cache.put("after", 1)
     # Another client finishes what the first one left.
     with Cache.connect(server.url, timeout=20):
-        wait_until(lambda: (server.ask("HGET", "dcc:~ledger", "sweep") or b"").endswith(b" 0"))
+        wait_until(lambda: re.fullmatch(rb"\d{13} 0", server.ask("HGET", "dcc:~ledger", "sweep")))
         assert set(server.ask("KEYS", "*")) - {b"dcc:~repairs"} == {b"other", b"dcc:after", b"dcc:~ledger"}
         before = calls(server)
         wait_until(lambda: calls(server)["hello"] >= before["hello"] + 2)

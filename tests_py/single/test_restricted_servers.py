@@ -56,6 +56,13 @@ def test_cache_works_without_an_optional_command(start, denied):
     check_every_kind_of_call(as_user(start(*user(denied))))
 
 
+def test_server_without_info_stays_usable_when_it_cannot_start_a_fleet(start):
+    with Cache.connect(as_user(start(*user("-info"))), timeout=20) as cache:
+        with pytest.raises(CacheError, match="run_id"):
+            cache.add_server(as_user(start(*user())))
+        assert cache.put("key", 1)
+
+
 def test_cache_works_without_time_and_says_so(start):
     server = start("--rename-command", "TIME", "")
     check_every_kind_of_call(server.url)

@@ -83,11 +83,11 @@ impl Cache {
     /// Connect to running Valkey or Redis servers. All processes that connect
     /// with the same prefix share one cache.
     ///
-    /// urls: a str or an iterable of str. A str may list several URLs, separated
-    /// by commas, semicolons or whitespace. One URL names a single server, any
-    /// node of a cluster, or Sentinels. Several standalone servers form a fleet,
-    /// whose member list is stored on the servers and changes with `add_server`
-    /// and `remove_server`. The forms are:
+    /// urls: a str or an iterable of str. A str may list several URLs,
+    /// separated by commas, semicolons or whitespace. One URL names a single
+    /// server, any node of a cluster, or Sentinels. Several standalone servers
+    /// form a fleet, whose member list is stored on the servers and changes
+    /// with `add_server` and `remove_server`. The forms are:
     ///
     ///     redis://user:password@host:6379/0    also valkey://
     ///     rediss://host?ssl_ca_certs=ca.pem    TLS; also valkeys://
@@ -108,8 +108,8 @@ impl Cache {
     /// servers; None for 2, or 1 with one server. remember_removes: seconds for
     /// which a tombstone rejects older puts. An existing fleet keeps its own.
     ///
-    /// prefix: the prefix of all keys on the servers. It must not start with the
-    /// prefix of another cache there, whose `clear` would delete them.
+    /// prefix: the prefix of all keys on the servers. It must not start with
+    /// the prefix of another cache there, whose `clear` would delete them.
     ///
     /// timeout: seconds that a call waits for a connected server. The server
     /// then counts as down, and is retried in the background. connect_timeout:
@@ -130,9 +130,9 @@ impl Cache {
     /// URLs are Unix sockets.
     ///
     /// Returns a Cache. Raises ValueError or TypeError for a bad argument, and
-    /// NoLiveNodeError, with advice, if no server can be reached or used. Unless
-    /// connect_timeout is None, it also raises what `credentials` raises. In all
-    /// these cases nothing was written.
+    /// NoLiveNodeError, with advice, if no server can be reached or used.
+    /// Unless connect_timeout is None, it also raises what `credentials`
+    /// raises. In all these cases nothing was written.
     #[staticmethod]
     #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None))]
     #[pyo3(

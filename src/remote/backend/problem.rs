@@ -12,6 +12,8 @@ use crate::wire::ServerError;
 pub enum Problem {
     /// It answers `CLUSTERDOWN` or `LOADING`.
     Unavailable(Arc<ServerError>),
+    /// It is a cluster node that knows of no assigned slot.
+    NoSlots,
     /// No Sentinel has named a primary. Holds each Sentinel's answer.
     NoPrimary(String),
     /// It does not report its time.
@@ -31,13 +33,14 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unavailable(error) => write!(f, "it serves no requests at the moment ({})", Shown(&error.said)),
+            Self::NoSlots => f.write_str("it is a cluster node without any slots: create the cluster, or set cluster-enabled no"),
             Self::NoPrimary(answers) => write!(f, "no Sentinel names a primary ({answers})"),
             Self::NoTime => f.write_str(
                 "TIME is unavailable, so writes are ordered by each client's own clock: keep the clients' clocks in sync",
             ),
             Self::ForeignFleet(addresses) => write!(
                 f,
-                "it holds the member list of a fleet that it does not belong to ({}), as after restoring a backup. That fleet \
+                "it holds the member list of a fleet that it does not belong to ({}), as after restoring a backup or leaving it. That fleet \
                  was not contacted. To start a new cache here, use another prefix or delete the key PREFIX~ring on this \
                  server. To use that fleet, connect to one of its members",
                 Shown(&addresses.join(", "))

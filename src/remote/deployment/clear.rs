@@ -12,7 +12,7 @@ use crate::model::ids::NodeId;
 use crate::remote::backend::{Backend, writes};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{LeaseKind, MetadataKey, Request, Response, Sweep};
+use crate::remote::protocol::request::{ClearState, LeaseKind, MetadataKey, Request, Response, Sweep};
 use crate::remote::protocol::transport::{Transport, TransportError};
 
 /// The sweep lease is renewed every second. If its holder dies, another client continues after this time.
@@ -54,13 +54,21 @@ impl<T: Transport> Deployment<T> {
         Ok(())
     }
 
+    /// Whether a client has used this prefix on these servers, as far as the last heartbeat showed.
+    pub fn has_metadata(&self) -> bool {
+        let layout = self.layout.load();
+        let mut states = layout.primaries.iter().filter_map(|primary| primary.clear_state);
+        // Earlier releases stored a membership record on a single server too.
+        layout.listed_members > 0 || states.any(|state| state != ClearState::default())
+    }
+
     /// One tick of background work: spreads the clear marker, sweeps, and finds out whether the primaries accept writes.
     pub(super) async fn maintain(&self) {
         let (layout, mut requests, mut sweeps) = (self.layout.load_full(), Vec::new(), Vec::new());
         let is_probing = self.ticks.fetch_add(1, Ordering::Relaxed) % 2 == 1;
         for primary in layout.primaries.iter().filter(|primary| primary.state == State::Live) {
             let (Some(number), Some(state)) = (primary.metadata, primary.clear_state) else { continue };
-            requests.extend(is_probing.then_some(Request::ProbeWrite(number)));
+            requests.extend((is_probing || state.sweep.is_none()).then_some(Request::ProbeWrite(number)));
             let Some(cleared) = layout.cleared else { continue };
             if state.cleared.is_none_or(|stored| !stored.clears(&cleared)) {
                 requests.push(Request::Clear(number, cleared));

@@ -29,7 +29,7 @@ impl<T: Transport> Deployment<T> {
     /// Merges the reported slot maps into the layout, and adds and removes primaries to match.
     pub(super) fn update_cluster(&self, layout: &mut Layout, reports: &[Report]) {
         let slots = || reports.iter().filter_map(|report| report.slots.as_ref());
-        if slots().all(|slots| slots.ranges.is_empty()) {
+        if slots().next().is_none() {
             return;
         }
         let view = |report: &Report| NodeView {

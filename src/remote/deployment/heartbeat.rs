@@ -32,7 +32,7 @@ pub(super) struct Report {
     time_us: Option<u64>,
     memory: Option<Memory>,
     clear_state: Option<ClearState>,
-    is_fleet_member: bool,
+    listed_members: usize,
     pub(super) slots: Option<Box<SlotReport>>,
     /// Why it serves no requests at the moment.
     unavailable: Option<Problem>,
@@ -50,7 +50,8 @@ impl Report {
                 Response::Memory(memory) => report.memory = memory,
                 Response::ClearState(state) => report.clear_state = Some(state),
                 // Two lines of settings, then one line per member.
-                Response::Topology(text) => report.is_fleet_member = text.is_some_and(|text| text.lines().count() > 3),
+                Response::Topology(text) => report.listed_members = text.map_or(0, |text| text.lines().skip(2).count()),
+                Response::Slots(slots) if slots.ranges.is_empty() => report.unavailable = Some(Problem::NoSlots),
                 Response::Slots(slots) => report.slots = Some(slots),
                 Response::Retry(error) => report.unavailable = Some(Problem::Unavailable(error)),
                 _ => {}
@@ -110,6 +111,14 @@ impl<T: Transport> Deployment<T> {
         if before.is_cluster && asked.len() == before.primaries.len() && !reports.iter().any(Report::is_healthy) {
             reports.extend(self.ask_contacts(&before).await);
         }
+        // Before the layout changes, which may give these numbers to other servers.
+        for (primary, report) in asked.iter().zip(&reports) {
+            if report.hello.is_some_and(|hello| !hello.is_primary) {
+                // It was demoted, and its address may already lead to the new primary.
+                self.transport.reconnect(primary.id());
+                self.shared.request_heartbeat();
+            }
+        }
         let has_new_link = self.update(|layout| {
             let generation = layout.primaries.iter().map(|primary| primary.member_id).collect::<Vec<_>>();
             reports.iter().take(asked.len()).for_each(|report| apply(layout, report, sent_us));
@@ -117,7 +126,9 @@ impl<T: Transport> Deployment<T> {
             self.update_cluster(layout, &reports);
             has_new_link
         });
-        self.shared.clock.set(self.layout.load().clock_offset_us());
+        if reports.iter().any(|report| report.time_us.is_some()) {
+            self.shared.clock.set(self.layout.load().clock_offset_us());
+        }
         if self.layout.load().primaries.len() == usize::from(NODES_MAX) {
             warn_once(&format!(
                 "a client uses at most {NODES_MAX} primaries of a cluster: keys on any others are not cached"
@@ -126,13 +137,6 @@ impl<T: Transport> Deployment<T> {
         if has_new_link {
             // Another server may be behind the same address, with older data.
             self.shared.flush_near();
-        }
-        for (primary, report) in asked.iter().zip(&reports) {
-            if report.hello.is_some_and(|hello| !hello.is_primary) {
-                // It was demoted, and its address may already lead to the new primary.
-                self.transport.reconnect(primary.id());
-                self.shared.request_heartbeat();
-            }
         }
     }
 
@@ -165,7 +169,7 @@ fn apply(layout: &mut Layout, report: &Report, sent_us: u64) {
     if let Some(cleared) = report.clear_state.and_then(|state| state.cleared) {
         layout.note_clear(cleared);
     }
-    layout.is_fleet_member |= report.is_fleet_member;
+    layout.listed_members = layout.listed_members.max(report.listed_members);
     let (generation, is_cluster) = (layout.next_generation(), layout.is_cluster);
     // The primary may have been replaced meanwhile, or a later heartbeat may have overtaken this one.
     let primary = layout.primaries.iter_mut().find(|primary| primary.address == report.address);

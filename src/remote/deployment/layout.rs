@@ -70,8 +70,8 @@ pub(super) struct Layout {
     pub(super) sentinel_epoch: u64,
     /// The latest clear that any server reported.
     pub(super) cleared: Option<Header>,
-    /// The server's membership record lists other servers too.
-    pub(super) is_fleet_member: bool,
+    /// How many servers the single server's membership record lists. 0 if it has none.
+    pub(super) listed_members: usize,
     /// Grows whenever a primary is added or removed.
     pub(super) epoch: u32,
     /// The last `since` that was given to a primary.

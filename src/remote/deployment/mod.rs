@@ -121,7 +121,7 @@ impl<T: Transport> Deployment<T> {
     /// Whether the single server turned out to be a member of a fleet of several.
     #[inline]
     pub fn is_fleet_member(&self) -> bool {
-        self.layout.load().is_fleet_member
+        self.layout.load().listed_members > 1
     }
 
     /// The lock that `fork` must hold.

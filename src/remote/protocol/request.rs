@@ -123,7 +123,8 @@ pub enum Request<'a> {
     Purge(Bytes<'a>, Header),
     /// Deployment: stores the progress of a sweep. [`Response::Done`].
     SetSweep(MetadataKey, Sweep),
-    /// Deployment: a write that changes nothing, to find out whether the server accepts writes. [`Response::Done`].
+    /// Deployment: creates the metadata key, with a completed sweep, unless it has one. That marks the prefix as in use, and shows
+    /// whether the server accepts writes. [`Response::Done`].
     ProbeWrite(MetadataKey),
     /// Cluster: the slot map as this node sees it. [`Response::Slots`].
     Slots,

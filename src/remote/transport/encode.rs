@@ -173,7 +173,13 @@ impl Encoder<'_> {
                 let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number)).argument(b"sweep");
                 command.argument(format!("{} {}", sweep.cleared_ms, sweep.cursor).as_bytes());
             }
-            Request::ProbeWrite(number) => _ = self.into.command(b"PERSIST", 1).argument(&keyspace.metadata(*number)),
+            Request::ProbeWrite(number) => {
+                self.into
+                    .command(b"HSETNX", 3)
+                    .argument(&keyspace.metadata(*number))
+                    .argument(b"sweep")
+                    .argument(b"0 0");
+            }
             Request::Slots => _ = self.into.command(b"CLUSTER", 1).argument(b"SLOTS"),
             Request::PrimaryEpoch(service) => {
                 _ = self.into.command(b"SENTINEL", 2).argument(b"MASTER").argument(service.as_bytes())

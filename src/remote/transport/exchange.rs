@@ -231,6 +231,8 @@ impl Exchange {
                     _ => (self.window, self.overflows, self.is_repeat) = (1, self.overflows + 1, true),
                 }
             }
+            // An earlier try may have been applied, whatever became of this one.
+            Failure::Final(_) if self.is_repeat => return Err(TransportError::Silent),
             Failure::Final(error) => return Err(error),
             Failure::Lost { has_left: false } if self.lost == LOST_MAX && !self.is_repeat => {
                 return Err(TransportError::Down);

@@ -1,3 +1,5 @@
+//! Tests of the URL parser.
+
 use std::time::Duration;
 
 use super::super::endpoint::Verification;

@@ -1,0 +1,27 @@
+"""A write whose reply is lost never claims that nothing was written."""
+
+import pytest
+
+import outside
+from distributed_consistent_cache import Cache, QuorumError
+
+from .rewriting_proxy import RewritingProxy
+
+pytestmark = outside.needs("server")
+
+
+def test_put_that_was_applied_raises_quorum_error_when_its_retry_cannot_connect(start):
+    server = start()
+
+    def drop_reply_and_close(_):
+        proxy.__exit__()
+        raise ConnectionResetError
+
+    # The put script's reply for a new key.
+    with (
+        RewritingProxy(server, rb"\*1\r\n\$0\r\n\r\n", drop_reply_and_close) as proxy,
+        Cache.connect(proxy.url, timeout=20, near=None) as cache,
+        pytest.raises(QuorumError),
+    ):
+        cache.put("key", 1)
+    assert server.ask("EXISTS", "dcc:key") == 1
