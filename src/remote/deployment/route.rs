@@ -10,6 +10,7 @@ use super::layout::Layout;
 use crate::model::ids::NodeId;
 use crate::remote::backend::Backend;
 use crate::remote::protocol::member::State;
+use crate::remote::protocol::record::Header;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 
@@ -32,6 +33,8 @@ pub(super) struct Reply {
     pub(super) response: Result<Response, TransportError>,
     /// The response came through `ASK`, from a node that does not own the slot yet.
     pub(super) is_migrating: bool,
+    /// The primary's clear marker right after the request. `None` if it was not read.
+    pub(super) marker: Option<Option<Header>>,
 }
 
 /// A request that still needs a response.
@@ -56,7 +59,7 @@ impl<T: Transport> Deployment<T> {
     pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, reads_clear: bool) -> Vec<Reply> {
         let pending = requests.into_iter().enumerate().map(|(index, request)| Pending { index, request, asking: None });
         let pending: Vec<_> = pending.collect();
-        let unsent = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false };
+        let unsent = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false, marker: None };
         let mut routing = Routing { replies: vec![unsent; pending.len()], pending, busy: Vec::new() };
         let (mut deadline_us, mut backoff_ms) = (None, BACKOFF_MS);
         for round in 1.. {
@@ -150,9 +153,11 @@ impl<T: Transport> Deployment<T> {
                 return indexes.iter().for_each(|&index| routing.replies[index].response = Err(error.clone()));
             }
         };
-        if let Some(Response::ClearState(state)) = responses.get(indexes.len())
-            && let Some(cleared) = state.cleared.filter(|cleared| !layout.is_cleared(cleared))
-        {
+        let marker = match responses.get(indexes.len()) {
+            Some(Response::ClearState(state)) => Some(state.cleared),
+            _ => None,
+        };
+        if let Some(cleared) = marker.flatten().filter(|cleared| !layout.is_cleared(cleared)) {
             self.update(|layout| layout.note_clear(cleared));
         }
         for ((&index, request), response) in indexes.iter().zip(requests).zip(responses) {
@@ -168,7 +173,7 @@ impl<T: Transport> Deployment<T> {
                     None
                 }
                 response => {
-                    routing.replies[index] = Reply { server, response: Ok(response), is_migrating: is_asking };
+                    routing.replies[index] = Reply { server, response: Ok(response), is_migrating: is_asking, marker };
                     continue;
                 }
             };

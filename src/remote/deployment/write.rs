@@ -40,6 +40,8 @@ impl Writing<'_> {
         options: &WriteOptions,
     ) -> Option<Result<WriteOutcome, Error>> {
         let (server, key) = (reply.server, self.write.key);
+        // A clear that reached the primary after the write is no reason to repeat it. Otherwise frequent clears starve writers.
+        let cleared = reply.marker.unwrap_or(layout.cleared);
         let result = match reply.response {
             Ok(Response::Put(result)) => result,
             Ok(Response::NotOurs) => return Some(Err(foreign_key(server, key))),
@@ -54,7 +56,7 @@ impl Writing<'_> {
             PutResult::NoRoom => return Some(Err(writes::no_room(server, key))),
             PutResult::Ahead => return Some(Err(writes::clock_behind(server))),
             // The script judged by an older clear, and what it stored counts as cleared.
-            _ if layout.is_cleared(&self.header) => {
+            _ if cleared.is_some_and(|cleared| cleared.clears(&self.header)) => {
                 let is_retried = may_retry && !writes::follows_read(&self.write, options);
                 return (!is_retried).then(|| Ok(self.rejected(false)));
             }
