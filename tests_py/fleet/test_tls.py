@@ -123,7 +123,7 @@ def test_a_connection_closed_during_the_handshake_is_retried(serve, tmp_path):
 
 @pytest.mark.timing
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize("connect_timeout", [5.0])
+@pytest.mark.parametrize("connect_timeout", [5.0, None])
 def test_a_server_100_ms_away_works_from_tasks_and_forked_workers(connect_timeout, serve, tmp_path):
     certificate = self_signed(tmp_path, "server", f"{NAMED} {CA}")
     with TcpProxy(serve(certificate), latency=0.1) as proxy:

@@ -146,7 +146,7 @@ impl Transport for RespTransport {
             }
             exchanges.push(Exchange::start(self, batch, deadline));
         }
-        if batches.len() > 1 {
+        if batches.len() > 1 || Instant::now() + self.timeout / 2 > deadline {
             deadline = Instant::now() + self.timeout;
         }
         for (batch, exchange) in batches.iter_mut().zip(exchanges) {
