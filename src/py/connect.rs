@@ -25,8 +25,8 @@ use crate::model::lifetime::Ttl;
 use crate::near;
 use crate::remote::connect::Options;
 use crate::remote::engine::Servers;
+use crate::remote::targets::{Target, parse_urls};
 use crate::values::ValueCodec;
-use crate::wire::{Target, parse_urls};
 
 /// An empty server uses 1 to 2 MiB, and each connected process adds to that.
 const LOCAL_BYTES_MIN: u64 = 8 << 20;

@@ -13,8 +13,8 @@ use pyo3::prelude::*;
 
 use super::convert;
 use super::runtime::unwinding::Run;
+use crate::remote::targets::{CredentialProvider, Credentials};
 use crate::system::signals::held_back;
-use crate::wire::{CredentialProvider, Credentials};
 
 const MODULE: &str = "distributed_consistent_cache._credentials";
 

@@ -3,31 +3,31 @@
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-use crate::wire::{self, Target};
+use crate::remote::targets::{self, Target};
 
 /// Split a list of server URLs as `Cache.connect` does. Does not validate them.
 #[pyfunction]
 pub(super) fn split_urls(text: &Bound<'_, PyString>) -> Vec<String> {
-    wire::split_urls(&text.to_string_lossy()).into_iter().map(str::to_owned).collect()
+    targets::split_urls(&text.to_string_lossy()).into_iter().map(str::to_owned).collect()
 }
 
 /// Replace the passwords of all URLs in a text with `**`.
 #[pyfunction]
 pub(super) fn mask_urls(text: &Bound<'_, PyString>) -> String {
-    wire::mask_urls(&text.to_string_lossy())
+    targets::mask_urls(&text.to_string_lossy())
 }
 
 /// Return whether the text is a valid list of URLs and one of them is not a
 /// Unix socket.
 #[pyfunction]
 pub(super) fn urls_use_network(text: &Bound<'_, PyString>) -> bool {
-    wire::parse_urls(&text.to_string_lossy()).is_ok_and(|targets| !targets.iter().all(Target::is_local))
+    targets::parse_urls(&text.to_string_lossy()).is_ok_and(|targets| !targets.iter().all(Target::is_local))
 }
 
 /// Return the first `socket_timeout` in a valid list of URLs, in seconds, or
 /// None.
 #[pyfunction]
 pub(super) fn urls_timeout(text: &Bound<'_, PyString>) -> Option<f64> {
-    let targets = wire::parse_urls(&text.to_string_lossy()).ok()?;
+    let targets = targets::parse_urls(&text.to_string_lossy()).ok()?;
     targets.iter().find_map(Target::timeout).map(|timeout| timeout.as_secs_f64())
 }

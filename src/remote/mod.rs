@@ -35,3 +35,8 @@ mod selection;
 mod status;
 mod store;
 pub mod transport;
+
+/// URLs and credentials, as [`engine::Servers::connect_to`] takes them.
+pub mod targets {
+    pub use crate::wire::{CredentialProvider, Credentials, Target, mask_urls, parse_urls, split_urls};
+}

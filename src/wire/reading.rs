@@ -60,7 +60,7 @@ impl Reading {
                 self.sent = sent_since();
             }
             let Some(message) = self.sent.front() else {
-                return Err(ConnectionError::Lost("it answered what nobody had asked".into()));
+                return Err(ConnectionError::Lost("the server sent a reply without a request".into()));
             };
             let index = self.had;
             let is_last = index + 1 == message.replies;
