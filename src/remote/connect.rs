@@ -173,10 +173,10 @@ impl Servers {
             return Err(invalid("timeout", format!("{} s", options.timeout.as_secs_f64()), "at least a millisecond"));
         }
         let servers = Arc::new(Self::new(backends(&targets, replicas, &options)?, options.default_ttl));
-        let read_only = options.only_looks;
+        let (read_only, began) = (options.only_looks, Instant::now());
         block_on(servers.backend().heartbeat());
         if let Some(patience) = options.connect_timeout {
-            servers.wait_for_a_server(patience, should_continue)?;
+            servers.wait_for_a_server((began, patience), should_continue)?;
         }
         // No invalidations arrive yet, so near-cache entries expire quickly.
         servers.backend().trust_near(|_| None);
@@ -198,8 +198,7 @@ impl Servers {
     }
 
     /// Sends heartbeats until a server answers.
-    fn wait_for_a_server(&self, patience: Duration, should_continue: ShouldContinue<'_>) -> Result<(), Error> {
-        let began = Instant::now();
+    fn wait_for_a_server(&self, (began, patience): (Instant, Duration), should_continue: ShouldContinue<'_>) -> Result<(), Error> {
         loop {
             let all = self.status();
             if all.iter().any(|server| server.state > State::Unheard) {

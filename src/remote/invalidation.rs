@@ -128,8 +128,8 @@ impl Listener {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
             };
-            // The main connection reports a server that is loading or has become a replica.
-            if error.kind.trouble() == Trouble::Passing {
+            // The main connection reports a server that is loading, has become a replica or rejects the password.
+            if error.kind.trouble() == Trouble::Passing || error.kind.is_authentication() {
                 std::thread::sleep(RETRY_PAUSE);
                 continue;
             }

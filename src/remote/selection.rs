@@ -85,6 +85,8 @@ impl Selection {
     }
 
     async fn switch_to_fleet(&self) {
+        // The server may have lost the marker.
+        self.deployment.last_clear().inspect(|&cleared| self.fleet.note_clear(cleared));
         self.fleet.join().await;
         self.is_fleet.store(true, Ordering::Release);
         self.shared.flush_near();
@@ -105,6 +107,7 @@ impl Selection {
             self.is_fleet.store(false, Ordering::Release);
             self.fleet.transport().disconnect();
         } else {
+            self.fleet.keep_single_server_alone().await;
             self.fleet.heartbeat().await;
         }
         self.is_undecided.store(false, Ordering::Relaxed);

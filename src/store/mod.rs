@@ -233,8 +233,9 @@ impl Cleared {
     }
 }
 
-/// How often a clock-stamped write is retried when it keeps meeting later timestamps.
-pub const TRIES_MAX: u32 = 3;
+/// How often a clock-stamped write is retried when it keeps meeting later timestamps. Frequent clears by
+/// other clients can use up several tries.
+pub const TRIES_MAX: u32 = 8;
 
 /// Why a write was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -128,3 +128,25 @@ def test_given_server_that_the_fleet_does_not_use_is_named_in_a_warning(start, c
         wait_until(lambda: f"{new.url}: not used" in caplog.text)
     assert "add_server" in caplog.text
     assert f"{kept.url}: not used" not in caplog.text
+
+
+def test_longer_list_of_urls_does_not_merge_a_single_server_into_a_fleet(start, caplog):
+    one, other = start(), start()
+    with Cache.connect(one.url, timeout=20) as single:
+        single.put("who", "one")
+        with Cache.connect([one.url, other.url], timeout=20) as both:
+            assert ([status.address for status in both.servers()], both.get("who")[0]) == ([one.url], "one")
+        wait_until(lambda: f"{other.url}: not used" in caplog.text)
+        assert single.sync().converged
+        assert (len(single.servers()), other.ask("DBSIZE")) == (1, 0)
+
+
+def test_clear_that_the_server_has_lost_still_holds_when_it_becomes_a_fleet(start):
+    one = start()
+    with Cache.connect(one.url, timeout=20) as cache:
+        cache.put("old", 1)
+        record = one.ask("GET", "dcc:old")
+        cache.clear()
+        one.ask("EVAL", "redis.call('DEL', 'dcc:~ledger') redis.call('SET', 'dcc:old', ARGV[1])", 0, record)
+        cache.add_server(start().url)
+        assert cache.get("old") == (None, -1)

@@ -93,6 +93,29 @@ impl<T: Transport> Fleet<T> {
         self.unused.load_full()
     }
 
+    /// Before the first heartbeat: if one of the given servers already holds this cache as a single server, gives it a record that
+    /// lists only itself. A longer list of URLs then does not merge caches or move keys. That takes `add_server`.
+    pub async fn keep_single_server_alone(&self) {
+        let given = Arc::clone(&self.view().topology);
+        let requests = || vec![Request::Topology, Request::ReadClear(0)];
+        let batches = given.members.iter().map(|server| ServerBatch::new(server.member_id.id, requests())).collect();
+        let mut in_use = None;
+        for (server, batch) in given.members.iter().zip(self.transport.execute(batches).await) {
+            match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
+                Ok([Response::Topology(Some(_)), ..]) => return,
+                // Only a deployment's clients store a sweep.
+                Ok([_, Response::ClearState(state)]) if state.sweep.is_some() => in_use = in_use.or(Some(server)),
+                _ => {}
+            }
+        }
+        if let Some(server) = in_use.filter(|_| !self.shared.settings.read_only)
+            && let Ok(alone) = Topology::first(std::slice::from_ref(&server.address), 1, given.remember_ms)
+        {
+            let store = ServerBatch::new(server.member_id.id, vec![Request::StoreTopology(alone.to_text())]);
+            self.transport.execute(vec![store]).await;
+        }
+    }
+
     /// Prepares a single server for becoming a fleet. A record of one member that it may hold gets the given address, because
     /// the stored one may lead elsewhere.
     pub async fn found(&self) {

@@ -96,7 +96,7 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Records a clear that a server reported.
-    pub(super) fn note_clear(&self, cleared: Header) {
+    pub(in crate::remote) fn note_clear(&self, cleared: Header) {
         let before = self.last_clear();
         self.view.rcu(|view| {
             let mut view = View::clone(view);
