@@ -198,7 +198,11 @@ impl Servers {
     }
 
     /// Sends heartbeats until a server answers.
-    fn wait_for_a_server(&self, (began, patience): (Instant, Duration), should_continue: ShouldContinue<'_>) -> Result<(), Error> {
+    fn wait_for_a_server(
+        &self,
+        (began, patience): (Instant, Duration),
+        should_continue: ShouldContinue<'_>,
+    ) -> Result<(), Error> {
         loop {
             let all = self.status();
             if all.iter().any(|server| server.state > State::Unheard) {

@@ -62,10 +62,18 @@ impl Commands {
     }
 
     fn head(&mut self, kind: u8, len: usize) {
-        let (digits, from) = decimal(len as u64);
-        self.bytes.push(kind);
-        self.bytes.extend_from_slice(&digits[from..]);
-        self.bytes.extend_from_slice(b"\r\n");
+        // Most lengths are short, and a copy of a constant size needs no call.
+        let digit = |number: usize| b'0' + (number % 10) as u8;
+        match len {
+            0..10 => self.bytes.extend_from_slice(&[kind, digit(len), b'\r', b'\n']),
+            10..100 => self.bytes.extend_from_slice(&[kind, digit(len / 10), digit(len), b'\r', b'\n']),
+            _ => {
+                let (digits, from) = decimal(len as u64);
+                self.bytes.push(kind);
+                self.bytes.extend_from_slice(&digits[from..]);
+                self.bytes.extend_from_slice(b"\r\n");
+            }
+        }
     }
 
     /// The number of commands, and so of replies.

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use super::Deployment;
 use super::layout::Layout;
 use crate::model::ids::NodeId;
@@ -45,6 +47,9 @@ struct Pending<'a> {
     asking: Option<NodeId>,
 }
 
+/// For each batch, the indexes of its requests.
+type Indexes = SmallVec<[SmallVec<[usize; 2]>; 1]>;
+
 /// The state of one call.
 struct Routing<'a> {
     replies: Vec<Reply>,
@@ -70,8 +75,8 @@ impl<T: Transport> Deployment<T> {
                 layout = self.layout.load_full();
             }
             let (batches, indexes) = self.group(&layout, &mut routing, reads_clear);
-            for (batch, indexes) in self.transport.execute(batches).await.into_iter().zip(indexes) {
-                self.take_replies(&layout, batch, &indexes, &mut routing);
+            for (batch, indexes) in self.transport.execute(batches).await.into_iter().zip(&indexes) {
+                self.take_replies(&layout, batch, indexes, &mut routing);
             }
             if routing.pending.is_empty() {
                 break;
@@ -114,8 +119,8 @@ impl<T: Transport> Deployment<T> {
         layout: &Layout,
         routing: &mut Routing<'a>,
         reads_clear: bool,
-    ) -> (Vec<ServerBatch<'a>>, Vec<Vec<usize>>) {
-        let (mut batches, mut indexes) = (Vec::<ServerBatch<'a>>::new(), Vec::<Vec<usize>>::new());
+    ) -> (Vec<ServerBatch<'a>>, Indexes) {
+        let (mut batches, mut indexes) = (Vec::<ServerBatch<'a>>::new(), Indexes::new());
         for pending in routing.pending.drain(..) {
             let (target, is_asking) = (self.target(layout, &pending), pending.asking.is_some());
             routing.replies[pending.index].server = target.unwrap_or_default();
@@ -126,7 +131,7 @@ impl<T: Transport> Deployment<T> {
             let at = batches.iter().position(|batch| (batch.server, batch.is_asking) == (server, is_asking));
             let at = at.unwrap_or_else(|| {
                 batches.push(ServerBatch { is_asking, ..ServerBatch::new(server, Vec::new()) });
-                indexes.push(Vec::new());
+                indexes.push(SmallVec::new());
                 batches.len() - 1
             });
             batches[at].requests.push(pending.request);

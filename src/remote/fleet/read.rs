@@ -13,6 +13,8 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
+
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::view::View;
@@ -33,7 +35,7 @@ struct PendingRead<'k> {
     key: Key<'k>,
     /// Only the header is needed.
     is_head: bool,
-    owners: Vec<NodeId>,
+    owners: SmallVec<[NodeId; 8]>,
     /// The owners on the present ring. The others are still receiving the key from a rebalance.
     present: NodeSet,
     asked: NodeSet,
@@ -84,7 +86,7 @@ impl<'k> PendingRead<'k> {
         let state = |id: &NodeId| view.state(*id);
         let is_live = |id: &&NodeId| state(id) == State::Live && self.present.contains(**id);
         let mut live = self.owners.iter().filter(is_live).take(required).copied().peekable();
-        let targets: Vec<NodeId> = if is_first && live.peek().is_some() {
+        let targets: SmallVec<[NodeId; 8]> = if is_first && live.peek().is_some() {
             // A server that lost its data may have held hints saying that the in-sync owner missed a write.
             let unknown = |id: &&NodeId| matches!(state(id), State::Unheard | State::Cold);
             live.chain(self.owners.iter().filter(unknown).copied()).collect()

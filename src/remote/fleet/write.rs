@@ -12,6 +12,8 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
+
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::view::View;
@@ -96,9 +98,9 @@ impl<'a> PendingWrite<'a> {
         if self.result.is_some() {
             return;
         }
-        let owners: Vec<NodeId> = view.owners(self.write.key.hash()).collect();
+        let owners: SmallVec<[NodeId; 8]> = view.owners(self.write.key.hash()).collect();
         let is_up = |id: &NodeId| view.state(*id) > State::Down;
-        let targets: Vec<NodeId> = match self.stage {
+        let targets: SmallVec<[NodeId; 8]> = match self.stage {
             Stage::Decide => view.decider(owners.iter().copied()).into_iter().collect(),
             Stage::Spread => owners.iter().copied().filter(|id| is_up(id) && !self.accepted.contains(*id)).collect(),
             Stage::Hint => self.accepted.iter().collect(),

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
 use crate::model::version::Timestamp;
 use crate::model::write::Condition;
 use crate::remote::protocol::keyspace::Keyspace;
@@ -25,6 +27,9 @@ const HINTS_PER_PAGE: i64 = 500;
 /// The longest TTL that is sent to a server: 100 years.
 const KEEP_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
 
+/// For each command of a pipeline, the requests that it carries.
+pub(super) type Carried = SmallVec<[Range<usize>; 2]>;
+
 /// Writes the commands of one pipeline.
 pub(super) struct Encoder<'a> {
     pub(super) keyspace: &'a Keyspace,
@@ -39,7 +44,7 @@ pub(super) struct Encoder<'a> {
 
 impl Encoder<'_> {
     /// Encodes the requests with the indexes `chosen`. For each command, pushes the part of `chosen` that it carries.
-    pub(super) fn encode(mut self, batch: &ServerBatch<'_>, chosen: &[usize], commands: &mut Vec<Range<usize>>) {
+    pub(super) fn encode(mut self, batch: &ServerBatch<'_>, chosen: &[usize], commands: &mut Carried) {
         let mut from = 0;
         while let Some(&first) = chosen.get(from) {
             if batch.is_asking {
@@ -54,7 +59,7 @@ impl Encoder<'_> {
                         bytes += other.record.value.len();
                         (bytes <= RECORDS_BYTES_MAX && share_arguments(put, other)).then_some(other)
                     });
-                    let puts: Vec<_> = std::iter::once(put).chain(similar).take(RECORDS_MAX).collect();
+                    let puts: SmallVec<[_; 2]> = std::iter::once(put).chain(similar).take(RECORDS_MAX).collect();
                     self.puts(put, &puts);
                     puts.len()
                 }

@@ -5,17 +5,17 @@
 //! as it does at its output-buffer limit, the rest is read in smaller pipelines, so that entries do not turn into misses.
 
 use std::cell::Cell;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use smallvec::SmallVec;
+
 use super::decode::Decoder;
-use super::encode::Encoder;
+use super::encode::{Carried, Encoder};
 use super::in_flight::{InFlight, Missing};
 use super::peers::Peer;
 use super::{RespTransport, run_of};
-use crate::model::hash::point;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::script::TEXTS;
 use crate::remote::protocol::transport::{BatchReply, ServerBatch, TransportError};
@@ -40,7 +40,7 @@ struct Pipeline {
     server: Arc<Server>,
     in_flight: InFlight,
     /// For each command, the part of `Exchange::sent` that it carries. Empty for `SCRIPT LOAD` and `ASKING`.
-    commands: Vec<Range<usize>>,
+    commands: Carried,
 }
 
 /// The progress of one batch.
@@ -48,7 +48,7 @@ pub(super) struct Exchange {
     began: Instant,
     responses: Vec<Option<Response>>,
     /// The indexes of the requests in the current pipeline.
-    sent: Vec<usize>,
+    sent: SmallVec<[usize; 2]>,
     pipeline: Result<Pipeline, TransportError>,
     /// The most requests in the next pipeline.
     window: usize,
@@ -73,7 +73,7 @@ impl Exchange {
         let mut exchange = Self {
             began: Instant::now(),
             responses: vec![None; batch.requests.len()],
-            sent: Vec::new(),
+            sent: SmallVec::new(),
             pipeline: Err(TransportError::Down),
             window: usize::MAX,
             overflows: 0,
@@ -113,7 +113,7 @@ impl Exchange {
             }
         };
         let server = peer.connection(batch.requests.iter().any(Request::is_write));
-        let (mut bytes, mut commands) = (COMMANDS.take(), Vec::with_capacity(self.sent.len()));
+        let (mut bytes, mut commands) = (COMMANDS.take(), Carried::with_capacity(self.sent.len()));
         bytes.clear();
         for text in TEXTS.iter().filter(|_| loads_scripts) {
             bytes.command(b"SCRIPT", 2).argument(b"LOAD").argument(text.as_bytes());
@@ -134,7 +134,7 @@ impl Exchange {
 
     /// Receives all responses, and sends whatever is still missing.
     pub(super) async fn finish(
-        mut self,
+        &mut self,
         transport: &RespTransport,
         batch: &ServerBatch<'_>,
         mut deadline: Instant,
@@ -144,7 +144,7 @@ impl Exchange {
             let (missing_before, mut loads_scripts) = (self.missing(), false);
             match self.receive(transport, batch, deadline).await {
                 Ok((info, findings)) => {
-                    link = point(&[run_of(&info), info.connection_id.cast_unsigned()]) | 1;
+                    link = (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1;
                     loads_scripts = findings.lacks_script;
                     // Bounds the tries if a server keeps answering NOSCRIPT or CROSSSLOT.
                     self.lost += u32::from(self.missing() == missing_before);
@@ -160,7 +160,10 @@ impl Exchange {
             }
             if self.missing() == 0 {
                 let took_us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
-                return Ok(BatchReply { link, took_us, responses: self.responses.into_iter().flatten().collect() });
+                // Unlike `flatten`, this reuses the allocation.
+                let responses =
+                    std::mem::take(&mut self.responses).into_iter().map_while(std::convert::identity).collect();
+                return Ok(BatchReply { link, took_us, responses });
             }
             if self.lost > LOST_MAX {
                 return Err(TransportError::Silent);

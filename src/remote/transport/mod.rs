@@ -20,6 +20,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use smallvec::SmallVec;
+
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::Member;
 use super::protocol::script::TEXTS;
@@ -138,7 +140,7 @@ impl Transport for RespTransport {
         let with_grace = |deadline: Instant| {
             deadline.max((Instant::now() + self.timeout / GRACE_DIVISOR).min(deadline + self.timeout))
         };
-        let mut exchanges = Vec::with_capacity(batches.len());
+        let mut exchanges = SmallVec::<[Exchange; 2]>::with_capacity(batches.len());
         for batch in &batches {
             // The time that one server took to connect, or to accept a long message, is not taken from the others.
             if !exchanges.is_empty() {
@@ -149,7 +151,7 @@ impl Transport for RespTransport {
         if batches.len() > 1 || Instant::now() + self.timeout / 2 > deadline {
             deadline = Instant::now() + self.timeout;
         }
-        for (batch, exchange) in batches.iter_mut().zip(exchanges) {
+        for (batch, exchange) in batches.iter_mut().zip(&mut exchanges) {
             batch.reply = exchange.finish(self, batch, with_grace(deadline)).await;
             // Nor is the time that a long reply took.
             if matches!(&batch.reply, Ok(reply) if u128::from(reply.took_us) > self.timeout.as_micros()) {
