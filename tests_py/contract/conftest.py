@@ -119,7 +119,8 @@ class Fleet(Remote):
     name = "fleet"
 
     def connect(self, **arguments: Any) -> Cache[Any]:
-        return Cache.connect([server.url for server in self.primaries()], **{"replicas": 2} | arguments)
+        arguments.setdefault("replicas", 2)
+        return Cache.connect([server.url for server in self.primaries()], **arguments)
 
     def primaries(self) -> Iterable[servers.Server]:
         return servers.three()
@@ -155,13 +156,13 @@ class Cluster(Deployment):
     name = "cluster"
 
     def url(self) -> str:
-        return topologies.shared_cluster().url
+        return str(topologies.shared_cluster().url)
 
     def connect(self, **arguments: Any) -> Cache[Any]:
         return super().connect(**{"unsigned": True} | arguments)
 
     def primaries(self) -> Iterable[servers.Server]:
-        return topologies.shared_cluster().primaries
+        return list(topologies.shared_cluster().primaries)
 
 
 class Awaiting(Engine):
