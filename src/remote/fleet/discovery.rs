@@ -3,8 +3,8 @@
 //! The record holds addresses, and a backup of a server holds the record. A client that followed it blindly from a restored
 //! staging server would write to production.
 //!
-//! Invariant: a client contacts a record's addresses only if one of the servers that it already uses is a member. Until then, a
-//! server that holds such a record counts as down.
+//! Invariant: a client contacts a record's addresses only if one of the servers that it already uses is a member, or left the
+//! fleet while this client ran. Until then, a server that holds such a record counts as down.
 
 use std::sync::Arc;
 
@@ -64,7 +64,12 @@ impl<T: Transport> Fleet<T> {
     fn accept(&self, topology: &Topology, replies: &[HeartbeatReply]) -> bool {
         let given = Arc::clone(&self.view().topology);
         if given.number > 0 {
-            return self.shares_a_member(topology);
+            // All of our servers may have been replaced while this process was frozen. One that got in sync in its current run
+            // holds no backup, so its record is our fleet's.
+            let mut heartbeats = replies.iter().filter_map(|(_, reply)| Some(&reply.as_ref()?.0));
+            return self.shares_a_member(topology)
+                || heartbeats
+                    .any(|of| of.topology == topology.rank() && of.filled.is_some_and(|(run, _)| run == of.run));
         }
         let mut unused = Vec::new();
         for server in
