@@ -174,6 +174,7 @@ test-rust: | tools
 define simulators
 	@$(STAGE) "simulator: $(1) seeds of nodes" $(BIN)/python -m distributed_consistent_cache simulate --seeds $(1)
 	@$(STAGE) "simulator: $(1) seeds of servers" $(BIN)/python -m distributed_consistent_cache simulate --fleet --seeds $(1)
+	@$(STAGE) "simulator: $(1) seeds of deployments" $(BIN)/python -m distributed_consistent_cache simulate --deployment --seeds $(1)
 endef
 
 # Many tests wait for a server or a timer, so one worker per core would leave the cores idle.

@@ -4,23 +4,25 @@
 //! $ cargo run --profile simulation --example fleet_days -- 0 100000      from this seed on, so many
 //! $ cargo run --profile simulation --example fleet_days -- 7             what happens on the day of this one
 //! ```
+//! With `--deployment`, it runs the seeds of the deployment simulator.
 
 use std::time::Instant;
 
-use distributed_consistent_cache::simulation::fleet;
+use distributed_consistent_cache::simulation::{deployment, fleet};
 
 fn main() {
     let numbers: Vec<u64> = std::env::args().skip(1).filter_map(|word| word.parse().ok()).collect();
     let (first, seeds) = (numbers.first().copied().unwrap_or(0), numbers.get(1).copied().unwrap_or(1));
+    let is_deployment = std::env::args().any(|word| word == "--deployment");
     if numbers.len() == 1 {
-        let (ended, story) = fleet::tell(first);
+        let (ended, story) = if is_deployment { deployment::run_with_log(first) } else { fleet::tell(first) };
         story.iter().for_each(|line| println!("{line}"));
         println!("{ended:?}");
         return;
     }
     let (began, mut broken, mut events, mut writes, mut hits) = (Instant::now(), 0_u64, 0, 0, 0);
     for seed in first..first + seeds {
-        match fleet::run(seed) {
+        match if is_deployment { deployment::run(seed) } else { fleet::run(seed) } {
             Ok(counts) => {
                 events += counts.events;
                 writes += counts.writes;

@@ -19,7 +19,9 @@ use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
-use distributed_consistent_cache::remote::protocol::request::{LeaseKind, PutRequest, Request, Response, Subject};
+use distributed_consistent_cache::remote::protocol::request::{
+    LeaseKind, PutRequest, Request, Response, Subject, Sweep,
+};
 use distributed_consistent_cache::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 use distributed_consistent_cache::remote::transport::RespTransport;
 use distributed_consistent_cache::simulation::fleet::direct::Direct;
@@ -53,7 +55,12 @@ fn ask(chance: &mut Chance) -> Request<'static> {
     let names: [&[u8]; 5] = [b"a", b"b", b"", b"~c", b"\0\xFF"];
     let key = names[chance.below(5) as usize].to_vec();
     let header = Header::new(version(chance), chance.below(1 << 48), Form::of(chance.below(3) as u16));
-    match chance.below(14) {
+    let (number, clear) = (chance.below(3) as u16, Header::clear(header.version.timestamp, header.written_ms >> 1));
+    match chance.below(18) {
+        14 => Request::ReadClear(number),
+        15 if chance.permille(500) => Request::Purge(key.into(), clear),
+        15 if chance.permille(500) => Request::ProbeWrite(number),
+        15 => Request::SetSweep(number, Sweep { cleared_ms: clear.written_ms, cursor: chance.bits() }),
         0 => Request::Read(key.into()),
         1 => Request::Head(key.into()),
         2 => Request::Forget(key.into(), header),
@@ -67,9 +74,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
             if chance.permille(500) { Subject::Own(1, member_id) } else { Subject::Other(member_id) },
             chance.below(2) + 1,
         ),
-        12 if chance.permille(200) => {
-            Request::Clear(0, Header::clear(header.version.timestamp, header.written_ms >> 1))
-        }
+        12 if chance.permille(400) => Request::Clear(number, clear),
         12 => Request::Sweep(names.iter().map(|name| name.to_vec()).collect()),
         7 if chance.permille(500) => Request::Hints(member_id),
         7 => {
@@ -86,7 +91,8 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 4 => Condition::IfNothingSince(version(chance).timestamp).again(),
                 _ => Condition::Always,
             };
-            let missed = if chance.permille(300) { vec![member_id] } else { Vec::new() };
+            let uses_metadata = chance.permille(700);
+            let missed = if uses_metadata && chance.permille(300) { vec![member_id] } else { Vec::new() };
             let record = Record { header, value: value.into() };
             let cleared = chance.permille(200).then(|| Header::clear(version(chance).timestamp, chance.below(1 << 47)));
             Request::Put(PutRequest {
@@ -96,7 +102,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 only,
                 by_clock: chance.permille(200),
                 cleared,
-                uses_metadata: true,
+                uses_metadata,
                 missed,
             })
         }

@@ -9,6 +9,8 @@ mod clocks;
 #[cfg(all(feature = "fleet", unix))]
 mod connecting;
 mod convergence;
+#[cfg(feature = "fleet")]
+mod deployment;
 mod dictionaries;
 #[cfg(all(feature = "fleet", unix))]
 mod event_loop;

@@ -100,7 +100,9 @@ class Mutant:
 
     @property
     def simulator(self) -> str:
-        """The example that runs the seeds for this mutant."""
+        """The example that runs the seeds for this mutant, followed by its options."""
+        if self.edits[0].file.startswith("src/remote/deployment/"):
+            return "fleet_days --deployment"
         return "fleet_days" if self.edits[0].file.startswith(("src/remote/", "src/near/")) else "simulate"
 
     def mutated_files(self) -> dict[str, str]:
@@ -213,8 +215,9 @@ def run_test(test: str) -> str | None:
 
 def run_seeds(simulator: str, first: int, count: int) -> str | None:
     """Returns the first violation in a range of seeds, or None."""
+    example, *options = simulator.split()
     try:
-        result = run([str(BUILT / "simulation" / "examples" / simulator), str(first), str(count)])
+        result = run([str(BUILT / "simulation" / "examples" / example), str(first), str(count), *options])
     except subprocess.TimeoutExpired:
         return f"{simulator} hangs in the {count} seeds from {first}"
     if result.returncode == 0:
@@ -228,7 +231,7 @@ def run_seeds(simulator: str, first: int, count: int) -> str | None:
 
 def search_seeds(simulator: str, first: int, seconds: float) -> str | None:
     """Runs growing batches of seeds until one fails or the time is up. Returns the violation, or None."""
-    cargo("build", *SIMULATOR_PROFILE, "--example", simulator)
+    cargo("build", *SIMULATOR_PROFILE, "--example", simulator.split()[0])
     started, done, count = perf_counter(), 0, FIRST_BATCH_SEEDS
     while True:
         failure = run_seeds(simulator, first + done, count)
@@ -245,7 +248,7 @@ def baseline_failure(mutants: list[Mutant], first_seed: int) -> str | None:
         if failure := run_test(test):
             return failure
     for simulator in sorted({mutant.simulator for mutant in mutants if not mutant.test}):
-        cargo("build", *SIMULATOR_PROFILE, "--example", simulator)
+        cargo("build", *SIMULATOR_PROFILE, "--example", simulator.split()[0])
         if failure := run_seeds(simulator, first_seed, BASELINE_SEEDS):
             return failure
     return None

@@ -2313,6 +2313,23 @@ def simulate_fleet(
     []
     """
 
+def simulate_deployment(
+    first_seed: int = 0, seeds: int = 1000, *, progress: Callable[[int], object] | None = None
+) -> SimulationReport:
+    """Runs seeds of the deployment simulator, on all cores: real clients of a
+    modelled single server, Sentinel service or cluster, during slot
+    migrations, failovers and network faults.
+
+    first_seed, seeds, progress: see `simulate`.
+
+    Returns a SimulationReport. Nothing is evicted or repaired, so
+    `evictions`, `expired`, `markers_lost` and `late_keys` are 0, and every
+    seed counts 0 `rounds`. Raises ValueError or TypeError for a bad argument.
+
+    >>> simulate_deployment(first_seed=0, seeds=10).violations
+    []
+    """
+
 def shrink(seed: int, *, nodes: int | None = None, replicas: int | None = None) -> list[str] | None:
     """The fewest faults with which a seed still breaks a promise, each with
     its time, or None when the seed breaks none. A seed that breaks one is
@@ -2362,7 +2379,8 @@ class Violation:
     def invariant(self) -> str:
         """Which promise: "I1" to "I21", by their numbers in
         docs/reliability.md; "F1" to "F6" of a fleet of servers, in
-        docs/fleet-rules.md; or "a panic".
+        docs/fleet-rules.md; "D1" to "D6" of a deployment, in
+        docs/testing.md; or "a panic".
         """
     @property
     def at_seconds(self) -> float:

@@ -3,9 +3,10 @@ virtual time.
 
 `Scenario` runs calls and faults that you script; `simulate` runs random
 ones, generated from seeds. `FleetScenario` and `simulate_fleet` do the same
-for a cache on servers. Invariants are checked on all nodes after every
-event, and the nodes must converge once the faults end. A seed gives the
-same execution on every machine, so any failure can be replayed. Nothing
+for a fleet of servers, and `simulate_deployment` runs seeds of a single
+server, Sentinel or a Cluster. Invariants are checked on all nodes after
+every event, and the nodes must converge once the faults end. A seed gives
+the same execution on every machine, so any failure can be replayed. Nothing
 here touches your caches, the network or the clock.
 
 >>> from distributed_consistent_cache.simulation import Scenario, simulate
@@ -28,6 +29,7 @@ from ._core import (
     run_fleet_scenario,
     run_scenario,
     simulate,
+    simulate_deployment,
     simulate_fleet,
 )
 
@@ -39,6 +41,7 @@ __all__ = [
     "SimulationReport",
     "Violation",
     "simulate",
+    "simulate_deployment",
     "simulate_fleet",
 ]
 

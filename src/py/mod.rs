@@ -83,6 +83,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(simulation::scenario::run_scenario, module)?)?;
     module.add_function(wrap_pyfunction!(simulation::seeds::shrink, module)?)?;
     module.add_function(wrap_pyfunction!(simulation::seeds::simulate, module)?)?;
+    module.add_function(wrap_pyfunction!(simulation::seeds::simulate_deployment, module)?)?;
     module.add_function(wrap_pyfunction!(simulation::seeds::simulate_fleet, module)?)?;
     module.add_function(wrap_pyfunction!(simulation::fleet::run_fleet_scenario, module)?)?;
     module.add_function(wrap_pyfunction!(snapshot::snapshot_info, module)?)?;

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::backend::{Backend, HEARTBEAT_MS};
+use super::backend::{Backend, HEARTBEAT_MS, Settings};
 use super::engine::Servers;
 use super::events::ServerEvents;
 use super::protocol::member::State;
@@ -16,7 +16,7 @@ use crate::system::signals::begin;
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// The shortest time between two heartbeats when failing calls ask for early ones.
-const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
+pub(crate) const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
 
 /// After `close`, calls in flight have this long to finish before the connections are dropped.
 const CLOSE_GRACE: Duration = Duration::from_millis(100);
@@ -84,14 +84,18 @@ fn open(servers: &Weak<Servers>) -> Option<Arc<Servers>> {
     servers.upgrade().filter(|servers| !servers.backend().shared().is_closed())
 }
 
+/// The pause between two heartbeats. A lagging server must be noticed before near-cache entries exceed their staleness bound.
+pub(crate) fn heartbeat_pause(settings: &Settings) -> Duration {
+    settings.near.map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2))
+}
+
 fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) {
     let mut last_repair = None;
     while let Some(servers) = open(weak) {
         servers.backend().shared().take_heartbeat_request();
         servers.tick(initial, &mut last_repair);
         let ticked = Instant::now();
-        // A lagging server must be noticed before near-cache entries exceed their staleness bound.
-        let pause = servers.client.near().map_or(HEARTBEAT, |near| HEARTBEAT.min(near.settings().staleness / 2));
+        let pause = heartbeat_pause(&servers.backend().shared().settings);
         drop(servers);
         match woken.recv_timeout(pause) {
             Ok(()) => std::thread::sleep(EARLY_HEARTBEAT.min(pause).saturating_sub(ticked.elapsed())),

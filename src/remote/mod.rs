@@ -17,7 +17,7 @@
 
 pub mod asynchronous;
 pub mod backend;
-mod background;
+pub(crate) mod background;
 pub mod client;
 pub mod connect;
 pub mod deployment;

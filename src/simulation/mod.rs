@@ -6,10 +6,16 @@
 //! The cluster in a bad world that can be replayed. One seed is one execution; the same seed is the same execution.
 
 #[cfg(feature = "fleet")]
+mod client;
+#[cfg(feature = "fleet")]
+pub mod deployment;
+#[cfg(feature = "fleet")]
 pub mod fleet;
 pub mod oracle;
 mod shrink;
 pub mod swarm;
+#[cfg(feature = "fleet")]
+mod tasks;
 pub mod world;
 
 pub use oracle::Violation;

@@ -133,6 +133,20 @@ def test_fleets_of_servers_can_be_simulated() -> None:
     assert (said["fleet"], said["events"], said["trace"]) == (True, report.events, f"{report.trace:016x}")
 
 
+def test_deployments_can_be_simulated() -> None:
+    done = run_command("--seeds", "5", "--first-seed", "40", "--deployment", "--json")
+    said, report = json.loads(done.stdout), simulation.simulate_deployment(40, 5)
+    assert (said["deployment"], said["events"], said["trace"]) == (True, report.events, f"{report.trace:016x}")
+    assert report.trace != simulation.simulate_fleet(40, 5).trace
+
+
+@pytest.mark.usefixtures("broken")
+def test_a_failing_deployment_seed_prints_its_replay_command(capsys, monkeypatch) -> None:
+    monkeypatch.setattr(simulation, "simulate_deployment", simulation.simulate)
+    assert main(["simulate", "--deployment", "--seeds", "1", "--first-seed", "17"]) == 1
+    assert capsys.readouterr().out.endswith("simulate --seeds 1 --first-seed 17 --deployment\n")
+
+
 @pytest.mark.usefixtures("broken")
 def test_a_broken_promise_is_told_with_the_line_that_replays_it(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seeds", "1", "--first-seed", "17"]) == 1
@@ -220,6 +234,7 @@ def test_a_replay_of_one_seed_tells_the_fewest_faults_that_break_it(
         (["--nodes", "17"], "nodes is 17, but must be from 1 to 16; nothing was done"),
         (["--nodes", "2", "--replicas", "3"], "replicas is 3, but must be from 1 to 2; nothing was done"),
         (["--fleet", "--nodes", "2"], "--nodes and --replicas are not for --fleet, whose seeds pick the sizes"),
+        (["--fleet", "--deployment"], "argument --deployment: not allowed with argument --fleet"),
         (["--unknown"], "unrecognized arguments: --unknown"),
     ],
     ids=lambda given: " ".join(given) if isinstance(given, list) else "",

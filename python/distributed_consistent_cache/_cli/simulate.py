@@ -32,16 +32,24 @@ EXIT_BROKEN: Final = 1
 
 @dataclass(frozen=True)
 class Run:
-    """The arguments for `simulation.simulate` or `simulation.simulate_fleet`."""
+    """The arguments for `simulation.simulate`, `simulate_fleet` or `simulate_deployment`."""
 
     first_seed: int
     seeds: int
     nodes: int | None = None
     replicas: int | None = None
     fleet: bool = False
+    deployment: bool = False
+
+    @property
+    def flag(self) -> str | None:
+        """The option that selects the simulator, or None for in-process nodes."""
+        return "--fleet" if self.fleet else "--deployment" if self.deployment else None
 
     def simulate(self, step: Callable[[int], object] | None) -> simulation.SimulationReport:
         """Run all seeds."""
+        if self.deployment:
+            return simulation.simulate_deployment(self.first_seed, self.seeds, progress=step)
         if self.fleet:
             return simulation.simulate_fleet(self.first_seed, self.seeds, progress=step)
         return simulation.simulate(self.first_seed, self.seeds, nodes=self.nodes, replicas=self.replicas, progress=step)
@@ -53,7 +61,7 @@ class Run:
 
     def replay(self, seed: int) -> str:
         """Return the command that replays one seed."""
-        sizes = " --fleet" if self.fleet else "".join(f" --{name} {size}" for name, size in self.sizes().items())
+        sizes = f" {self.flag}" if self.flag else "".join(f" --{name} {size}" for name, size in self.sizes().items())
         return f"python -m distributed_consistent_cache simulate --seeds 1 --first-seed {seed}{sizes}"
 
 
@@ -65,8 +73,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--seeds", type=_count, default=SEEDS, metavar="COUNT", help=f"number of seeds (default: {SEEDS})"
     )
     parser.add_argument("--first-seed", type=int, default=0, metavar="S", help="the first seed (default: 0)")
-    parser.add_argument(
-        "--fleet", action="store_true", help="simulate caches on Valkey or Redis servers; each seed picks the sizes"
+    servers = parser.add_mutually_exclusive_group()
+    servers.add_argument(
+        "--fleet", action="store_true", help="simulate a fleet of independent servers; each seed picks the sizes"
+    )
+    servers.add_argument(
+        "--deployment", action="store_true", help="simulate a single server, Sentinel or a Cluster, as each seed picks"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     # For usage errors that are detected after parsing.
@@ -86,9 +98,11 @@ def _count(text: str) -> int:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the simulation and print the report. Returns 1 if an invariant was violated."""
-    what = Run(arguments.first_seed, arguments.seeds, arguments.nodes, arguments.replicas, arguments.fleet)
-    if what.fleet and what.sizes():
-        arguments.parser.error("--nodes and --replicas are not for --fleet, whose seeds pick the sizes")
+    # A caller's own Namespace may lack the newer option.
+    deployment = getattr(arguments, "deployment", False)
+    what = Run(arguments.first_seed, arguments.seeds, arguments.nodes, arguments.replicas, arguments.fleet, deployment)
+    if what.flag and what.sizes():
+        arguments.parser.error(f"--nodes and --replicas are not for {what.flag}, whose seeds pick the sizes")
     try:
         # Run zero seeds to validate the sizes, whose ranges depend on each other.
         simulation.simulate(what.first_seed, 0, nodes=what.nodes, replicas=what.replicas)
@@ -121,6 +135,7 @@ def _simulate(what: Run, *, show: bool) -> simulation.SimulationReport:
 def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> str:
     """Format the statistics as a table."""
     rounds = " / ".join(map(str, percentiles(report.rounds).values())) if report.rounds else "-"
+    convergence = "repairs to converge" if what.fleet else "rounds to converge, p50 / p99 / max"
     rows = [
         ["seeds", f"{report.seeds:,}"],
         ["events", f"{report.events:,}"],
@@ -129,10 +144,10 @@ def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> s
         ["gets", f"{report.reads:,}"],
         ["calls rejected", f"{report.refused:,}"],
         ["evictions", f"{report.evictions:,}"],
-        ["simulated time of servers" if what.fleet else "simulated time of nodes", virtual_time(report.node_seconds)],
+        ["simulated time of servers" if what.flag else "simulated time of nodes", virtual_time(report.node_seconds)],
         ["wall time", _text.duration(seconds)],
         ["seeds per second", f"{report.seeds / seconds:,.0f}"],
-        ["repairs to converge" if what.fleet else "rounds to converge, p50 / p99 / max", rounds],
+        *([] if what.deployment else [[convergence, rounds]]),
         ["violations", f"{len(report.violations):,}"],
     ]
     return _text.table(["what", "measured"], rows)
@@ -144,7 +159,7 @@ def verdict(what: Run, report: simulation.SimulationReport) -> str:
         return "Every invariant held."
     shown = report.violations[:VIOLATIONS_SHOWN]
     blocks = [f"{_described(violation)}\nreplay: {what.replay(violation.seed)}" for violation in shown]
-    if what.seeds == 1 and not what.fleet:
+    if what.seeds == 1 and not what.flag:
         blocks += _shrunken(what)
     more = len(report.violations) - len(shown)
     if more:
@@ -176,6 +191,7 @@ def as_json(what: Run, report: simulation.SimulationReport, seconds: float) -> d
     """Return the report as plain types. Times are in seconds; `nodes` and `replicas` are None if seeds picked them."""
     return {
         "fleet": what.fleet,
+        "deployment": what.deployment,
         "first_seed": what.first_seed,
         "seeds": report.seeds,
         "nodes": what.nodes,

@@ -90,6 +90,32 @@ pub(crate) fn simulate_fleet(
     run_seeds(py, first..first + seeds, progress, |seed, _| simulation::fleet::run(seed))
 }
 
+/// Runs seeds of the deployment simulator, on all cores: real clients of a
+/// modelled single server, Sentinel service or cluster, during slot
+/// migrations, failovers and network faults.
+///
+/// first_seed, seeds, progress: see `simulate`.
+///
+/// Returns a SimulationReport. Nothing is evicted or repaired, so
+/// `evictions`, `expired`, `markers_lost` and `late_keys` are 0, and every
+/// seed counts 0 `rounds`. Raises ValueError or TypeError for a bad argument.
+///
+/// >>> simulate_deployment(first_seed=0, seeds=10).violations
+/// []
+#[pyfunction]
+#[pyo3(signature = (first_seed=None, seeds=None, *, progress=None))]
+#[pyo3(text_signature = "(first_seed=0, seeds=1000, *, progress=None)")]
+pub(crate) fn simulate_deployment(
+    py: Python<'_>,
+    first_seed: Option<&Bound<'_, PyAny>>,
+    seeds: Option<&Bound<'_, PyAny>>,
+    progress: Option<&Bound<'_, PyAny>>,
+) -> PyResult<SimulationReport> {
+    let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
+    let seeds = seeds.map_or(Ok(1000), |given| convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32"))?;
+    run_seeds(py, first..first + seeds, progress, |seed, _| simulation::deployment::run(seed))
+}
+
 /// Runs these seeds on all cores, and sums them up.
 fn run_seeds(
     py: Python<'_>,
@@ -213,7 +239,8 @@ pub(crate) struct Violation {
     seed: u64,
     /// Which promise: "I1" to "I21", by their numbers in
     /// docs/reliability.md; "F1" to "F6" of a fleet of servers, in
-    /// docs/fleet-rules.md; or "a panic".
+    /// docs/fleet-rules.md; "D1" to "D6" of a deployment, in
+    /// docs/testing.md; or "a panic".
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.
     at_seconds: f64,

@@ -68,6 +68,8 @@ pub(super) struct Layout {
     pub(super) contacts: Vec<Arc<str>>,
     /// The Sentinels' configuration epoch that named the current primary.
     pub(super) sentinel_epoch: u64,
+    /// When a Sentinel last reported that epoch.
+    pub(super) sentinel_epoch_us: u64,
     /// The latest clear that any server reported.
     pub(super) cleared: Option<Header>,
     /// How many servers the single server's membership record lists. 0 if it has none.

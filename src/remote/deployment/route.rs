@@ -66,12 +66,11 @@ impl<T: Transport> Deployment<T> {
         let pending: Vec<_> = pending.collect();
         let unsent = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false, marker: None };
         let mut routing = Routing { replies: vec![unsent; pending.len()], pending, busy: Vec::new() };
-        let (mut deadline_us, mut backoff_ms) = (None, BACKOFF_MS);
+        let (mut deadline_us, mut backoff_ms, mut busy_before) = (None, BACKOFF_MS, Vec::new());
         for round in 1.. {
             let mut layout = self.layout.load_full();
-            let overdue = self.overdue_targets(&layout, &routing.pending);
-            if !overdue.is_empty() {
-                Box::pin(self.heartbeat_primaries(&overdue)).await;
+            if !self.overdue_targets(&layout, &routing.pending).is_empty() {
+                Box::pin(self.heartbeat_targets(&routing.pending)).await;
                 layout = self.layout.load_full();
             }
             let (batches, indexes) = self.group(&layout, &mut routing, reads_clear);
@@ -88,11 +87,13 @@ impl<T: Transport> Deployment<T> {
                 continue;
             }
             if now_us + backoff_ms * 1000 >= deadline_us {
-                // Later calls fail at once, until a heartbeat finds these primaries serving again.
+                // Later calls fail at once, until a heartbeat finds these primaries serving again. A single error is no reason for
+                // that: the time may have gone to another shard.
+                routing.busy.retain(|server| busy_before.contains(server));
                 routing.busy.iter().for_each(|&server| self.mark_down(&layout, server));
                 break;
             }
-            routing.busy.clear();
+            busy_before = std::mem::take(&mut routing.busy);
             self.transport.sleep(backoff_ms).await;
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MAX_MS);
         }
@@ -110,6 +111,23 @@ impl<T: Transport> Deployment<T> {
         }
         let overdue = layout.primaries.iter().filter(|primary| self.is_overdue(primary)).map(|primary| primary.id());
         overdue.filter(|&id| pending.iter().any(|one| self.target(layout, one) == Some(id))).collect()
+    }
+
+    /// Sends a heartbeat to each overdue target. Its answer may name a new owner, which must then be confirmed too.
+    async fn heartbeat_targets(&self, pending: &[Pending<'_>]) {
+        let mut asked = Vec::new();
+        loop {
+            let layout = self.layout.load_full();
+            let mut due = self.overdue_targets(&layout, pending);
+            // A new primary may have got the number of a removed one, and a new metadata key must be read too.
+            let identity = |id: &NodeId| layout.primary(*id).map(|primary| (primary.member_id, primary.metadata));
+            due.retain(|id| !asked.contains(&identity(id)));
+            if due.is_empty() || asked.len() > 2 * layout.primaries.len() {
+                return;
+            }
+            asked.extend(due.iter().map(identity));
+            self.heartbeat_primaries(&due).await;
+        }
     }
 
     /// Moves the pending requests into batches, and returns each batch's request indexes. Requests for a primary that is down

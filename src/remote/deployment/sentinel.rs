@@ -7,10 +7,14 @@
 use std::sync::Arc;
 
 use super::Deployment;
-use crate::remote::backend::Problem;
+use crate::remote::backend::{Backend, Problem};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
+
+/// A lower epoch is ignored for this long after a Sentinel reported the known one, even if the primary does not answer. After a
+/// failover, Sentinels take about this long to turn the old primary into a replica.
+const EPOCH_VALID_US: u64 = 10_000_000;
 
 /// The name that status reports show until a Sentinel has named the primary.
 pub(super) fn placeholder(service: &str) -> Arc<str> {
@@ -40,6 +44,7 @@ impl<T: Transport> Deployment<T> {
                 Err(error) => failures.push(format!("{sentinel}: {error}")),
             }
         }
+        let now_us = self.now_us();
         let has_switched = self.update(|layout| {
             let Some(current) = layout.primaries.first_mut() else { return false };
             // At an equal epoch, a Sentinel that names the current primary wins.
@@ -51,10 +56,11 @@ impl<T: Transport> Deployment<T> {
                 return false;
             };
             // Epochs start again when the Sentinels are set up anew, so a lower one counts if the known primary is gone.
-            if *epoch < layout.sentinel_epoch && current.state == State::Live {
+            let is_gone = current.state != State::Live && now_us > layout.sentinel_epoch_us + EPOCH_VALID_US;
+            if *epoch < layout.sentinel_epoch && !is_gone {
                 return false;
             }
-            layout.sentinel_epoch = *epoch;
+            (layout.sentinel_epoch, layout.sentinel_epoch_us) = (*epoch, now_us);
             let has_switched = *address != current.address;
             if has_switched {
                 layout.retain(|_| false);

@@ -4,40 +4,19 @@
 //! ```
 //! What the clients' calls come to.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::network::{Client, Network, members};
 use super::oracle::Oracle;
-use crate::model::error::Error;
 use crate::model::hash::KeyHash;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
-use crate::model::known::Read;
-use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
-use crate::near::Here;
-use crate::remote::backend::{Lookup, WriteOptions, WriteOutcome};
-use crate::remote::protocol::record::{Header, Record};
+use crate::remote::backend::Lookup;
+use crate::simulation::client::{read_near, write_as_users_do};
 use crate::simulation::world::Counts;
-use crate::store::retry::Attempt;
-use crate::values::lent::BorrowedValue;
-
-/// What the near cache of a client answers.
-fn read_near(fleet: &Client, key: Key<'_>) -> Option<Lookup> {
-    let mut found = None;
-    let take = &mut |read: Read, lent: BorrowedValue<'_>| {
-        let (value, version) = (lent.keep(), read.known.version().unwrap_or(Version::remove(Timestamp::default())));
-        let header = Header::new(version, 0, value.value().form());
-        found = Some(Record { header, value: value.value().bytes().to_vec().into() });
-    };
-    match fleet.read_near(key, true, true, take) {
-        Here::Value(_) => found.map(Lookup::Hit),
-        Here::Nothing(why) => Some(Lookup::Miss(why)),
-        Here::Unknown | Here::Busy => None,
-    }
-}
 
 pub(super) async fn run_read(
     fleet: &Client,
@@ -87,22 +66,6 @@ pub(super) async fn run_clear(
     if ended.is_ok() {
         oracle.borrow_mut().acknowledge_clear(&network.borrow(), began_us);
     }
-}
-
-/// Writes as a `Cache` does, and returns the last try.
-async fn write_as_users_do(fleet: &Client, write: Write<'_>) -> Result<WriteOutcome, Error> {
-    if write.by_clock && write.value.is_none() {
-        return fleet.remove_by_clock(write.key, None).await;
-    }
-    let last = &Cell::new(fleet.write(write, &WriteOptions::default()).await?);
-    let write_at = |timestamp| async move {
-        let again = Write { version: Version { timestamp, ..write.version }, ..write };
-        last.set(fleet.write(again, &WriteOptions::default()).await?);
-        Ok(last.get().into())
-    };
-    let first = Attempt { timestamp: write.version.timestamp, by_clock: write.by_clock, outcome: last.get().into() };
-    fleet.retry_put((write.key, write.only), first, write_at).await?;
-    Ok(last.get())
 }
 
 pub(super) async fn run_write(

@@ -7,9 +7,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Waker};
 use std::time::Duration;
 
 use super::calls::{run_clear, run_read, run_write};
@@ -29,12 +27,8 @@ use crate::remote::client;
 use crate::remote::fleet::Fleet;
 use crate::remote::fleet::topology::Topology;
 use crate::simulation::oracle::Violation;
+use crate::simulation::tasks::Tasks;
 use crate::simulation::world::Counts;
-
-struct Task {
-    client: usize,
-    run: Pin<Box<dyn Future<Output = ()>>>,
-}
 
 /// Clients and servers.
 pub struct World {
@@ -42,12 +36,9 @@ pub struct World {
     pub(super) oracle: Rc<RefCell<Oracle>>,
     counts: Rc<RefCell<Counts>>,
     pub(super) clients: Rc<RefCell<BTreeMap<usize, Client>>>,
-    tasks: Vec<Option<Task>>,
+    tasks: Tasks,
     list: Topology,
     values: u64,
-    /// Until when clients do nothing. One that is stopped twice goes on when both are over, so that what comes to it keeps its
-    /// order.
-    frozen_us: BTreeMap<usize, u64>,
 }
 
 fn address(server: usize) -> String {
@@ -69,10 +60,9 @@ impl World {
             oracle: Rc::default(),
             counts: Rc::default(),
             clients: Rc::default(),
-            tasks: Vec::new(),
+            tasks: Tasks::default(),
             list,
             values: 0,
-            frozen_us: BTreeMap::new(),
         };
         for (client, ahead_us) in clients.iter().enumerate() {
             world.connect(client, *ahead_us);
@@ -177,30 +167,24 @@ impl World {
     }
 
     pub(super) fn spawn(&mut self, client: usize, run: impl Future<Output = ()> + 'static) {
-        let place = self.tasks.iter().position(Option::is_none).unwrap_or(self.tasks.len());
-        if place == self.tasks.len() {
-            self.tasks.push(None);
-        }
-        self.tasks[place] = Some(Task { client, run: Box::pin(run) });
+        let place = self.tasks.insert(client, run);
         self.poll(place);
     }
 
     fn frozen_for_us(&self, client: usize) -> u64 {
-        self.frozen_us.get(&client).map_or(0, |until| until.saturating_sub(self.now_us()))
+        self.tasks.frozen_for_us(client, self.now_us())
     }
 
     fn poll(&mut self, place: usize) {
-        let Some(task) = self.tasks.get_mut(place).and_then(Option::as_mut) else { return };
+        let Some(client) = self.tasks.client_of(place) else { return };
+        let left_us = self.frozen_for_us(client);
         let mut network = self.network.borrow_mut();
-        let left_us = self.frozen_us.get(&task.client).map_or(0, |until| until.saturating_sub(network.events.now_us()));
         if left_us > 0 {
             return network.events.after(left_us, Event::Happen(Happening::Wake { task: place }));
         }
         network.running = place;
         drop(network);
-        if task.run.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
-            self.tasks[place] = None;
-        }
+        self.tasks.poll(place);
     }
 
     /// A client begins: it meets the servers, and then beats and tends as long as it lives.
@@ -361,18 +345,12 @@ impl World {
             }
             Fault::Die(client) => {
                 drop((network, oracle));
-                self.tasks
-                    .iter_mut()
-                    .filter(|task| task.as_ref().is_some_and(|of| of.client == client))
-                    .for_each(|task| *task = None);
+                self.tasks.cancel(client);
                 self.clients.borrow_mut().remove(&client);
                 self.network.borrow_mut().forget_client(client);
                 self.connect(client, 0);
             }
-            Fault::Freeze(client, us) => {
-                let until_us = self.frozen_us.entry(client).or_default();
-                *until_us = (now_us + us).max(*until_us);
-            }
+            Fault::Freeze(client, us) => self.tasks.freeze(client, now_us + us),
         }
     }
 

@@ -4,6 +4,8 @@
 //! ```
 //! A server as the fleet sees it, without a socket. What it does with an ask is what `fleet/scripts` do, step for step.
 
+mod migration;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -17,7 +19,8 @@ use crate::remote::fleet::topology::Topology;
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{
-    AHEAD_MAX_MS, Heartbeat, Hint, LeaseKind, Missed, PutRequest, PutResult, Request, Response, Subject,
+    AHEAD_MAX_MS, ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, PutRequest, PutResult, Request,
+    Response, Subject, Sweep,
 };
 
 /// Keys in one answer to a walk, and hints in one answer: few, so that much happens between two of them.
@@ -33,6 +36,7 @@ struct Ledger {
     filled: Option<(u64, MemberId)>,
     whole_since_s: u64,
     cleared: Option<Header>,
+    sweep: Option<Sweep>,
     /// How many hints there should be, and who mends everything, if everything was missed.
     missed: BTreeMap<MemberId, (u64, Option<u64>)>,
 }
@@ -45,9 +49,21 @@ type Entry = (Record<'static>, Option<u64>);
 pub struct Memory {
     records: BTreeMap<Vec<u8>, Entry>,
     metadata: Option<Ledger>,
+    /// The metadata keys from number 1 on, which only a cluster has.
+    numbered: BTreeMap<MetadataKey, Ledger>,
     hints: BTreeMap<MemberId, BTreeMap<Vec<u8>, Header>>,
     topology: Option<(Rank, Arc<str>)>,
     leases: BTreeMap<LeaseKind, (u64, u64)>,
+}
+
+impl Memory {
+    fn metadata(&self, number: MetadataKey) -> Option<&Ledger> {
+        if number == 0 { self.metadata.as_ref() } else { self.numbered.get(&number) }
+    }
+
+    fn metadata_mut(&mut self, number: MetadataKey) -> &mut Ledger {
+        if number == 0 { self.metadata.get_or_insert_default() } else { self.numbered.entry(number).or_default() }
+    }
 }
 
 /// One server.
@@ -154,15 +170,10 @@ impl Server {
                 }
                 Response::Done
             }
-            Request::Clear(_, clear) => Response::Cleared(self.clear(clear)),
+            Request::Clear(number, clear) => Response::Cleared(self.clear(number, clear)),
             Request::Sweep(keys) => {
-                let cleared = self.cleared_here();
-                for key in keys {
-                    let is_cleared = |held: &Record<'_>| cleared.is_some_and(|cleared| cleared.clears(&held.header));
-                    if self.held(&key, now_us).is_some_and(is_cleared) {
-                        self.memory.records.remove(&key);
-                        self.changed.1.push(key);
-                    }
+                if let Some(cleared) = self.cleared_here() {
+                    keys.iter().for_each(|key| self.purge(key, cleared, now_us));
                 }
                 Response::Done
             }
@@ -191,7 +202,32 @@ impl Server {
                 }
                 Response::Lease(is_free)
             }
-            other => unreachable!("a fleet does not send {other:?}"),
+            other => self.answer_deployment(other, now_us),
+        }
+    }
+
+    /// The requests that only a deployment sends. Those about roles and slots are for `simulation::deployment` to answer.
+    fn answer_deployment(&mut self, request: Request<'static>, now_us: u64) -> Response {
+        match request {
+            Request::ReadClear(number) => {
+                let state = |metadata: &Ledger| ClearState { cleared: metadata.cleared, sweep: metadata.sweep };
+                return Response::ClearState(self.memory.metadata(number).map(state).unwrap_or_default());
+            }
+            Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
+            Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
+            Request::ProbeWrite(number) => {
+                self.memory.metadata_mut(number).sweep.get_or_insert(Sweep { cleared_ms: 0, cursor: 0 });
+            }
+            other => unreachable!("{other:?} is not about stored data"),
+        }
+        Response::Done
+    }
+
+    /// Deletes a record that this clear covers.
+    fn purge(&mut self, key: &[u8], cleared: Header, now_us: u64) {
+        if self.held(key, now_us).is_some_and(|held| cleared.clears(&held.header)) {
+            self.memory.records.remove(key);
+            self.changed.1.push(key.to_vec());
         }
     }
 
@@ -209,8 +245,8 @@ impl Server {
     }
 
     /// Remembers the later of this clear and the one that it knows.
-    fn clear(&mut self, clear: Header) -> Header {
-        let known = &mut self.memory.metadata.get_or_insert_default().cleared;
+    fn clear(&mut self, number: MetadataKey, clear: Header) -> Header {
+        let known = &mut self.memory.metadata_mut(number).cleared;
         let last = known.filter(|known| known.written_ms >= clear.written_ms).unwrap_or(clear);
         *known = Some(last);
         self.cleared = self.cleared.filter(|before| before.written_ms >= last.written_ms).or(Some(last));
@@ -218,8 +254,8 @@ impl Server {
     }
 
     fn put(&mut self, put: PutRequest<'static>, now_us: u64) -> PutResult {
-        if let Some(cleared) = put.cleared {
-            self.clear(cleared);
+        if let Some(cleared) = put.cleared.filter(|_| put.uses_metadata) {
+            self.clear(0, cleared);
         }
         let held = self.held(&put.key, now_us).map(|record| record.header);
         let version = put.record.header.version;
@@ -227,7 +263,7 @@ impl Server {
         if put.by_clock && is_ahead(version) {
             return PutResult::Ahead;
         }
-        let (new, cleared) = (put.record.header, self.cleared_here());
+        let (new, cleared) = (put.record.header, if put.uses_metadata { self.cleared_here() } else { put.cleared });
         if let Some(cleared) = cleared {
             let is_late = put.only != Condition::Copy
                 && version <= cleared.version

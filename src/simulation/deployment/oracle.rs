@@ -1,0 +1,308 @@
+//! The invariants of a deployment. The oracle sees only when calls began and ended and what they returned, never versions.
+//!
+//! A change is a put, a remove or a clear. It is due for a read if it was acknowledged more than `staleness` before the read
+//! began, or at any time before to the same client. It supersedes every change that ended before it began.
+//!
+//! | | |
+//! |---|---|
+//! | D1 | A read returns only a value that was put under its key. |
+//! | D2 | A read returns no value that a due change supersedes. |
+//! | D3 | A read reports no miss if due puts supersede every remove and clear. |
+//! | D4 | No call fails on slots whose shards had no fault. Migrations, or one planned failover in a cluster, are no fault. |
+//! | D5 | No such call takes as long as the timeout, so it has not waited for another shard. |
+//! | D6 | Every call succeeds from 2 s after the last fault. |
+
+use super::event::Event;
+use super::nodes::Kind;
+use super::plan::{Plan, RECOVERY_US};
+use crate::near;
+use crate::remote::protocol::request::AHEAD_MAX_MS;
+use crate::simulation::Violation;
+use crate::simulation::fleet::network::TIMEOUT_US;
+
+/// Who made a call, and when.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Span {
+    pub(super) client: usize,
+    pub(super) began_us: u64,
+    pub(super) ended_us: u64,
+}
+
+/// The result of reading one key.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    Value(Vec<u8>),
+    Miss {
+        is_near: bool,
+    },
+    /// An error, or a miss because no server answered.
+    Failure,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Put,
+    Remove,
+    Clear,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Acknowledged,
+    /// It lost to a newer change.
+    Rejected,
+    /// It is still running or has failed, so it may take effect at any time.
+    Unknown,
+}
+
+#[derive(Debug)]
+struct Entry {
+    change: Change,
+    /// `None` for a clear.
+    key: Option<Vec<u8>>,
+    span: Span,
+    outcome: Outcome,
+}
+
+impl Entry {
+    fn supersedes(&self, other: &Self, grace_us: u64) -> bool {
+        other.outcome != Outcome::Unknown && other.span.ended_us + grace_us < self.span.began_us
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct ClientState {
+    staleness_us: u64,
+    is_connected: bool,
+    started_us: u64,
+    frozen_until_us: u64,
+    /// The highest epoch that a Sentinel has reported to it.
+    epoch: u64,
+    /// When it last reached a superseded primary that no Sentinel had told it about.
+    misled_us: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+struct RangeState {
+    /// The shards that ever owned or imported it, as bits. A stale view may name any of them.
+    shards: u64,
+    /// When its last migration ended. `u64::MAX` during one.
+    migrated_us: Option<u64>,
+}
+
+/// The history of one run, and its first violation.
+pub(super) struct Oracle {
+    pub(super) violation: Option<Violation>,
+    history: Vec<Entry>,
+    clients: Vec<ClientState>,
+    /// Each key and its slot range.
+    keys: Vec<(Vec<u8>, usize)>,
+    ranges: Vec<RangeState>,
+    /// The shards that had a fault, as bits.
+    disturbed: u64,
+    /// The shards that had a failover, as bits.
+    failed_over: u64,
+    has_faults: bool,
+    is_cluster: bool,
+    recovered_us: u64,
+}
+
+impl Oracle {
+    pub(super) fn new(plan: &Plan) -> Self {
+        let default_us = near::Settings::default().staleness.as_micros() as u64;
+        let client = |staleness_ms: Option<u64>| ClientState {
+            staleness_us: staleness_ms.map_or(default_us, |ms| ms * 1000),
+            ..ClientState::default()
+        };
+        let nodes = &plan.nodes;
+        Self {
+            violation: None,
+            history: Vec::new(),
+            clients: plan.clients.iter().map(|of| client(of.near_staleness_ms)).collect(),
+            keys: plan.keys.iter().map(|key| (key.clone(), nodes.range_of(nodes.keyspace.slot(key)))).collect(),
+            ranges: nodes
+                .truth
+                .owners
+                .iter()
+                .map(|shard| RangeState { shards: 1 << shard, migrated_us: None })
+                .collect(),
+            disturbed: if plan.lost_permille > 0 { u64::MAX } else { 0 },
+            failed_over: 0,
+            is_cluster: nodes.kind == Kind::Cluster,
+            has_faults: plan.events.iter().any(|(_, event)| matches!(event, Event::Fault(_))),
+            recovered_us: plan.faults_end_us + RECOVERY_US,
+        }
+    }
+
+    pub(super) fn violate(&mut self, invariant: &'static str, at_us: u64, what: String) {
+        self.violation.get_or_insert(Violation { invariant, at_us, what });
+    }
+
+    pub(super) const fn disturb_shard(&mut self, shard: usize) {
+        self.disturbed |= 1 << shard;
+    }
+
+    pub(super) const fn fail_over(&mut self, shard: usize) {
+        if self.failed_over != 0 {
+            // After two failovers, a stale node can name a replica as the owner, and a call fails at once.
+            self.disturbed |= self.failed_over | 1 << shard;
+        }
+        self.failed_over |= 1 << shard;
+    }
+
+    pub(super) fn begin_migration(&mut self, range: usize, target: usize) {
+        self.ranges[range] =
+            RangeState { shards: self.ranges[range].shards | 1 << target, migrated_us: Some(u64::MAX) };
+    }
+
+    pub(super) fn end_migration(&mut self, range: usize, now_us: u64) {
+        self.ranges[range].migrated_us = Some(now_us);
+    }
+
+    /// A client's first heartbeat has ended.
+    pub(super) fn connect(&mut self, client: usize) {
+        self.clients[client].is_connected = true;
+    }
+
+    pub(super) fn is_connected(&self, client: usize) -> bool {
+        self.clients[client].is_connected
+    }
+
+    pub(super) fn freeze_client(&mut self, client: usize, until_us: u64) {
+        self.clients[client].frozen_until_us = until_us.max(self.clients[client].frozen_until_us);
+    }
+
+    pub(super) fn restart_client(&mut self, client: usize, now_us: u64) {
+        let state = &mut self.clients[client];
+        *state = ClientState { is_connected: false, started_us: now_us, epoch: 0, ..*state };
+    }
+
+    /// A client has received a Sentinel's epoch.
+    pub(super) fn learn_epoch(&mut self, client: usize, epoch: u64) {
+        self.clients[client].epoch = epoch.max(self.clients[client].epoch);
+    }
+
+    /// A client has reached a node that still acts as the primary of `epoch`. If the Sentinels have not told it better, it
+    /// cannot know that the data is stale.
+    pub(super) fn reach_superseded_primary(&mut self, client: usize, epoch: u64, now_us: u64) {
+        if self.clients[client].epoch <= epoch {
+            self.clients[client].misled_us = Some(now_us);
+        }
+    }
+
+    /// Adds a change to the history, and returns its number.
+    pub(super) fn begin_change(&mut self, client: usize, change: Change, key: Option<&[u8]>, now_us: u64) -> u64 {
+        let span = Span { client, began_us: now_us, ended_us: now_us };
+        self.history.push(Entry { change, key: key.map(<[u8]>::to_vec), span, outcome: Outcome::Unknown });
+        self.history.len() as u64 - 1
+    }
+
+    pub(super) fn end_change(&mut self, number: u64, span: Span, outcome: Outcome) {
+        let entry = &mut self.history[number as usize];
+        (entry.span, entry.outcome) = (span, outcome);
+        let keys =
+            entry.key.clone().map_or_else(|| self.keys.iter().map(|(key, _)| key.clone()).collect(), |key| vec![key]);
+        let (is_clear, keys) = (entry.change == Change::Clear, keys.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        // A clear also needs the shards that own none of the keys.
+        if is_clear && self.disturbed | self.failed_over != 0 && span.began_us < self.recovered_us {
+            return;
+        }
+        if outcome == Outcome::Unknown {
+            self.check_failure(span, keys[0]);
+        }
+        self.check_duration(span, &keys);
+    }
+
+    pub(super) fn check_read(&mut self, read: Span, key: &[u8], found: &Found) {
+        let problem = match *found {
+            Found::Failure => return self.check_failure(read, key),
+            Found::Value(ref value) => self.judge_value(read, key, value),
+            Found::Miss { is_near } => self.judge_miss(read, key, is_near),
+        };
+        if let Some((invariant, what)) = problem {
+            let what = format!("client {} read {} and got {what}", read.client, key.escape_ascii());
+            self.violate(invariant, read.ended_us, what);
+        }
+    }
+
+    fn changes_of(&self, key: &[u8]) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.history.iter().filter(move |entry| entry.key.as_ref().is_none_or(|of| of == key))
+    }
+
+    /// The changes that a read must reflect, in the order in which they began.
+    fn due(&self, read: Span, key: &[u8]) -> impl DoubleEndedIterator<Item = &Entry> {
+        let client = self.clients[read.client];
+        let is_misled = client.misled_us.is_some_and(|at_us| read.began_us <= at_us + client.staleness_us);
+        // A new client can read from a primary before any clear marker has reached it, if shards do not answer.
+        let may_lack_marker = self.is_cluster && self.disturbed != 0 && read.began_us < self.recovered_us;
+        self.changes_of(key).filter(move |Entry { change, span, outcome, .. }| {
+            if may_lack_marker && *change == Change::Clear && span.began_us < client.started_us {
+                return false;
+            }
+            let is_own = span.client == read.client && span.began_us >= client.started_us;
+            let is_old = span.ended_us + client.staleness_us < read.began_us;
+            *outcome == Outcome::Acknowledged && !is_misled && (is_old || is_own && span.ended_us < read.began_us)
+        })
+    }
+
+    fn judge_value(&self, read: Span, key: &[u8], value: &[u8]) -> Option<(&'static str, String)> {
+        let put = value.try_into().ok().and_then(|number| self.history.get(u64::from_be_bytes(number) as usize));
+        let Some(put) = put.filter(|put| put.change == Change::Put && put.key.as_deref() == Some(key)) else {
+            return Some(("D1", format!("{value:?}, which was never put there")));
+        };
+        let newer = self.due(read, key).find(|newer| newer.supersedes(put, 0))?;
+        Some(("D2", format!("the value of {:?}, after {:?} {:?}", put.span, newer.change, newer.span)))
+    }
+
+    fn judge_miss(&self, read: Span, key: &[u8], is_near: bool) -> Option<(&'static str, String)> {
+        // A key that is created on an importing node is invalidated only there, and clients may not know that node yet.
+        let staleness_us = self.clients[read.client].staleness_us;
+        if is_near
+            && self.range(key).migrated_us.is_some_and(|at_us| read.began_us <= at_us.saturating_add(staleness_us))
+        {
+            return None;
+        }
+        // A put is dropped if neither its client nor its primary knows of a recent clear yet. The marker is dated ahead.
+        let clear_grace_us = match (self.disturbed, self.has_faults) {
+            (0, false) => 0,
+            (0, true) => RECOVERY_US,
+            _ => AHEAD_MAX_MS * 1000 + TIMEOUT_US,
+        };
+        let put = self.due(read, key).rfind(|entry| entry.change == Change::Put)?;
+        let is_superseded = |other: &Entry| match other.change {
+            Change::Put => true,
+            Change::Remove => put.supersedes(other, 0),
+            Change::Clear => put.supersedes(other, clear_grace_us),
+        };
+        self.changes_of(key).all(is_superseded).then(|| ("D3", format!("a miss, after Put {:?}", put.span)))
+    }
+
+    fn range(&self, key: &[u8]) -> RangeState {
+        self.ranges[self.keys.iter().find(|(of, _)| of == key).map_or(0, |(_, range)| *range)]
+    }
+
+    /// Whether nothing has gone wrong that a call for this key depends on.
+    fn is_healthy(&self, call: Span, key: &[u8]) -> bool {
+        let (client, range) = (self.clients[call.client], self.range(key));
+        // A client that starts during a fault may find none of its seeds.
+        let needed = if client.started_us > 0 { u64::MAX } else { range.shards };
+        // After a migration and a failover, a stale node can redirect to a replica, and the call fails at once.
+        let faulty = self.disturbed | if range.migrated_us.is_some() { self.failed_over } else { 0 };
+        needed & faulty == 0 && client.frozen_until_us <= call.began_us
+    }
+
+    fn check_failure(&mut self, call: Span, key: &[u8]) {
+        let what = format!("{call:?} failed for {}", key.escape_ascii());
+        if self.is_healthy(call, key) {
+            self.violate("D4", call.ended_us, format!("{what}, whose shards had no fault"));
+        } else if call.began_us >= self.recovered_us {
+            self.violate("D6", call.ended_us, format!("{what}, 2 s after the last fault"));
+        }
+    }
+
+    pub(super) fn check_duration(&mut self, call: Span, keys: &[&[u8]]) {
+        if call.ended_us - call.began_us >= TIMEOUT_US && keys.iter().all(|key| self.is_healthy(call, key)) {
+            self.violate("D5", call.ended_us, format!("{call:?} waited, although its shards had no fault"));
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Moving data between modelled servers: `MIGRATE` of single keys, and a replica that catches up with its primary.
+
+use super::Server;
+use crate::remote::protocol::keyspace::Keyspace;
+use crate::remote::protocol::request::Request;
+use crate::remote::protocol::slot::{Slot, slot_of};
+
+impl Server {
+    /// Whether the key that a deployment's request names exists here.
+    pub fn has_key_of(&self, request: &Request<'_>) -> bool {
+        let memory = &self.memory;
+        match request {
+            Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
+                memory.records.contains_key(&**key)
+            }
+            Request::Put(put) => memory.records.contains_key(&*put.key),
+            Request::Lease { kind, .. } => memory.leases.contains_key(kind),
+            Request::Clear(number, _)
+            | Request::ReadClear(number)
+            | Request::SetSweep(number, _)
+            | Request::ProbeWrite(number) => memory.metadata(*number).is_some(),
+            _ => false,
+        }
+    }
+
+    /// Moves one key of the migrating slots to `target`. Both servers invalidate it. Returns false if none is left.
+    pub fn migrate_key(&mut self, target: &mut Self, keyspace: &Keyspace, is_migrating: impl Fn(Slot) -> bool) -> bool {
+        let (from, to) = (&mut self.memory, &mut target.memory);
+        let has_name = |name: Vec<u8>| is_migrating(slot_of(&[&name]));
+        if from.metadata.is_some() && has_name(keyspace.metadata(0)) {
+            to.metadata = from.metadata.take();
+        } else if let Some(key) = from.records.keys().find(|key| is_migrating(keyspace.slot(key))).cloned() {
+            to.records.extend(from.records.remove_entry(&key));
+            self.changed.1.push(key.clone());
+            target.changed.1.push(key);
+        } else if let Some(&number) = from.numbered.keys().find(|&&number| has_name(keyspace.metadata(number))) {
+            to.numbered.extend(from.numbered.remove_entry(&number));
+        } else if let Some(&kind) = from.leases.keys().find(|&&kind| has_name(keyspace.lease(kind))) {
+            to.leases.extend(from.leases.remove_entry(&kind));
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Takes over all data of `primary`, and invalidates the keys that change.
+    pub fn catch_up_with(&mut self, primary: &Self) {
+        let (old, new) = (&self.memory.records, &primary.memory.records);
+        self.changed.1.extend(old.keys().chain(new.keys()).filter(|&key| old.get(key) != new.get(key)).cloned());
+        self.memory = primary.memory.clone();
+    }
+}

@@ -1,0 +1,159 @@
+//! The deployment backend in its simulator: seeds, and the rules that seeds have shown to be necessary.
+
+use std::cell::{Cell, RefCell};
+use std::future::ready;
+
+use distributed_consistent_cache::model::ids::NodeId;
+use distributed_consistent_cache::model::key::Key;
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, Shared};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::deployment::{Config, Deployment, Seeds};
+use distributed_consistent_cache::remote::protocol::keyspace::Keyspace;
+use distributed_consistent_cache::remote::protocol::member::Member;
+use distributed_consistent_cache::remote::protocol::request::{Hello, Request, Response, SlotReport};
+use distributed_consistent_cache::remote::protocol::slot::SLOTS;
+use distributed_consistent_cache::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
+use distributed_consistent_cache::simulation::deployment;
+use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::telemetry::counters::Miss;
+use distributed_consistent_cache::wire::ServerError;
+
+#[test]
+fn seeds_violate_no_invariant_and_exercise_hits_and_failures() {
+    let (mut hits, mut refused) = (0, 0);
+    for seed in 0..500 {
+        let replay = format!("dccache simulate --deployment --seeds 1 --first-seed {seed}");
+        let counts = deployment::run(seed).unwrap_or_else(|violation| panic!("{violation}\nreplay: {replay}"));
+        (hits, refused) = (hits + counts.hits, refused + counts.refused);
+    }
+    assert!(hits > 5_000 && refused > 500, "{hits} hits and {refused} failed calls");
+}
+
+#[test]
+fn same_seed_gives_the_same_run() {
+    for seed in 0..20 {
+        let (result, log) = deployment::run_with_log(seed);
+        assert_eq!(deployment::run_with_log(seed), (result.clone(), log));
+        assert_eq!(deployment::run(seed), result);
+        assert_ne!(deployment::run(seed + 1), result);
+    }
+}
+
+#[test]
+fn seeds_reach_every_redirect_and_error() {
+    let mut missing =
+        vec!["Moved(", "Ask(", "TRYAGAIN", "CLUSTERDOWN", "READONLY", "NOREPLICAS", "Purge(", "near: true"];
+    for seed in 0..500 {
+        let (_, log) = deployment::run_with_log(seed);
+        missing.retain(|text| !log.iter().any(|line| line.contains(text)));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed reached {missing:?}");
+}
+
+/// Empty servers that all claim to be primaries, and name the same owner of all slots or of the service.
+#[derive(Default)]
+struct Scripted {
+    is_cluster: bool,
+    /// The epoch and the address that they name.
+    primary: Cell<(u64, &'static str)>,
+    unreachable: Cell<&'static str>,
+    /// Reads are redirected for 200 ms, and then get `TRYAGAIN`.
+    is_migrating: Cell<bool>,
+    elapsed_us: Cell<u64>,
+    members: RefCell<Vec<Member>>,
+}
+
+impl Scripted {
+    fn answer(&self, request: &Request<'_>) -> Response {
+        let (epoch, address) = self.primary.get();
+        match request {
+            Request::Hello => Response::Hello(Hello { is_cluster: self.is_cluster, is_primary: true, run: 1 }),
+            Request::Slots => {
+                Response::Slots(Box::new(SlotReport { ranges: vec![(0, SLOTS - 1, address.into())], replicas: vec![] }))
+            }
+            Request::PrimaryEpoch(_) => Response::PrimaryEpoch(epoch),
+            Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(address.into())),
+            Request::Read(_) if !self.is_migrating.get() => Response::Record(None),
+            Request::Read(_) if self.elapsed_us.get() < 200_000 => Response::Ask(address.into()),
+            Request::Read(_) => Response::Retry(ServerError::of(b"TRYAGAIN").into()),
+            _ => Response::Done,
+        }
+    }
+
+    fn is_reachable(&self, server: NodeId) -> bool {
+        self.members.borrow().iter().any(|of| of.member_id.id == server && of.address != self.unreachable.get())
+    }
+}
+
+impl Transport for Scripted {
+    fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
+        for batch in batches.iter_mut().filter(|batch| self.is_reachable(batch.server)) {
+            let responses = batch.requests.iter().map(|request| self.answer(request)).collect();
+            batch.reply = Ok(BatchReply { link: 1, took_us: 0, responses });
+        }
+        ready(batches)
+    }
+
+    fn send_no_reply(&self, _: Vec<ServerBatch<'_>>) {}
+
+    fn set_members(&self, members: &[Member]) {
+        self.members.replace(members.to_vec());
+    }
+
+    fn sleep(&self, ms: u64) -> impl Future<Output = ()> {
+        self.elapsed_us.set(self.elapsed_us.get() + ms * 1000);
+        ready(())
+    }
+
+    fn now_us(&self) -> u64 {
+        1_800_000_000_000_000 + self.elapsed_us.get()
+    }
+
+    fn ticket(&self) -> u64 {
+        1
+    }
+}
+
+fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<Deployment<Scripted>> {
+    let is_cluster = matches!(seeds, Seeds::Cluster(_));
+    let transport = Scripted { is_cluster, primary: primary.into(), ..Scripted::default() };
+    let config = Config { seeds, keyspace: Keyspace::new("shop:"), tombstone_ms: 1_000, timeout_ms: 250 };
+    let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
+    block_on(backend.heartbeat());
+    Client { backend }
+}
+
+#[test]
+fn call_reaches_a_new_owner_that_its_own_heartbeat_discovers() {
+    let client = connect(Seeds::Cluster(vec!["old".into()]), (0, "old"));
+    client.backend.transport().primary.set((0, "new"));
+    block_on(client.backend.transport().sleep(5_000));
+    assert_eq!(block_on(client.read(Key::new(b"key").expect("short"))), Ok(Lookup::Miss(Miss::NeverSeen)));
+}
+
+#[test]
+fn one_temporary_error_at_the_deadline_does_not_mark_a_primary_down() {
+    let client = connect(Seeds::Cluster(vec!["node".into()]), (0, "node"));
+    let read = || block_on(client.read(Key::new(b"key").expect("short")));
+    client.backend.transport().is_migrating.set(true);
+    assert_eq!(read(), Ok(Lookup::Miss(Miss::ServerDown)));
+    client.backend.transport().is_migrating.set(false);
+    assert_eq!(read(), Ok(Lookup::Miss(Miss::NeverSeen)));
+}
+
+#[test]
+fn lower_sentinel_epoch_counts_only_after_the_primary_is_gone_for_long() {
+    let seeds = Seeds::Sentinel { service: "cache".into(), sentinels: vec!["sentinel".into()] };
+    let backend = connect(seeds, (2, "new")).backend;
+    let primary_after = |ms| {
+        block_on(backend.transport().sleep(ms));
+        block_on(backend.heartbeat());
+        backend.roster().servers[0].member.address.clone()
+    };
+    backend.transport().primary.set((1, "old"));
+    backend.transport().unreachable.set("new");
+    assert_eq!([primary_after(1_000), primary_after(1_000), primary_after(9_000)], ["new", "new", "old"]);
+}
