@@ -57,7 +57,8 @@ fn ask(chance: &mut Chance) -> Request<'static> {
     let header = Header::new(version(chance), chance.below(1 << 48), Form::of(chance.below(3) as u16));
     let (number, clear) = (chance.below(3) as u16, Header::clear(header.version.timestamp, header.written_ms >> 1));
     match chance.below(18) {
-        14 => Request::ReadClear(number),
+        14 if chance.permille(500) => Request::ReadClear(number),
+        14 => Request::ReadMarker(number),
         15 if chance.permille(500) => Request::Purge(key.into(), clear),
         15 if chance.permille(500) => Request::ProbeWrite(number),
         15 => Request::SetSweep(number, Sweep { cleared_ms: clear.written_ms, cursor: chance.bits() }),

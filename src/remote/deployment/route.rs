@@ -156,7 +156,7 @@ impl<T: Transport> Deployment<T> {
             indexes[at].push(pending.index);
         }
         for batch in batches.iter_mut().filter(|batch| reads_clear && !batch.is_asking) {
-            batch.requests.extend(layout.primary(batch.server).and_then(|of| of.metadata).map(Request::ReadClear));
+            batch.requests.extend(layout.primary(batch.server).and_then(|of| of.metadata).map(Request::ReadMarker));
         }
         (batches, indexes)
     }

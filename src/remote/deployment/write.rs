@@ -5,6 +5,8 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
+
 use super::Deployment;
 use super::layout::Layout;
 use super::route::Reply;
@@ -81,7 +83,7 @@ impl<T: Transport> Deployment<T> {
         options: &WriteOptions,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let now_ms = self.now_ms();
-        let mut all: Vec<Writing<'_>> = Vec::with_capacity(writes.len());
+        let mut all = SmallVec::<[Writing<'_>; 1]>::with_capacity(writes.len());
         for &write in writes {
             let mut writing = Writing { write, header: writes::header_of(&write, now_ms), tries: 0, result: None };
             // The timestamp is from before a heartbeat corrected the clock. The caller retries with a new one.
@@ -99,7 +101,7 @@ impl<T: Transport> Deployment<T> {
                 self.shared.counts.retried(writing.result.is_none().into());
             }
         }
-        all.into_iter().filter_map(|writing| writing.result).collect()
+        all.iter_mut().filter_map(|writing| writing.result.take()).collect()
     }
 
     /// The requests for the writes that have no result yet.

@@ -9,6 +9,8 @@
 //!
 //! Invariant: two keys never share a name, and no user's key has the name of one of ours.
 
+use std::borrow::Cow;
+
 use super::member::MemberId;
 use super::request::{LeaseKind, MetadataKey, Request};
 use super::slot::{Slot, slot_of, tag_for};
@@ -21,12 +23,14 @@ const OURS: u8 = b'~';
 #[derive(Clone, Debug)]
 pub struct Keyspace {
     prefix: Vec<u8>,
+    /// Metadata key 0, which most writes name.
+    metadata: Vec<u8>,
 }
 
 impl Keyspace {
     /// The names that start with `prefix`.
     pub fn new(prefix: &str) -> Self {
-        Self { prefix: prefix.as_bytes().to_vec() }
+        Self { prefix: prefix.as_bytes().to_vec(), metadata: [prefix.as_bytes(), &[OURS], b"ledger"].concat() }
     }
 
     /// The prefix.
@@ -63,8 +67,8 @@ impl Keyspace {
     }
 
     /// The hash that holds a server's clear marker and, in a fleet, its sync state and hint counts.
-    pub fn metadata(&self, number: MetadataKey) -> Vec<u8> {
-        if number == 0 { self.ours("ledger") } else { self.ours(&format!("ledger:{number}")) }
+    pub fn metadata(&self, number: MetadataKey) -> Cow<'_, [u8]> {
+        if number == 0 { Cow::Borrowed(&self.metadata) } else { self.ours(&format!("ledger:{number}")).into() }
     }
 
     /// The membership record.
@@ -102,6 +106,7 @@ impl Keyspace {
             Request::Lease { kind, .. } => Some(slot_of(&[&self.lease(*kind)])),
             Request::Clear(number, _)
             | Request::ReadClear(number)
+            | Request::ReadMarker(number)
             | Request::SetSweep(number, _)
             | Request::ProbeWrite(number) => Some(slot_of(&[&self.metadata(*number)])),
             _ => None,
@@ -120,11 +125,11 @@ mod tests {
         for key in keys {
             let name = names.of(key).concat();
             assert_eq!(names.key(&name), Some(key));
-            assert_ne!(name, names.metadata(0));
+            assert_ne!(name, *names.metadata(0));
         }
         let member_id = MemberId { id: 1, since: 7 };
         for ours in [
-            names.metadata(0),
+            names.metadata(0).into_owned(),
             names.ring(),
             names.lease(LeaseKind::Repair),
             names.hints(member_id),

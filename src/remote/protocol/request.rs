@@ -119,6 +119,8 @@ pub enum Request<'a> {
     Memory,
     /// Deployment: reads a clear marker and the progress of its sweep. [`Response::ClearState`].
     ReadClear(MetadataKey),
+    /// Reads a clear marker without its sweep. Every write to a deployment is followed by this.
+    ReadMarker(MetadataKey),
     /// Deployment: deletes a record that this clear covers. [`Response::Done`].
     Purge(Bytes<'a>, Header),
     /// Deployment: stores the progress of a sweep. [`Response::Done`].
@@ -335,6 +337,7 @@ impl Request<'_> {
                 | Self::Time
                 | Self::Memory
                 | Self::ReadClear(_)
+                | Self::ReadMarker(_)
                 | Self::Slots
                 | Self::PrimaryEpoch(_)
                 | Self::PrimaryAddress(_)
@@ -368,6 +371,7 @@ impl Request<'_> {
             Self::Time => Request::Time,
             Self::Memory => Request::Memory,
             Self::ReadClear(metadata) => Request::ReadClear(metadata),
+            Self::ReadMarker(metadata) => Request::ReadMarker(metadata),
             Self::Purge(key, cleared) => Request::Purge(own(key), cleared),
             Self::SetSweep(metadata, sweep) => Request::SetSweep(metadata, sweep),
             Self::ProbeWrite(metadata) => Request::ProbeWrite(metadata),

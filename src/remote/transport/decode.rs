@@ -127,9 +127,12 @@ impl Decoder<'_> {
             (Request::Hello, reply) => Response::Hello(self.hello(reply)),
             (Request::Time, Reply::List(mut time)) => Response::Time(time_us(&mut time)?),
             (Request::Memory, reply) => Response::Memory(text(&reply).and_then(memory)),
-            (Request::ReadClear(_), Reply::List(mut fields)) => {
+            (Request::ReadClear(_) | Request::ReadMarker(_), Reply::List(mut fields)) => {
                 let cleared = fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok());
-                Response::ClearState(ClearState { cleared, sweep: text(&fields.next()?).and_then(sweep) })
+                Response::ClearState(ClearState {
+                    cleared,
+                    sweep: fields.next().and_then(|field| sweep(text(&field)?)),
+                })
             }
             (Request::Slots, Reply::List(ranges)) => Response::Slots(Box::new(self.slots(ranges)?)),
             (Request::PrimaryEpoch(_), reply) => {

@@ -171,6 +171,9 @@ impl Encoder<'_> {
                     .argument(b"cleared")
                     .argument(b"sweep");
             }
+            Request::ReadMarker(number) => {
+                self.into.command(b"HMGET", 2).argument(&keyspace.metadata(*number)).argument(b"cleared");
+            }
             Request::Purge(key, cleared) => {
                 self.call(Script::Purge, &[&keyspace.of(key).concat()], 1).argument(&cleared.to_bytes());
             }
@@ -235,7 +238,7 @@ impl Encoder<'_> {
 
     fn heartbeat(&mut self, member_ids: &[MemberId]) {
         let hints: Vec<_> = member_ids.iter().map(|member_id| self.keyspace.hints(*member_id)).collect();
-        let ours = [self.keyspace.metadata(0), self.keyspace.ring()];
+        let ours = [self.keyspace.metadata(0).into_owned(), self.keyspace.ring()];
         let keys: Vec<&[u8]> = ours.iter().chain(&hints).map(Vec::as_slice).collect();
         let command = self.call(Script::Heartbeat, &keys, member_ids.len());
         for member_id in member_ids {

@@ -139,7 +139,7 @@ impl Nodes {
             if now_us < self.cluster_down_until_us || self.is_superseded(node) {
                 return Ok(Response::Retry(error("CLUSTERDOWN The cluster is down")));
             }
-            let is_call = !matches!(request, Request::ReadClear(_));
+            let is_call = !matches!(request, Request::ReadClear(_) | Request::ReadMarker(_));
             if is_call && self.importers[self.range_of(slot)].is_some() && chance.permille(TRY_AGAIN_PERMILLE) {
                 return Ok(Response::Retry(error("TRYAGAIN Multiple keys request during rehashing of slot")));
             }

@@ -17,6 +17,7 @@ impl Server {
             Request::Lease { kind, .. } => memory.leases.contains_key(kind),
             Request::Clear(number, _)
             | Request::ReadClear(number)
+            | Request::ReadMarker(number)
             | Request::SetSweep(number, _)
             | Request::ProbeWrite(number) => memory.metadata(*number).is_some(),
             _ => false,
@@ -27,13 +28,13 @@ impl Server {
     pub fn migrate_key(&mut self, target: &mut Self, keyspace: &Keyspace, is_migrating: impl Fn(Slot) -> bool) -> bool {
         let (from, to) = (&mut self.memory, &mut target.memory);
         let has_name = |name: Vec<u8>| is_migrating(slot_of(&[&name]));
-        if from.metadata.is_some() && has_name(keyspace.metadata(0)) {
+        if from.metadata.is_some() && has_name(keyspace.metadata(0).into()) {
             to.metadata = from.metadata.take();
         } else if let Some(key) = from.records.keys().find(|key| is_migrating(keyspace.slot(key))).cloned() {
             to.records.extend(from.records.remove_entry(&key));
             self.changed.1.push(key.clone());
             target.changed.1.push(key);
-        } else if let Some(&number) = from.numbered.keys().find(|&&number| has_name(keyspace.metadata(number))) {
+        } else if let Some(&number) = from.numbered.keys().find(|&&number| has_name(keyspace.metadata(number).into())) {
             to.numbered.extend(from.numbered.remove_entry(&number));
         } else if let Some(&kind) = from.leases.keys().find(|&&kind| has_name(keyspace.lease(kind))) {
             to.leases.extend(from.leases.remove_entry(&kind));

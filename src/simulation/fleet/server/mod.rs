@@ -213,6 +213,10 @@ impl Server {
                 let state = |metadata: &Ledger| ClearState { cleared: metadata.cleared, sweep: metadata.sweep };
                 return Response::ClearState(self.memory.metadata(number).map(state).unwrap_or_default());
             }
+            Request::ReadMarker(number) => {
+                let cleared = self.memory.metadata(number).and_then(|metadata| metadata.cleared);
+                return Response::ClearState(ClearState { cleared, sweep: None });
+            }
             Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
             Request::ProbeWrite(number) => {
