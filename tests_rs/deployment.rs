@@ -1,7 +1,9 @@
 //! The deployment backend in its simulator: seeds, and the rules that seeds have shown to be necessary.
 
 use std::cell::{Cell, RefCell};
-use std::future::ready;
+use std::future::{poll_fn, ready};
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
 
 use distributed_consistent_cache::model::ids::NodeId;
 use distributed_consistent_cache::model::key::Key;
@@ -53,7 +55,8 @@ fn seeds_reach_every_redirect_and_error() {
     panic!("no seed reached {missing:?}");
 }
 
-/// Empty servers that all claim to be primaries, and name the same owner of all slots or of the service.
+/// Empty servers that all claim to be primaries, and name the same owner of all slots or of the service. The server "stale"
+/// always names "old".
 #[derive(Default)]
 struct Scripted {
     is_cluster: bool,
@@ -67,8 +70,9 @@ struct Scripted {
 }
 
 impl Scripted {
-    fn answer(&self, request: &Request<'_>) -> Response {
-        let (epoch, address) = self.primary.get();
+    fn answer(&self, server: NodeId, request: &Request<'_>) -> Response {
+        let is_stale = self.members.borrow().iter().any(|of| of.member_id.id == server && of.address == "stale");
+        let (epoch, address) = if is_stale { (0, "old") } else { self.primary.get() };
         match request {
             Request::Hello => Response::Hello(Hello { is_cluster: self.is_cluster, is_primary: true, run: 1 }),
             Request::Slots => {
@@ -91,10 +95,12 @@ impl Scripted {
 impl Transport for Scripted {
     fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
         for batch in batches.iter_mut().filter(|batch| self.is_reachable(batch.server)) {
-            let responses = batch.requests.iter().map(|request| self.answer(request)).collect();
+            let responses = batch.requests.iter().map(|request| self.answer(batch.server, request)).collect();
             batch.reply = Ok(BatchReply { link: 1, took_us: 0, responses });
         }
-        ready(batches)
+        // Pending once, so that a test can run something else during a round trip.
+        let mut polls = [Poll::Pending, Poll::Ready(batches)].into_iter();
+        poll_fn(move |_| polls.next().expect("not polled after it is ready"))
     }
 
     fn send_no_reply(&self, _: Vec<ServerBatch<'_>>) {}
@@ -142,6 +148,25 @@ fn one_temporary_error_at_the_deadline_does_not_mark_a_primary_down() {
     assert_eq!(read(), Ok(Lookup::Miss(Miss::ServerDown)));
     client.backend.transport().is_migrating.set(false);
     assert_eq!(read(), Ok(Lookup::Miss(Miss::NeverSeen)));
+}
+
+#[test]
+fn stale_contact_does_not_undo_a_failover_that_another_heartbeat_found() {
+    for round_trips_before in [1, 2] {
+        let backend = connect(Seeds::Cluster(vec!["old".into(), "new".into(), "stale".into()]), (0, "old")).backend;
+        backend.transport().primary.set((0, "new"));
+        backend.transport().unreachable.set("old");
+        let mut slow = pin!(backend.heartbeat());
+        let mut step = || slow.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending();
+        (0..round_trips_before).for_each(|_| assert!(step()));
+        block_on(backend.heartbeat());
+        let mut is_pending = true;
+        while is_pending {
+            is_pending = step();
+            let primaries: Vec<_> = backend.roster().servers.into_iter().map(|of| of.member.address).collect();
+            assert_eq!(primaries, ["new"]);
+        }
+    }
 }
 
 #[test]

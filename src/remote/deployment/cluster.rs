@@ -18,12 +18,15 @@ const METADATA_KEYS: MetadataKey = 1024;
 
 impl<T: Transport> Deployment<T> {
     /// Asks the seeds and the replicas for their slot maps.
-    pub(super) async fn ask_contacts(&self, layout: &Layout) -> Vec<Report> {
-        let is_other = |address: &Arc<str>| layout.primaries.iter().all(|primary| primary.address != *address);
+    pub(super) async fn ask_contacts(&self) -> Vec<Report> {
+        let is_other = |address: &Arc<str>| self.layout.load().primaries.iter().all(|of| of.address != *address);
+        let layout = self.layout.load_full();
         let contacts: Vec<_> = layout.numbered_contacts().filter(|(_, address)| is_other(address)).collect();
         let batches = contacts.iter().map(|&(id, _)| ServerBatch::new(id, vec![Request::Slots])).collect();
         let batches = self.transport.execute(batches).await;
-        contacts.iter().zip(batches).map(|((_, address), batch)| Report::new(address, batch)).collect()
+        let reports = contacts.iter().zip(batches).map(|((_, address), batch)| Report::new(address, batch));
+        // A contact may have become a primary meanwhile. It was not asked for its role, so it would count as unhealthy.
+        reports.filter(|report| is_other(&report.address)).collect()
     }
 
     /// Merges the reported slot maps into the layout, and adds and removes primaries to match.

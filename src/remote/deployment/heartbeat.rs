@@ -109,7 +109,7 @@ impl<T: Transport> Deployment<T> {
         let mut reports: Vec<_> =
             asked.iter().zip(batches).map(|(of, batch)| Report::new(&of.address, batch)).collect();
         if before.is_cluster && asked.len() == before.primaries.len() && !reports.iter().any(Report::is_healthy) {
-            reports.extend(self.ask_contacts(&before).await);
+            reports.extend(self.ask_contacts().await);
         }
         // Before the layout changes, which may give these numbers to other servers.
         for (primary, report) in asked.iter().zip(&reports) {
