@@ -164,6 +164,14 @@ impl Encoder<'_> {
             Request::Hello => _ = self.into.command(b"HELLO", 1).argument(b"3"),
             Request::Time => _ = self.into.command(b"TIME", 0),
             Request::Memory => _ = self.into.command(b"INFO", 1).argument(b"memory"),
+            other => self.for_deployment(other),
+        }
+    }
+
+    /// The requests that only a deployment sends.
+    fn for_deployment(&mut self, request: &Request<'_>) {
+        let keyspace = self.keyspace;
+        match request {
             Request::ReadClear(number) => {
                 self.into
                     .command(b"HMGET", 3)
