@@ -32,6 +32,11 @@ fn seeds_violate_no_invariant_and_exercise_hits_and_failures() {
 }
 
 #[test]
+fn put_of_a_client_that_missed_a_clear_causes_no_miss_for_others() {
+    assert_eq!(deployment::run(19_660).err(), None);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed);

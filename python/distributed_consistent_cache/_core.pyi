@@ -80,6 +80,7 @@ __all__ = [
     "run_scenario",
     "shrink",
     "simulate",
+    "simulate_deployment",
     "simulate_fleet",
     "snapshot_info",
     "split_urls",

@@ -95,6 +95,11 @@ local function put(key, record, keep_ms, condition)
   -- A repeat of the same write takes the later write time.
   local is_newer = not held or above(new, held) or not above(held, new) and written_ms(new) > written_ms(held)
   if is_newer then
+    -- Without a metadata key, the writer may not know of a clear that the replaced record has survived. With its own write time,
+    -- the key would be a miss until the writer has repeated the write.
+    if members < 0 and by_clock and condition == '' and held and written_ms(held) > written_ms(new) then
+      record = new:sub(1, 24) .. held:sub(25, 30) .. record:sub(HEADER)
+    end
     local done
     if keep_ms == '' then
       done = redis.pcall('SET', key, record)

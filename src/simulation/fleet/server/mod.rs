@@ -257,7 +257,7 @@ impl Server {
         last
     }
 
-    fn put(&mut self, put: PutRequest<'static>, now_us: u64) -> PutResult {
+    fn put(&mut self, mut put: PutRequest<'static>, now_us: u64) -> PutResult {
         if let Some(cleared) = put.cleared.filter(|_| put.uses_metadata) {
             self.clear(0, cleared);
         }
@@ -296,6 +296,9 @@ impl Server {
         let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
         put.missed.iter().for_each(|member_id| self.note(*member_id, &put.key, newest));
         if is_newer {
+            if let Some(held) = held.filter(|_| !put.uses_metadata && put.by_clock && put.only == Condition::Always) {
+                put.record.header.written_ms = new.written_ms.max(held.written_ms);
+            }
             let until_us = put.keep_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
             self.changed.1.push(put.key.to_vec());
             self.memory.records.insert(put.key.into_owned(), (put.record, until_us));
