@@ -294,6 +294,18 @@ def test_other_functions_have_other_results(cache: Cache[Any]) -> None:
     assert [same() for same in namesakes] == [1, 2]
 
 
+def test_namesakes_stay_apart_after_an_earlier_definition_is_collected(cache: Cache[Any]) -> None:
+    def define(source: str) -> Any:
+        names: dict[str, Any] = {"__name__": "a_reloaded_module"}
+        exec(compile(source, "a_reloaded_module.py", "exec"), names)
+        return cache.memoize(ttl=60)(names["same"])
+
+    earlier, first = define("def same(): return 1"), define("def same(): return 1")
+    del earlier
+    gc.collect()
+    assert (first(), define("\ndef same(): return 2")()) == (1, 2)
+
+
 def test_a_decorator_may_give_an_argument(cache: Cache[Any]) -> None:
     def inject(function: Any) -> Any:
         @functools.wraps(function)

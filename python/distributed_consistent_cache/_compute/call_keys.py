@@ -69,15 +69,18 @@ def _content(cell: Any) -> Any:
         return None
 
 
-# The first live function that was memoized under each name.
-_functions_by_name: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+# The live functions that use each name without a line number, by id. They all come from one place in the source.
+_functions_by_name: dict[str, weakref.WeakValueDictionary[int, Any]] = {}
 
 
 def unique_name_of(function: Any) -> str:
     """Return `name_of(function)`, plus the line number if another live function has that name, as two `def _()` do."""
     name, code = name_of(function), getattr(inspect.unwrap(function), "__code__", None)
-    other = getattr(inspect.unwrap(_functions_by_name.setdefault(name, function)), "__code__", None)
-    if code is None or other is None or (code.co_filename, code.co_firstlineno) == _place(other):
+    users = _functions_by_name.setdefault(name, weakref.WeakValueDictionary())
+    first = next((user for reference in users.valuerefs() if (user := reference()) is not None), function)
+    other = getattr(inspect.unwrap(first), "__code__", None)
+    if code is None or other is None or _place(code) == _place(other):
+        users[id(function)] = function
         return name
     return f"{name}:{code.co_firstlineno}"
 
