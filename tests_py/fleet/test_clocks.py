@@ -94,8 +94,8 @@ def test_a_write_by_the_clock_goes_on_from_one_that_is_some_seconds_ahead() -> N
 def test_an_entry_of_a_wrong_clock_is_told_of_and_can_be_removed() -> None:
     server = servers.Server()
     with Cache.connect(server.url) as cache:
-        assert cache.put("key", "old", cache.now() + 2 * 86_400 * SECOND)
-        with pytest.warns(TimestampWarning, match=r"48\.0 hours ahead of the clock here"):
+        assert cache.put("key", "old", cache.now() + 36 * 3600 * SECOND)
+        with pytest.warns(TimestampWarning, match=r"36\.0 hours ahead of the clock here"):
             assert not cache.put("key", "new")
         assert cache.get("key")[0] == "old"
         assert cache.remove("key")
