@@ -146,7 +146,8 @@ def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(sta
     with Cache.connect(server.url) as cache:
         ask(server, "REPLICAOF", "127.0.0.1", "1")
         wait_until(lambda: any("name the primary" in advice for advice in cache.servers()[0].advice))
-        assert cache.servers()[0].state == "down"
+        # A refused write gives the advice at once. The state follows with the next heartbeat.
+        wait_until(lambda: cache.servers()[0].state == "down")
         ask(server, "REPLICAOF", "NO", "ONE")
         wait_until(lambda: cache.servers()[0].state == "live")
         assert cache.put("key", 1, 1)
