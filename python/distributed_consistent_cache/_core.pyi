@@ -518,11 +518,15 @@ class Cache(Generic[_Value]):
         >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
         42
         """
+    @overload
     def memoize(
         self,
+        function: Callable[_Given, Coroutine[Any, Any, _Result]],
+        /,
         *,
-        ttl: _Seconds | None,
+        ttl: _Seconds | None = ...,
         key: Callable[..., object] | None = None,
+        ignore: Iterable[str] = (),
         version: object = None,
         stale: _Seconds | None = None,
         refresh_ahead: float | None = None,
@@ -531,23 +535,27 @@ class Cache(Generic[_Value]):
         jitter: float = 0.0,
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
-    ) -> _Memoize:
-        """Cache the results of a function: `@cache.memoize(ttl=60)`.
+    ) -> MemoizedCoroutine[_Given, _Result]:
+        """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
+        `@cache.memoize` for the cache's default_ttl.
 
         It works on functions, coroutine functions, methods, class methods and
         static methods. It calls `get_or_compute`, so it has stampede
-        protection. All arguments except key and version are described there.
+        protection. The arguments that are not described here are its own.
 
         The cache key consists of the function's name and its arguments,
         positional or keyword alike, and is the same in every process. An
-        argument may be plain data, a dataclass, or an object whose
+        argument may be plain data, a dataclass, an attrs or pydantic object, a
+        saved Django model, a numpy array, a pandas frame, or an object whose
         `__cache_key__` method returns those. The `self` of a method may be any
         object; failing the above, results are cached per instance while it
-        lives.
+        lives. Immutable values that a closure captured are part of the key.
 
         key: a function of the same arguments, whose result replaces them in the
-        cache key. tags: names, or a function of the same arguments that returns
-        names. version: part of the key; change it to stop using old results.
+        cache key. ignore: names of parameters or captured variables to leave
+        out of the key. tags: names, or a function of the same arguments that
+        returns names. version: part of the key; change it to stop using old
+        results.
 
         The decorated function has `invalidate(..)`, `refresh(..)` and
         `key_for(..)`, which take the arguments of a call, and
@@ -562,6 +570,90 @@ class Cache(Generic[_Value]):
         >>> square(3), square(number=3), square.cache_info()
         (9, 9, MemoizeInfo(hits=1, misses=1))
         >>> square.invalidate(3)
+        True
+        """
+    @overload
+    def memoize(
+        self,
+        function: Callable[_Given, _Result],
+        /,
+        *,
+        ttl: _Seconds | None = ...,
+        key: Callable[..., object] | None = None,
+        ignore: Iterable[str] = (),
+        version: object = None,
+        stale: _Seconds | None = None,
+        refresh_ahead: float | None = None,
+        on_error: Literal["raise", "stale"] = "raise",
+        timeout: _Seconds | None = None,
+        jitter: float = 0.0,
+        negative_ttl: _Seconds | None = None,
+        tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+    ) -> Memoized[_Given, _Result]: ...
+    @overload
+    def memoize(
+        self,
+        function: None = None,
+        /,
+        *,
+        ttl: _Seconds | None = ...,
+        key: Callable[..., object] | None = None,
+        ignore: Iterable[str] = (),
+        version: object = None,
+        stale: _Seconds | None = None,
+        refresh_ahead: float | None = None,
+        on_error: Literal["raise", "stale"] = "raise",
+        timeout: _Seconds | None = None,
+        jitter: float = 0.0,
+        negative_ttl: _Seconds | None = None,
+        tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+    ) -> _Memoize: ...
+    def set(self, key: str, value: _Value, ttl: _Seconds | None = None) -> bool:
+        """Store a value: `put` with the cache's clock as the timestamp.
+
+        ttl: seconds until the value expires, as in `put`; None for the cache's
+        default_ttl. Returns and raises as `put` does.
+
+        >>> cache.set("greeting", "hello", 60)
+        True
+        """
+    @overload
+    def get_value(self, key: str, default: None = None) -> _Value | None:
+        """Return the value of a key without its timestamp, or `default` for a
+        miss. Raises as `get` does.
+
+        >>> cache.get_value("user:1"), cache.get_value("user:2", "unknown")
+        ({'name': 'Ada'}, 'unknown')
+        """
+    @overload
+    def get_value(self, key: str, default: _Default) -> _Value | _Default: ...
+    def delete(self, key: str) -> bool:
+        """Remove a key, and return whether it had a value. It is `remove`
+        without a timestamp, and raises as that does.
+
+        >>> cache.delete("user:1"), cache.delete("user:1")
+        (True, False)
+        """
+    @staticmethod
+    def from_url(url: str, **options: Any) -> Cache[Any]:
+        """Open the cache that a URL names, so that one setting chooses it.
+
+            memory://                      in this process: one node of 64 MiB
+            memory://?node_capacity=1GiB   also nodes and replicas
+            local://name?memory=1GiB       `local`; also near, prefix, timeout
+            redis://host:6379/0            any URL or list of URLs of `connect`
+
+        memory:// and local:// also take default_ttl and compression, and their
+        query overrides the options.
+
+        options: keyword arguments of `Cache`, `local` or `connect`. Those that
+        apply only to another kind of URL are ignored.
+
+        Raises TypeError or ValueError for a bad URL or an unknown option, and
+        otherwise as the call that it makes.
+
+        >>> with Cache.from_url("memory://", default_ttl=60) as opened:
+        ...     opened.set("answer", 42)
         True
         """
     def mapping(self, *, ttl: _Seconds | None = None) -> CacheMapping[_Value]:

@@ -1,6 +1,6 @@
 """`Cache.memoize`: wrappers that cache the results of a function.
 
-A call builds its key (`_compute/call_keys.py`). A hit returns a copy of the result. A miss goes through
+A call builds its key (`_keys/`). A hit returns a copy of the result. A miss goes through
 `get_or_compute`, which gives it stampede protection.
 """
 
@@ -9,15 +9,18 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+from collections.abc import Coroutine
 from itertools import count
-from types import MethodType
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
+from types import FunctionType, MethodType
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, overload
 
-from ._compute.call_keys import CHARS_MAX, KeyBuilder
 from ._compute.get_or_compute import recompute, resolve, unwrap
 from ._compute.policy import Policy, parse_tags
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, QuorumError, SerializationError, _Memo
+from ._hints import unexpected_keyword
+from ._keys.calls import KeyBuilder, parse_ignore
+from ._keys.text import CHARS_MAX
 from .aio import AsyncCache
 
 if TYPE_CHECKING:
@@ -27,6 +30,13 @@ if TYPE_CHECKING:
 
 _Params = ParamSpec("_Params")
 _Result = TypeVar("_Result")
+# The parameters of a method after the first, and the instance that it is bound to.
+_Rest = ParamSpec("_Rest")
+_Instance = TypeVar("_Instance")
+
+# The default of an argument for which None has a meaning.
+OMITTED: Any = type("Omitted", (), {"__repr__": lambda _: "..."})()
+_POLICY_OPTIONS = frozenset(inspect.signature(Policy.of).parameters)
 
 # The TTL of the marker that `invalidate_all` writes. A computation that takes longer may store an outdated result.
 _CLEARED_SECONDS = 3600.0
@@ -58,8 +68,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         namespace: Namespace[Any] | None = None,
     ) -> Self:
         """See `memoized`."""
-        is_simple = len(key_builder.default_suffixes) > 1 and policy.serves_any_hit and namespace is None
-        suffix = key_builder.default_suffixes[1] if is_simple else None
+        is_simple = policy.serves_any_hit and namespace is None
+        suffix = key_builder.suffix_of_one_argument if is_simple else None
         room = CHARS_MAX - 2 - len(suffix or "")
         # The native base class builds the key for the most common call, which has one short str argument.
         return super().__new__(cls, cache, key_builder.prefix, None if suffix is None else f"{suffix})", max(0, room))
@@ -73,6 +83,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         namespace: Namespace[Any] | None = None,
     ) -> None:
         functools.update_wrapper(self, function)
+        _copy_function_attributes(self, function)
         self._cache, self._function, self._key_builder, self._namespace = cache, function, key_builder, namespace
         self._cleared = f"{key_builder.name}!"
         self._policy = policy._replace(cleared=self._cleared)
@@ -84,6 +95,15 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
         def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
             """Return the cached result for these arguments, or call the function."""
+
+    else:
+
+        @property
+        def __class__(self) -> type:
+            # pydantic takes everything in a class body for a field, unless it is an instance of FunctionType.
+            function = self.__dict__.get("_function")
+            scope = function.__qualname__.rpartition(".")[0] if type(function) is FunctionType else ""
+            return FunctionType if scope and not scope.endswith(">") else type(self)
 
     def _path(self) -> str:
         """Return the key prefix of its namespace, or "" if it has none."""
@@ -122,6 +142,19 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         coroutine = resolve(SyncDriver(self._cache), key, factory, self._policy_of(key, factory), found)
         return unwrap(run_sync(coroutine))
 
+    # In order: a class method, a method of a class, a method of an instance, a static method.
+    @overload
+    def __get__(  # type: ignore[misc]
+        self: Callable[Concatenate[type[_Instance], _Rest], _Result], instance: object, owner: type[_Instance]
+    ) -> BoundMemoized[_Rest, _Result]: ...
+    @overload
+    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+    @overload
+    def __get__(
+        self: Callable[Concatenate[_Instance, _Rest], _Result], instance: _Instance, owner: type | None = None
+    ) -> BoundMemoized[_Rest, _Result]: ...
+    @overload
+    def __get__(self, instance: object, owner: type | None = None) -> Self: ...
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         """Bind the function to an instance."""
         return self if instance is None else BoundMemoized(self, instance)
@@ -177,7 +210,7 @@ def _peek(counter: count[int]) -> int:
     return int(repr(counter)[len("count(") : -1])
 
 
-class MemoizedCoroutine(Memoized[_Params, _Result]):
+class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
     """A memoized coroutine function. `invalidate`, `refresh` and `invalidate_all` must be awaited too."""
 
     def __init__(
@@ -193,7 +226,7 @@ class MemoizedCoroutine(Memoized[_Params, _Result]):
         self._async_namespace = None if namespace is None else namespace.awaited(self._async_cache)
         _mark_coroutine_function(self)
 
-    def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
+    def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Coroutine[Any, Any, _Result]:
         """Return a coroutine for the result."""
         return self._await(self._key_builder.text(args, kwargs), functools.partial(self._function, *args, **kwargs))
 
@@ -219,15 +252,15 @@ class MemoizedCoroutine(Memoized[_Params, _Result]):
         """See `Memoized.invalidate`."""
         return await self._async_cache.remove(await self._async_path() + self._key_builder.text(args, kwargs))
 
-    async def refresh(  # type: ignore[override]
-        self, *args: _Params.args, **kwargs: _Params.kwargs
-    ) -> Any:
+    async def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """See `Memoized.refresh`."""
         from ._compute.async_driver import AsyncDriver
 
         factory = functools.partial(self._function, *args, **kwargs)
         key = await self._async_path() + self._key_builder.text(args, kwargs)
-        return unwrap(await recompute(AsyncDriver(self._async_cache), key, factory, self._policy_of(key, factory)))
+        driver = AsyncDriver(self._async_cache)
+        result: _Result = unwrap(await recompute(driver, key, factory, self._policy_of(key, factory)))
+        return result
 
     async def invalidate_all(self) -> int:
         """See `Memoized.invalidate_all`."""
@@ -237,6 +270,13 @@ class MemoizedCoroutine(Memoized[_Params, _Result]):
         return await self._async_cache.remove_many(
             [key async for key in self._async_cache if key.startswith(prefix)], before
         )
+
+
+def _copy_function_attributes(wrapper: Any, function: Any) -> None:
+    """Make a wrapper look like a function to `inspect`, which on 3.11 finds coroutine functions by their code."""
+    for name in ("__code__", "__defaults__", "__kwdefaults__", "__globals__", "__closure__"):
+        if hasattr(function, name):
+            setattr(wrapper, name, getattr(function, name))
 
 
 def _mark_coroutine_function(function: Any) -> None:
@@ -249,10 +289,10 @@ def _mark_coroutine_function(function: Any) -> None:
         function._is_coroutine = coroutines._is_coroutine  # type: ignore[attr-defined]
 
 
-class BoundMemoized:
+class BoundMemoized(Generic[_Params, _Result]):
     """A memoized method bound to an instance. It has the methods of `Memoized`, without the `self` argument."""
 
-    def __init__(self, memoized: Memoized[..., Any], instance: Any) -> None:
+    def __init__(self, memoized: Memoized[..., _Result], instance: Any) -> None:
         self._memoized, self.__self__ = memoized, instance
         self.__func__ = memoized
         self.__wrapped__ = MethodType(memoized.__wrapped__, instance)
@@ -263,19 +303,20 @@ class BoundMemoized:
         )
         self.__doc__ = memoized.__doc__
         if isinstance(memoized, MemoizedCoroutine):
+            _copy_function_attributes(self, function)
             _mark_coroutine_function(self)
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """Call the method through the cache."""
         return self._memoized(self.__self__, *args, **kwargs)
 
-    def key_for(self, *args: Any, **kwargs: Any) -> str:
+    def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
         return self._memoized.key_for(self.__self__, *args, **kwargs)
 
-    def invalidate(self, *args: Any, **kwargs: Any) -> Any:
+    def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
         return self._memoized.invalidate(self.__self__, *args, **kwargs)
 
-    def refresh(self, *args: Any, **kwargs: Any) -> Any:
+    def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         return self._memoized.refresh(self.__self__, *args, **kwargs)
 
     def invalidate_all(self) -> Any:
@@ -305,26 +346,41 @@ class _ClassMethod(classmethod):  # type: ignore[type-arg]
 
 def memoizer(
     cache: Cache[Any],
-    namespace: Namespace[Any] | None = None,
+    namespace: Namespace[Any] | None,
+    function: Any = None,
+    /,
     *,
+    ttl: Any = OMITTED,
     key: Any = None,
+    ignore: Any = (),
     version: object = None,
     tags: Any = (),
     **kwargs: Any,
-) -> Callable[[Any], Any]:
-    """Return the decorator of `Cache.memoize`. With a namespace, the results are stored in it."""
+) -> Any:
+    """Return the decorator of `Cache.memoize`, or apply it to `function`. A namespace stores the results."""
+    if unknown := {name: value for name, value in kwargs.items() if name not in _POLICY_OPTIONS}:
+        raise unexpected_keyword("memoize", unknown)
+    if ttl is OMITTED and kwargs.get("timeout") is not None:
+        raise TypeError(
+            "timeout is how long a caller waits for another's computation; nothing was done. "
+            "For an expiry time, write @cache.memoize(ttl=60). For the default_ttl, add ttl=None"
+        )
     if key is not None and not callable(key):
         raise TypeError(f"key must be a function of the same arguments, not {type(key).__name__}; nothing was done")
-    policy = Policy.of(**kwargs, tags=() if callable(tags) else tags)
+    policy = Policy.of(None if ttl is OMITTED else ttl, **kwargs, tags=() if callable(tags) else tags)
     tags_of = tags if callable(tags) else None
-    return lambda function: memoized(cache, function, version, key, policy, tags_of, namespace)
+    key_builder_of = functools.partial(KeyBuilder, cache, version=version, key=key, ignore=parse_ignore(ignore))
+
+    def decorate(function: Any) -> Any:
+        return memoized(cache, function, key_builder_of, policy, tags_of, namespace)
+
+    return decorate if function is None else decorate(function)
 
 
 def memoized(
     cache: Cache[Any],
     function: Any,
-    version: object,
-    key: Callable[..., object] | None,
+    key_builder_of: Callable[[Any], KeyBuilder],
     policy: Policy,
     tags_of: Callable[..., Any] | None,
     namespace: Namespace[Any] | None,
@@ -332,7 +388,7 @@ def memoized(
     """Return the memoized function. Raises TypeError for anything whose results cannot be cached."""
     if isinstance(function, (classmethod, staticmethod)):
         kind_of_method = _ClassMethod if isinstance(function, classmethod) else staticmethod
-        return kind_of_method(memoized(cache, function.__func__, version, key, policy, tags_of, namespace))
+        return kind_of_method(memoized(cache, function.__func__, key_builder_of, policy, tags_of, namespace))
     if not callable(function):
         raise TypeError(
             f"memoize is for functions, not {type(function).__name__}: write @cache.memoize(ttl=60) above a def"
@@ -345,8 +401,8 @@ def memoized(
         raise TypeError(
             f"{function.__qualname__} is a generator, which can be consumed only once: return a list instead"
         )
-    key_builder = KeyBuilder(function, version, key)
+    key_builder = key_builder_of(function)
     kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized
-    wrapper = kind(cache, function, key_builder, policy, namespace)
+    wrapper: Memoized[..., Any] = kind(cache, function, key_builder, policy, namespace)
     wrapper._tags_of = tags_of
     return wrapper

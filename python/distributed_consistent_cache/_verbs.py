@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import pickle  # noqa: F401 - the native module needs it for its first put
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from ._compute import cas
@@ -15,13 +15,52 @@ from ._compute.get_or_compute import resolve, unwrap
 from ._compute.policy import CLEARED, Policy, tag_key
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, QuorumError, SerializationError
-from ._memoize import memoizer
+from ._from_url import from_url
+from ._hints import hides_unknown, unexpected_keyword
+from ._memoize import OMITTED, memoizer
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from ._core import _Int, _Quorum, _Seconds
+
+
+@hides_unknown
+def set(  # noqa: A001 - the name that other caches use
+    self: Cache[Any], key: str, value: Any, ttl: _Seconds | None = None, **unknown: Never
+) -> bool:
+    """Store a value: `put` with the cache's clock as the timestamp.
+
+    ttl: seconds until the value expires, as in `put`; None for the cache's
+    default_ttl. Returns and raises as `put` does.
+
+    >>> cache.set("greeting", "hello", 60)
+    True
+    """
+    if unknown:
+        raise unexpected_keyword("set", unknown)
+    return self.put(key, value, ttl=ttl)
+
+
+def get_value(self: Cache[Any], key: str, default: Any = None) -> Any:
+    """Return the value of a key without its timestamp, or `default` for a
+    miss. Raises as `get` does.
+
+    >>> cache.get_value("user:1"), cache.get_value("user:2", "unknown")
+    ({'name': 'Ada'}, 'unknown')
+    """
+    return self.get(key, default)[0]
+
+
+def delete(self: Cache[Any], key: str) -> bool:
+    """Remove a key, and return whether it had a value. It is `remove`
+    without a timestamp, and raises as that does.
+
+    >>> cache.delete("user:1"), cache.delete("user:1")
+    (True, False)
+    """
+    return self.remove(key)
 
 
 def get_or_compute(
@@ -154,11 +193,15 @@ def get_and_touch(self: Cache[Any], key: str, ttl: _Seconds | None, default: Any
     return found
 
 
+@hides_unknown
 def memoize(
     self: Cache[Any],
+    function: Any = None,
+    /,
     *,
-    ttl: _Seconds | None,
+    ttl: _Seconds | None = OMITTED,
     key: Callable[..., object] | None = None,
+    ignore: Iterable[str] = (),
     version: object = None,
     stale: _Seconds | None = None,
     refresh_ahead: float | None = None,
@@ -167,23 +210,28 @@ def memoize(
     jitter: float = 0.0,
     negative_ttl: _Seconds | None = None,
     tags: Iterable[str] | Callable[..., Iterable[str]] = (),
-) -> Callable[[Any], Any]:
-    """Cache the results of a function: `@cache.memoize(ttl=60)`.
+    **unknown: Never,
+) -> Any:
+    """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
+    `@cache.memoize` for the cache's default_ttl.
 
     It works on functions, coroutine functions, methods, class methods and
     static methods. It calls `get_or_compute`, so it has stampede
-    protection. All arguments except key and version are described there.
+    protection. The arguments that are not described here are its own.
 
     The cache key consists of the function's name and its arguments,
     positional or keyword alike, and is the same in every process. An
-    argument may be plain data, a dataclass, or an object whose
+    argument may be plain data, a dataclass, an attrs or pydantic object, a
+    saved Django model, a numpy array, a pandas frame, or an object whose
     `__cache_key__` method returns those. The `self` of a method may be any
     object; failing the above, results are cached per instance while it
-    lives.
+    lives. Immutable values that a closure captured are part of the key.
 
     key: a function of the same arguments, whose result replaces them in the
-    cache key. tags: names, or a function of the same arguments that returns
-    names. version: part of the key; change it to stop using old results.
+    cache key. ignore: names of parameters or captured variables to leave
+    out of the key. tags: names, or a function of the same arguments that
+    returns names. version: part of the key; change it to stop using old
+    results.
 
     The decorated function has `invalidate(..)`, `refresh(..)` and
     `key_for(..)`, which take the arguments of a call, and
@@ -206,8 +254,10 @@ def memoize(
         "refresh_ahead": refresh_ahead,
         "on_error": on_error,
         "timeout": timeout,
+        "jitter": jitter,
+        "negative_ttl": negative_ttl,
     }
-    return memoizer(self, key=key, version=version, jitter=jitter, negative_ttl=negative_ttl, tags=tags, **options)
+    return memoizer(self, None, function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
 
 
 def clear_tag(self: Cache[Any], tag: str) -> None:
@@ -243,5 +293,10 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
     return CacheMapping(self, ttl)
 
 
-for _method in (get_or_compute, memoize, mapping, clear_tag, add, replace, incr, pop, get_and_touch):
+_METHODS: tuple[Callable[..., Any], ...] = (
+    *(set, get_value, delete, get_or_compute, memoize, mapping, clear_tag),
+    *(add, replace, incr, pop, get_and_touch),
+)
+for _method in _METHODS:
     setattr(Cache, _method.__name__, _method)
+setattr(Cache, from_url.__name__, staticmethod(from_url))

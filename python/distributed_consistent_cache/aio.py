@@ -9,12 +9,14 @@ from __future__ import annotations
 import functools
 import math
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
 
 from ._compute import cas
 from ._compute.get_or_compute import resolve, unwrap
 from ._compute.policy import CLEARED, Policy, tag_key
 from ._core import Cache, QuorumError, SerializationError, _Conversations
+from ._from_url import from_url
+from ._hints import hides_unknown, unexpected_keyword
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -31,10 +33,12 @@ if TYPE_CHECKING:
         Stats,
         SyncReport,
         _Int,
+        _Memoize,
         _Path,
         _Quorum,
         _Seconds,
     )
+    from ._memoize import Memoized, MemoizedCoroutine
     from .namespace import AsyncNamespace
 
     _Value = TypeVarWithDefault("_Value", default=Any)
@@ -115,6 +119,26 @@ class AsyncCache(Generic[_Value]):
 
     connect = staticmethod(_connecting(Cache.connect))
     local = staticmethod(_connecting(Cache.local))
+    from_url = staticmethod(_connecting(from_url))
+
+    @hides_unknown
+    async def set(self, key: str, value: _Value, ttl: _Seconds | None = None, **unknown: Never) -> bool:
+        """See `Cache.set`."""
+        if unknown:
+            raise unexpected_keyword("set", unknown)
+        return await self.put(key, value, ttl=ttl)
+
+    @overload
+    async def get_value(self, key: str, default: None = None) -> _Value | None: ...
+    @overload
+    async def get_value(self, key: str, default: _Default) -> _Value | _Default: ...
+    async def get_value(self, key: str, default: Any = None) -> Any:
+        """See `Cache.get_value`."""
+        return (await self.get(key, default))[0]
+
+    async def delete(self, key: str) -> bool:
+        """See `Cache.delete`."""
+        return await self.remove(key)
 
     @overload
     async def get(
@@ -187,9 +211,17 @@ class AsyncCache(Generic[_Value]):
         value: _Value = unwrap(await resolve(async_driver.AsyncDriver(self), key, factory, policy, found))
         return value
 
-    def memoize(self, **kwargs: Any) -> Callable[[Any], Any]:
+    @overload
+    def memoize(
+        self, function: Callable[_Params, Coroutine[Any, Any, _Result]], /, **kwargs: Any
+    ) -> MemoizedCoroutine[_Params, _Result]: ...
+    @overload
+    def memoize(self, function: Callable[_Params, _Result], /, **kwargs: Any) -> Memoized[_Params, _Result]: ...
+    @overload
+    def memoize(self, /, **kwargs: Any) -> _Memoize: ...
+    def memoize(self, /, *args: Any, **kwargs: Any) -> Any:
         """See `Cache.memoize`, which is for coroutine functions, too."""
-        return self.cache.memoize(**kwargs)
+        return self.cache.memoize(*args, **kwargs)
 
     async def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
         if self._drivers is None:

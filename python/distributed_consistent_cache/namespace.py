@@ -21,16 +21,16 @@ from .aio import AsyncCache
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+    from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 
 _Value = TypeVar("_Value")
 
 # Methods whose first argument is a key, and whose result contains no key that would need its prefix removed.
 _SINGLE_KEY_METHODS: Final = (
     *("get", "put", "remove", "touch", "ttl", "get_or_compute", "add", "replace", "incr", "pop", "get_and_touch"),
-    *("compare_and_put", "compare_and_remove", "explain"),
+    *("compare_and_put", "compare_and_remove", "explain", "set", "get_value", "delete"),
 )
-_READS: Final = {"get", "ttl", "explain"}
+_READS: Final = {"get", "get_value", "ttl", "explain"}
 
 
 def _new_generation() -> str:
@@ -83,9 +83,9 @@ class _NamespaceBase:
         outer = self.cache
         return Namespace(outer._as_sync() if isinstance(outer, _NamespaceBase) else self._root(), self.name)
 
-    def memoize(self, **kwargs: Any) -> Callable[[Any], Any]:
+    def memoize(self, *args: Any, **kwargs: Any) -> Any:
         """See `Cache.memoize`."""
-        return memoizer(self._root(), self._as_sync(), **kwargs)
+        return memoizer(self._root(), self._as_sync(), *args, **kwargs)
 
     def __repr__(self) -> str:
         return f"<{self.name!r} of {self.cache!r}>"

@@ -1,0 +1,88 @@
+"""`Cache.from_url`: chooses between `Cache`, `Cache.local` and `Cache.connect` by the scheme of a URL."""
+
+from __future__ import annotations
+
+import inspect
+from contextlib import suppress
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote
+
+from ._core import Cache
+from ._text import quoted
+
+# The options that the query of a URL may set. `Cache.connect` parses the URLs of servers itself.
+_MEMORY_QUERY: Final = ("node_capacity", "nodes", "replicas", "default_ttl", "compression")
+_LOCAL_QUERY: Final = ("memory", "near", "prefix", "timeout", "default_ttl", "compression")
+
+
+def from_url(url: str, **options: Any) -> Cache[Any]:
+    """Open the cache that a URL names, so that one setting chooses it.
+
+        memory://                      in this process: one node of 64 MiB
+        memory://?node_capacity=1GiB   also nodes and replicas
+        local://name?memory=1GiB       `local`; also near, prefix, timeout
+        redis://host:6379/0            any URL or list of URLs of `connect`
+
+    memory:// and local:// also take default_ttl and compression, and their
+    query overrides the options.
+
+    options: keyword arguments of `Cache`, `local` or `connect`. Those that
+    apply only to another kind of URL are ignored.
+
+    Raises TypeError or ValueError for a bad URL or an unknown option, and
+    otherwise as the call that it makes.
+
+    >>> with Cache.from_url("memory://", default_ttl=60) as opened:
+    ...     opened.set("answer", 42)
+    True
+    """
+    if not isinstance(url, str):
+        raise TypeError(f'url must be a str, such as "memory://", not {type(url).__name__}; no cache was opened')
+    in_process = inspect.signature(Cache).parameters.keys()
+    on_servers = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
+    if unknown := options.keys() - in_process - on_servers - {"memory"}:
+        raise TypeError(
+            f"from_url() has no option {min(unknown)!r}; no cache was opened. "
+            "Use the arguments of Cache, Cache.local or Cache.connect"
+        )
+    scheme, separator, rest = url.strip().partition("://")
+    name, _, query = rest.partition("?")
+    if not separator:
+        raise ValueError(
+            'the URL has no scheme; no cache was opened. Use "memory://", "local://name" or "redis://host:6379"'
+        )
+    if scheme.lower() == "memory":
+        if name.strip("/"):
+            raise ValueError('memory:// takes no name; no cache was opened. For a shared cache, use "local://name"')
+        from_query = _parse_query(query, _MEMORY_QUERY)
+        chosen: dict[str, Any] = {"nodes": 1, "node_capacity": "64MiB"} | _only(options, in_process) | from_query
+        if "replicas" not in from_query and type(chosen.get("replicas")) is type(chosen["nodes"]) is int:
+            # The option may be meant for a fleet.
+            chosen["replicas"] = min(chosen["replicas"], chosen["nodes"])
+        return Cache(**chosen)
+    if scheme.lower() == "local":
+        if not name.rstrip("/"):
+            raise ValueError('local:// needs a name, as in "local://shop"; no cache was opened')
+        chosen = _only(options, on_servers - {"replicas"} | {"memory"}) | _parse_query(query, _LOCAL_QUERY)
+        return Cache.local(unquote(name.rstrip("/")), **chosen)
+    return Cache.connect(url, **_only(options, on_servers))
+
+
+def _only(options: dict[str, Any], names: Any) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name in names}
+
+
+def _parse_query(query: str, allowed: tuple[str, ...]) -> dict[str, Any]:
+    options = {}
+    for name, text in parse_qsl(query, keep_blank_values=True):
+        if name not in allowed:
+            raise ValueError(f"the URL has no option {quoted(name)}; no cache was opened. Use {', '.join(allowed)}")
+        options[name] = text if name == "prefix" else _parse_value(text)
+    return options
+
+
+def _parse_value(text: str) -> object:
+    for number in (int, float):
+        with suppress(ValueError):
+            return number(text)
+    return None if text.lower() == "none" else text

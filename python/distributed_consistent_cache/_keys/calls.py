@@ -1,0 +1,184 @@
+"""The key of a memoized call: the name of the function, then its arguments in signature order."""
+
+from __future__ import annotations
+
+import inspect
+import uuid
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from .._text import quoted
+from .closures import Captured, distinct_name
+from .names import identity_of, unique_name_of
+from .text import UnkeyableError, bounded, signature_of
+from .values import text_of, text_of_self
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+def parse_ignore(ignore: Any) -> frozenset[str]:
+    """Validate an `ignore` argument. Raises TypeError unless it is a name or an iterable of names."""
+    names = tuple(ignore) if isinstance(ignore, Iterable) and not isinstance(ignore, str) else (ignore,)
+    if not all(isinstance(name, str) for name in names):
+        raise TypeError(f'ignore is {quoted(ignore)}, but must be names, such as ["session"]; nothing was done')
+    return frozenset(names)
+
+
+def _text_of_bound(function: Any) -> str:
+    """Return the key text of the object that a method is bound to, or "" for a function."""
+    bound = getattr(inspect.unwrap(function, stop=inspect.ismethod), "__self__", None)
+    if bound is None or inspect.ismodule(bound):
+        return ""
+    if isinstance(bound, type) or hasattr(type(bound), "__cache_key__"):
+        return f"[{_text_of_setting('the result of __cache_key__', bound)}]"
+    try:
+        return f"[{identity_of(bound)}]"
+    except TypeError:
+        return f"[#{uuid.uuid4().hex}]"
+
+
+def _text_of_setting(what: str, value: Any) -> str:
+    try:
+        return text_of(value)
+    except UnkeyableError as error:
+        raise TypeError(
+            f"cannot build a cache key from {error}, in {what}; nothing was done. "
+            "Use plain data, or an object with a __cache_key__ method"
+        ) from None
+
+
+class KeyBuilder:
+    """Builds the cache keys for the calls of one function."""
+
+    def __init__(
+        self,
+        cache: object,
+        function: Callable[..., Any],
+        version: object,
+        key: Callable[..., object] | None,
+        ignore: frozenset[str],
+    ) -> None:
+        """version, key, ignore: as in `Cache.memoize`."""
+        self._cache, self._function, self._key, self._ignore = cache, function, key, ignore
+        self._signature = signature_of(function)
+        self._wrapper_signature = None
+        if hasattr(function, "__wrapped__"):
+            # A native wrapper, such as that of `lru_cache`, has no signature.
+            with suppress(ValueError):
+                self._wrapper_signature = signature_of(function, follow_wrapped=False)
+        parameters = self._signature.parameters.values()
+        self._names = tuple(parameter.name for parameter in parameters)
+        # The captured objects that need no warning: the key function captured them too, or they have been compared.
+        self._checked = set(getattr(getattr(key, "__code__", None), "co_freevars", ()))
+        captured = self._capture()
+        self._check_ignore(captured.names)
+        name = unique_name_of(function) + _text_of_bound(function)
+        name += "" if version is None else f"@{_text_of_setting('version', version)}"
+        self.name = distinct_name(cache, name, function, captured)
+        self.prefix = f"{self.name}("
+        self._captured_text = captured.text
+        # Captured values that were assigned between the definition and the first call. None until that call.
+        self._late_text = None if captured.may_change and "<" in function.__qualname__ else ""
+        positional = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
+        self._is_method = bool(self._names) and self._names[0] == "self"
+        # By number of positional arguments: the key text of the remaining defaults, or None if one is missing.
+        self._default_suffixes: list[str | None] = [None] * (len(self._names) + 1)
+        if key is None and ignore.isdisjoint(self._names) and all(one.kind in positional for one in parameters):
+            self._find_default_suffixes()
+
+    @property
+    def suffix_of_one_argument(self) -> str | None:
+        """What follows the argument in the key of a call with one, or None if only `text` can build that key."""
+        return self._default_suffixes[1] if self._names and self._late_text == "" else None
+
+    def _capture(self) -> Captured:
+        captured = Captured(self._function, self._ignore)
+        captured.objects = [(name, value) for name, value in captured.objects if name not in self._checked]
+        self._checked.update(name for name, _ in captured.objects)
+        return captured
+
+    def _find_late_text(self) -> str:
+        captured = self._capture()
+        if captured.objects:
+            distinct_name(self._cache, f"{self.name} at its first call", self._function, captured)
+        return "" if captured.text == self._captured_text else f"{captured.text}; "
+
+    def _check_ignore(self, captured_names: set[str]) -> None:
+        takes_any = any(one.kind is one.VAR_KEYWORD for one in self._signature.parameters.values())
+        if not takes_any and (unknown := self._ignore - {*self._names, *captured_names}):
+            raise ValueError(
+                f"ignore names {quoted(min(unknown))}, but the parameters of {self._function.__qualname__} are "
+                f"({', '.join(self._names)}); nothing was done"
+            )
+
+    def _find_default_suffixes(self) -> None:
+        suffix = ""
+        self._default_suffixes[len(self._names)] = suffix
+        for place, parameter in reversed(list(enumerate(self._signature.parameters.values()))):
+            if parameter.default is parameter.empty:
+                break
+            try:
+                default = text_of(parameter.default)
+            except TypeError:
+                break
+            suffix = f"{', ' if place else ''}{default}{suffix}"
+            self._default_suffixes[place] = suffix
+
+    def text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key of a call. Raises TypeError for arguments that do not fit the function or a key."""
+        if self._late_text is None:
+            self._late_text = self._find_late_text()
+        return f"{self.prefix}{self._late_text}{bounded(self._arguments(args, kwargs))})"
+
+    def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        if self._key is not None:
+            return _text_of_setting("the result of key=", self._key(*args, **kwargs))
+        if not kwargs and len(args) <= len(self._names) and (suffix := self._default_suffixes[len(args)]) is not None:
+            try:
+                if self._is_method and args:
+                    return ", ".join([text_of_self(args[0]), *map(text_of, args[1:])]) + suffix
+                return ", ".join(map(text_of, args)) + suffix
+            except TypeError:
+                # The code below names the parameter, or finds that the argument is a sentinel default.
+                pass
+        try:
+            bound = self._signature.bind(*args, **kwargs)
+        except TypeError:
+            if self._wrapper_signature is None:
+                raise
+            # A decorator supplies one of the arguments.
+            bound = self._wrapper_signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        texts: list[str] = []
+        for name, value in bound.arguments.items():
+            if name in self._ignore:
+                continue
+            parameter = bound.signature.parameters[name]
+            if parameter.kind is parameter.VAR_POSITIONAL:
+                texts.extend(f"*{self._argument(name, one)}" for one in value)
+            elif parameter.kind is parameter.VAR_KEYWORD:
+                texts.extend(
+                    f"{key if key.isidentifier() else repr(key)}={self._argument(key, value[key])}"
+                    for key in sorted(value.keys() - self._ignore)
+                )
+            else:
+                text = self._argument(name, value, parameter.default)
+                texts.append(f"{name}={text}" if parameter.kind is parameter.KEYWORD_ONLY else text)
+        return ", ".join(texts)
+
+    def _argument(self, name: str, value: Any, default: Any = inspect.Parameter.empty) -> str:
+        try:
+            return text_of_self(value) if self._is_method and name == "self" else text_of(value)
+        except TypeError as error:
+            # A sentinel default, such as `object()`.
+            if value is default:
+                return "<default>"
+            if not isinstance(error, UnkeyableError):
+                raise
+            raise TypeError(
+                f"cannot build a cache key from {error}, in the argument {name!r} of {self._function.__qualname__}; "
+                "the function was not called. Give the class a __cache_key__ method, pass key= to memoize, "
+                f"or leave the argument out with ignore=[{name!r}]"
+            ) from None

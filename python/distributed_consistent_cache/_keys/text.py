@@ -1,0 +1,35 @@
+"""What all parts of a key share: digests, signatures, and the error for a value that cannot be part of a key."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import sys
+from typing import Any, Final
+
+# Longer argument lists are replaced by a digest.
+CHARS_MAX: Final = 200
+
+
+class UnkeyableError(TypeError):
+    """A value cannot be part of a key. The message describes the value; `KeyBuilder` adds the parameter and advice."""
+
+
+def digest(data: str | bytes, size: int = 16) -> str:
+    """Return a hash of `size` bytes, in hexadecimal."""
+    encoded = data.encode(errors="surrogatepass") if isinstance(data, str) else data
+    return hashlib.blake2b(encoded, digest_size=size).hexdigest()
+
+
+def bounded(text: str) -> str:
+    """Return a short text as it is, and a digest of a long one."""
+    return text if len(text) <= CHARS_MAX else f"#{digest(text)}"
+
+
+def signature_of(function: Any, *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return a signature, even if its lazy annotations use names that are not defined yet."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
