@@ -1,0 +1,27 @@
+"""The assertions of the scenario tests. Those are in several files, because pytest-xdist runs a file serially."""
+
+import pytest
+
+import outside
+from guarantee.database import KINDS
+from guarantee.runner import run
+
+MARKS = [outside.needs("server"), pytest.mark.slow]
+SECONDS = 12
+# An idle machine gets over 60%. A cache that does not store gets none.
+HIT_RATE_MIN = 0.25
+
+
+def check_cache_gives_no_old_row(scenario):
+    result = run(scenario, SECONDS)
+    report = "\n".join([result.summary(), *result.details(), result.log])
+    assert len(result.old_rows) == 0, report
+    assert min(result.hit_rates.values()) > HIT_RATE_MIN, report
+    assert result.final_hit_rate > HIT_RATE_MIN, report
+    assert result.invalidated_kinds == set(KINDS), report
+
+
+def check_plain_client_is_caught(scenario, cause):
+    """Late fills happen to it without any fault, so the cause shows that the scenario's fault did the harm."""
+    result = run(scenario, SECONDS, plain=True)
+    assert cause in {row.cause for row in result.old_rows}, result.summary()

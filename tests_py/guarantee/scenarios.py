@@ -1,0 +1,216 @@
+"""The servers and faults of each scenario.
+
+A scenario is a context manager that starts its servers and gives their URL and a function `fault(number)`. That
+function injects one fault and returns when the servers work again. `note(name)` records the time of a step.
+"""
+
+import contextlib
+import time
+from functools import partial
+from pathlib import Path
+
+from fleet.tcp_proxy import TcpProxy
+from topologies import HOST, NEVER_MS, Cluster, Node, Sentinels, poll
+
+# How much history a snapshot or a replica lacks.
+LAG_SECONDS = 2.5
+# The first is longer than the bound. All are longer than the clients' timeout.
+STALL_SECONDS = (3.0, 0.6, 1.2)
+
+FULL_BYTES = 8 << 20
+FILLER_BYTES = 32 << 10
+# In multiples of `maxmemory`. A small flood evicts some of the cache's keys, and a large one nearly all.
+FLOOD_SIZES = (4, 4, 1)
+
+
+def _server(*lines):
+    defaults = ('save ""', "repl-diskless-sync-delay 0", "maxmemory 1gb", "maxmemory-policy allkeys-lru")
+    return contextlib.closing(Node(*defaults, *lines))
+
+
+@contextlib.contextmanager
+def calm(note):
+    """No fault and free memory."""
+    with _server() as server:
+        yield server.url, lambda number: None
+
+
+@contextlib.contextmanager
+def full(policy, note):
+    """Another application keeps the server full, and at times floods it with keys that the policy prefers."""
+    with _server(f"maxmemory {FULL_BYTES}", f"maxmemory-policy {policy}") as server:
+        server.ask("SET", "filler", bytes(FILLER_BYTES), "EX", 1)
+        payload = server.ask("DUMP", "filler")
+        # RESTORE sets a key's rank for eviction: TTL in milliseconds, and frequency or idle time.
+        is_lfu = policy.endswith("lfu")
+        preferred = (86_400_000, payload, "REPLACE", *(("FREQ", 255) if is_lfu else ("IDLETIME", 0)))
+        expendable = (8000, payload, "REPLACE", *(("FREQ", 0) if is_lfu else ("IDLETIME", 3600)))
+
+        def write(keys, rank):
+            for first in range(0, len(keys), 50):
+                server.pipeline([("RESTORE", key, *rank) for key in keys[first : first + 50]])
+
+        def flood(number):
+            count = FLOOD_SIZES[number % len(FLOOD_SIZES)] * FULL_BYTES // FILLER_BYTES
+            write([f"filler:{number}:{index}" for index in range(count)], preferred)
+            # The server stays full, but the cache's new entries now displace the filler.
+            write(server.ask("KEYS", "filler:*"), expendable)
+            assert int(server.info("stats")["evicted_keys"]) > 0
+            note("a flood")
+
+        flood(0)
+        yield server.url, flood
+
+
+def _stall(server, seconds, note):
+    server.stop()
+    note("SIGSTOP")
+    time.sleep(seconds)
+    server.go_on()
+    note("SIGCONT")
+
+
+@contextlib.contextmanager
+def stalls(note):
+    with _server() as server:
+        yield server.url, lambda number: _stall(server, STALL_SECONDS[number % len(STALL_SECONDS)], note)
+
+
+def _restart(server, down_seconds, note):
+    server.kill()
+    note("the kill")
+    time.sleep(down_seconds)
+    server.start()
+    note("the restart")
+
+
+@contextlib.contextmanager
+def restarts(note):
+    """The server is killed and loads its snapshot. Each snapshot is loaded twice, the second time much later."""
+    with _server() as server:
+
+        def restart(number):
+            if number % 2 == 0:
+                server.ask("SAVE")
+                note("SAVE")
+            time.sleep(LAG_SECONDS)
+            _restart(server, 0.3, note)
+
+        yield server.url, restart
+
+
+def _failovers(primary, replica, promote, rejoin_lines, note):
+    """Returns a fault that kills the primary while its replica lags. The two swap roles each time.
+
+    promote(node): makes it the primary. rejoin_lines(primary): configuration with which the killed node restarts.
+    """
+
+    def fail_over(number):
+        old, new = (replica, primary) if number % 2 else (primary, replica)
+        if number:
+            Path(new.folder.name, "dump.rdb").unlink(missing_ok=True)
+            new.lines = [line for line in new.lines if not line.startswith("replicaof")] + rejoin_lines(old)
+            new.start()
+            old.wait_for(new)
+        # The replica stays connected, but applies and acknowledges no more writes.
+        new.ask("CLIENT", "PAUSE", NEVER_MS, "WRITE")
+        note("the start of the lag")
+        time.sleep(LAG_SECONDS)
+        poll(lambda: _offset(old) > _offset(new), "a write that the replica lacks")
+        written = _offset(old)
+        old.kill()
+        note("the kill")
+        # This discards the writes that it has received but not applied.
+        new.pipeline([("CLIENT", "KILL", "TYPE", "master"), ("CLIENT", "UNPAUSE")])
+        promote(new)
+        note("the promotion")
+        assert int(new.info("replication")["second_repl_offset"]) < written, "the failover lost no write"
+
+    return fail_over
+
+
+def _offset(node):
+    return int(node.info("replication")["master_repl_offset"])
+
+
+def _replica_of(primary):
+    return [f"replicaof {HOST} {primary.port}"]
+
+
+@contextlib.contextmanager
+def proxy_failover(note):
+    """A managed primary: one address, which moves to the replica."""
+    with _server() as primary, _server(*_replica_of(primary)) as replica, TcpProxy(primary.port) as proxy:
+        primary.wait_for(replica)
+
+        def promote(node):
+            node.ask("REPLICAOF", "NO", "ONE")
+            proxy.target = node.port
+
+        yield f"redis://{HOST}:{proxy.port}", _failovers(primary, replica, promote, _replica_of, note)
+
+
+@contextlib.contextmanager
+def sentinel_failover(note):
+    with Sentinels() as group:
+        leader = group.sentinels[0]
+
+        def is_started():
+            # It refuses until it has fresh information about the replica.
+            with contextlib.suppress(RuntimeError):
+                return leader.ask("SENTINEL", "FAILOVER", group.SERVICE)
+            return False
+
+        def promote(node):
+            def names_it(sentinel):
+                return int(sentinel.ask("SENTINEL", "GET-MASTER-ADDR-BY-NAME", group.SERVICE)[1]) == node.port
+
+            poll(is_started, "the failover to start")
+            poll(lambda: all(map(names_it, group.sentinels)), "the Sentinels to name the new primary")
+
+        yield group.url, _failovers(group.primary, group.replica, promote, _replica_of, note)
+
+
+@contextlib.contextmanager
+def cluster_failover(note):
+    """One of three shards fails over."""
+    with Cluster(has_replica=True) as cluster:
+
+        def promote(node):
+            node.ask("CLUSTER", "FAILOVER", "TAKEOVER")
+            poll(lambda: cluster.owner(0) is node, "the new slot map")
+
+        def rejoin_lines(primary):
+            # It learns its new role from the other nodes.
+            return [f"cluster-node-timeout {NEVER_MS}"]
+
+        yield cluster.url, _failovers(cluster.primaries[0], cluster.replica, promote, rejoin_lines, note)
+
+
+@contextlib.contextmanager
+def fleet(note):
+    """Three servers with two replicas of each entry. One at a time is paused, or killed and restarted empty."""
+    with _server() as first, _server() as second, _server() as third:
+        members = (first, second, third)
+
+        def fault(number):
+            member = members[number % len(members)]
+            if number % 2:
+                _restart(member, 1.0, note)
+            else:
+                _stall(member, STALL_SECONDS[number // 2 % len(STALL_SECONDS)], note)
+
+        yield " ".join(member.url for member in members), fault
+
+
+POLICIES = ("allkeys-lru", "allkeys-lfu", "volatile-lru", "volatile-ttl")
+SCENARIOS = {
+    "calm": calm,
+    **{f"full-{policy}": partial(full, policy) for policy in POLICIES},
+    "stalls": stalls,
+    "restarts": restarts,
+    "failover-proxy": proxy_failover,
+    "failover-sentinel": sentinel_failover,
+    "failover-cluster": cluster_failover,
+    "fleet": fleet,
+}
