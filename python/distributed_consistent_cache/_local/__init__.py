@@ -85,6 +85,8 @@ def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[
         if bytes_max is not None:
             # The server may already be running with another limit.
             supervisor.send_command(user.folder / supervisor.SOCKET, f"CONFIG SET maxmemory {bytes_max}")
+        # The memory may have changed, and a supervisor of an older release sets no limit.
+        supervisor.limit_clients(user.folder / supervisor.SOCKET, supervisor.memory_limit(user.folder))
     except OSError as error:
         raise _error(str(error)) from error
     cache = Cache.connect(f"unix://{user.folder / supervisor.SOCKET}", **options)

@@ -33,6 +33,15 @@ LOG: Final = "log"
 BYTES_MAX: Final = 256 << 20
 LOG_BYTES_MAX: Final = 1 << 20
 
+# Limits on client buffers, as shares of the server's memory. The largest value is a quarter of it.
+# For all clients together. A put counts twice: the server allocates a second query buffer of the value's size.
+CLIENTS_PERCENT: Final = 65
+# For one client's output: the largest value, and the allocator's rounding.
+OUTPUT_PERCENT: Final = 35
+# A running client reads its output at once, so it does not stay above this lower limit for long.
+OUTPUT_SOFT_PERCENT: Final = 5
+OUTPUT_SOFT_SECONDS: Final = 5
+
 # How long an unused server keeps running, so that a restarted program finds its entries.
 IDLE_SECONDS: Final = 10.0
 POLL_SECONDS: Final = 1.0
@@ -46,7 +55,7 @@ TOUCH_INTERVAL_SECONDS: Final = 3600.0
 def send_command(path: Path, command: str, *, seconds: float = 1.0) -> str | None:
     """Send an inline command to the server at a socket. Returns the reply, or None if there is none.
 
-    The arguments of the command must not contain spaces.
+    An argument that contains spaces must be in double quotes.
     """
     with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(seconds)
@@ -61,6 +70,18 @@ def send_command(path: Path, command: str, *, seconds: float = 1.0) -> str | Non
 def is_ready(path: Path) -> bool:
     """Return whether a server listens on the socket and accepts commands."""
     return send_command(path, "PING") == "+PONG"
+
+
+def limit_clients(path: Path, bytes_max: int) -> None:
+    """Limit the memory of client buffers, on a server with `bytes_max` of memory.
+
+    Invalidations queue up for a stopped process, and the server evicts entries to make room for them. At these limits
+    it disconnects the process instead.
+    """
+    hard, soft = (bytes_max * percent // 100 for percent in (OUTPUT_PERCENT, OUTPUT_SOFT_PERCENT))
+    send_command(path, f'CONFIG SET client-output-buffer-limit "normal {hard} {soft} {OUTPUT_SOFT_SECONDS}"')
+    # Redis 6 refuses this, and has only the limit for each client.
+    send_command(path, f"CONFIG SET maxmemory-clients {CLIENTS_PERCENT}%")
 
 
 def try_lock(file: int, operation: int) -> bool:
@@ -84,6 +105,11 @@ def settings(folder: Path) -> dict[str, Any]:
         if isinstance(found, dict):
             return found
     return {}
+
+
+def memory_limit(folder: Path) -> int:
+    """Return the bytes that a server may use, according to its settings."""
+    return int(settings(folder).get("bytes_max", BYTES_MAX))
 
 
 class Supervisor:
@@ -117,7 +143,7 @@ class Supervisor:
 
     def _start(self) -> tuple["subprocess.Popen[bytes]", int]:
         """Start the server. Returns it, and a pipe that becomes readable when it exits."""
-        wanted = settings(self.folder).get("bytes_max", BYTES_MAX)
+        wanted = memory_limit(self.folder)
         location = [
             "--port",
             "0",
@@ -151,6 +177,8 @@ class Supervisor:
             if server.poll() is not None or time.monotonic() - started > START_TIMEOUT_SECONDS:
                 return False
             time.sleep(0.005)
+        # An option on the command line would stop a server that does not know it from starting.
+        limit_clients(self.socket, memory_limit(self.folder))
         file = file_id(self.socket)
         while not select.select([exit_pipe], [], [], POLL_SECONDS)[0]:
             # Clients cannot find a server whose socket file was deleted or replaced.
