@@ -1,16 +1,17 @@
 """Runs scenarios and prints one line for each, then its old rows. In `tests_py`: `python -m guarantee`.
 
-The exit code is 1 if an old row was read.
+The exit code is 1 if an old row was read, a read raised, or a scenario could not run.
 """
 
 import argparse
 import sys
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 from guarantee.runner import run
 from guarantee.scenarios import SCENARIOS
 
-OLD_ROWS_SHOWN = 5
+DETAILS_SHOWN = 5
 
 
 def main():
@@ -27,19 +28,24 @@ def main():
     if options.jobs < 1:
         parser.error("--jobs must be at least 1")
 
-    found = False
+    failed = False
     with ThreadPoolExecutor(options.jobs) as pool:
-        results = pool.map(lambda name: run(name, options.seconds, plain=options.plain), names)
-        for name, result in zip(names, results, strict=True):
+        runs = [(name, pool.submit(run, name, options.seconds, plain=options.plain)) for name in names]
+        for name, future in runs:
+            if error := future.exception():
+                print(f"{name:<18} could not run", "".join(traceback.format_exception(error)), sep="\n", flush=True)
+                failed = True
+                continue
+            result = future.result()
             details = result.details()
-            found |= bool(details)
+            failed |= bool(details)
             if options.verbose:
                 details += [f"hit rate of {kind}: {rate:.0%}" for kind, rate in result.hit_rates.items()]
                 details += result.log.splitlines()
             else:
-                del details[OLD_ROWS_SHOWN:]
+                del details[DETAILS_SHOWN:]
             print(f"{name:<18} {result.summary()}", *details, sep="\n    ", flush=True)
-    return int(found)
+    return int(failed)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ def check_cache_gives_no_old_row(scenario):
     result = run(scenario, SECONDS)
     report = "\n".join([result.summary(), *result.details(), result.log])
     assert len(result.old_rows) == 0, report
+    assert result.read_errors == [], report
     assert min(result.hit_rates.values()) > HIT_RATE_MIN, report
     assert result.final_hit_rate > HIT_RATE_MIN, report
     assert result.invalidated_kinds == set(KINDS), report

@@ -1,7 +1,7 @@
 """Judges the reads of a run against the invalidations in the database."""
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from guarantee.database import KINDS, Invalidation, kind_of
@@ -92,6 +92,7 @@ class Result:
     invalidations: list[list[Invalidation]]
     events: list[Event]
     ended_at: float
+    read_errors: list[str] = field(default_factory=list)
     # What the writers and readers logged.
     log: str = ""
 
@@ -117,11 +118,12 @@ class Result:
         causes = ", ".join(f"{count} {cause}" for cause, count in Counter(row.cause for row in old).most_common())
         rates = self.hit_rates.values()
         return (
-            f"{len(made)} invalidations ({sum(one.raised for one in made)} raised), {len(self.reads)} reads, "
+            f"{len(made)} invalidations ({sum(one.raised for one in made)} raised), "
+            f"{len(self.reads)} reads ({len(self.read_errors)} raised), "
             f"hit rate {hit_rate(self.reads):.0%} ({min(rates):.0%} to {max(rates):.0%} by kind, "
             f"{self.final_hit_rate:.0%} at the end), {len(old)} old rows{f' ({causes})' if old else ''}"
         )
 
     def details(self):
-        """One line for each old row."""
-        return [row.describe(self.events) for row in self.old_rows]
+        """One line for each read that raised, and for each old row."""
+        return self.read_errors + [row.describe(self.events) for row in self.old_rows]

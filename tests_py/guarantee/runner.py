@@ -39,13 +39,16 @@ def run(scenario, seconds, *, plain=False):
 
         _inject_faults(fault, time.monotonic() + seconds)
 
-        ended_at, reads = time.monotonic(), []
+        ended_at, reads, read_errors = time.monotonic(), [], []
         # Readers stop first, because the guarantee needs the writers alive.
         for worker in reversed(workers):
             output, _ = worker.communicate(timeout=60)
             assert worker.returncode == 0, f"a worker failed:\n{log.read_text()}"
-            reads += map(Read._make, json.loads(output))
-        return Result(reads, [database.invalidations(row) for row in ROWS], events, ended_at, log.read_text())
+            finished, errors = json.loads(output)
+            reads += map(Read._make, finished)
+            read_errors += errors
+        invalidations = [database.invalidations(row) for row in ROWS]
+        return Result(reads, invalidations, events, ended_at, read_errors, log.read_text())
 
 
 def _inject_faults(fault, deadline):

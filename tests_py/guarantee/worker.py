@@ -1,8 +1,9 @@
 """The writer and reader processes. Each prints a line when it is connected, starts at the first line on stdin, and
-stops when stdin closes. A reader then prints its reads as JSON.
+stops when stdin closes. A reader then prints its reads and their errors as JSON.
 """
 
 import asyncio
+import contextlib
 import json
 import logging
 import os
@@ -15,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from guarantee.cache_client import CacheClient
-from guarantee.database import ROWS, Database, Invalidation, is_slow
+from guarantee.database import ROWS, Database, Invalidation, is_slow, kind_of
 from guarantee.oracle import BOUND_SECONDS, Read
 from guarantee.plain_client import PlainClient
 
@@ -36,7 +37,7 @@ class Worker:
         self.role, self.database = role, database
         is_async = role == "asyncio"
         self.client = client_type(url, self._compute_async if is_async else self._compute, is_async=is_async)
-        self.reads = []
+        self.reads, self.read_errors = [], []
 
     def run(self):
         if self.role == "threads":
@@ -84,10 +85,19 @@ class Worker:
             raised = True
         self.database.record(row, version, Invalidation(time.monotonic(), raised))
 
+    @contextlib.contextmanager
+    def _reading(self, row):
+        """Gives the time at which a read begins, and records its error. Even in a fault, a read should only miss."""
+        try:
+            yield time.monotonic()
+        except self.client.ERRORS as error:
+            logging.exception("a read of row %d raised", row)
+            self.read_errors.append(f"{kind_of(row)}, row {row}: a read by {self.role} raised {error!r}")
+
     def _read_in_threads(self):
         def read(row):
-            began = time.monotonic()
-            self.reads.append(Read(self.role, row, began, *self.client.read(row)))
+            with self._reading(row) as began:
+                self.reads.append(Read(self.role, row, began, *self.client.read(row)))
 
         pool, running = ThreadPoolExecutor(CONCURRENT_READS_MAX), set()
         while True:
@@ -96,8 +106,8 @@ class Worker:
 
     async def _read_in_tasks(self):
         async def read(row):
-            began = time.monotonic()
-            self.reads.append(Read(self.role, row, began, *await self.client.read(row)))
+            with self._reading(row) as began:
+                self.reads.append(Read(self.role, row, began, *await self.client.read(row)))
 
         running = set()
         while True:
@@ -110,7 +120,7 @@ def _computation_seconds(row):
 
 
 def _start_reads(running, start):
-    """Starts one tick's reads, and returns the futures of all running reads. A read must not raise, even in a fault."""
+    """Starts one tick's reads, and returns the futures of all running reads. Raises what a finished one raised."""
     done = {future for future in running if future.done()}
     for future in done:
         future.result()
@@ -127,7 +137,7 @@ def main(role, url, database_path, client):
 
     def report():
         sys.stdin.read()
-        print(json.dumps(worker.reads.copy()), flush=True)
+        print(json.dumps([worker.reads.copy(), worker.read_errors.copy()]), flush=True)
         # Running computations are abandoned.
         os._exit(0)
 
