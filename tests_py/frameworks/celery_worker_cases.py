@@ -9,7 +9,7 @@ from tasks import app, total, words
 if urls := os.environ.get("URLS"):
     app.conf.result_backend = f"dccache+{urls}"
 
-__all__ = ["app", "fail", "flat", "forget_count", "retried", "slow", "total", "words"]
+__all__ = ["app", "fail", "flat", "forget_count", "retried", "slow", "total", "twice", "words"]
 
 
 @app.task(bind=True, max_retries=3)
@@ -17,6 +17,14 @@ def retried(self: Any, number: int) -> int:
     """It works at the third time."""
     if self.request.retries < 2:
         raise self.retry(countdown=0)
+    return number
+
+
+@app.task(bind=True)
+def twice(self: Any, number: int) -> int:
+    """Sends its own message once more, as a broker does after a lost acknowledgement."""
+    if self.backend._shared.cache().add(f"sent:{self.request.id}", ""):
+        self.signature_from_request().apply_async()
     return number
 
 

@@ -62,7 +62,7 @@ def test_a_worker_runs_groups_chords_and_retries(
     monkeypatch.chdir(worker)
     run_program("""
         from celery import chain, chord, group
-        from celery_worker_cases import app, fail, flat, forget_count, retried, total, words
+        from celery_worker_cases import app, fail, flat, forget_count, retried, total, twice, words
         from distributed_consistent_cache import Cache
 
         how = {"timeout": 60, "interval": 0.05}
@@ -71,6 +71,9 @@ def test_a_worker_runs_groups_chords_and_retries(
         assert chord((retried.s(number) for number in range(20)), total.s()).apply_async().get(**how) == 190
         nested = group(words.s("one"), chain(words.s("two"), group(words.si("two of them"), words.si("of the three"))))
         assert (nested | flat.s()).apply_async().get(**how) == [1, 3, 3]
+
+        late = words.s("one").set(countdown=1)
+        assert chord([*(twice.s(number) for number in range(5)), late], total.s()).apply_async().get(**how) == 11
 
         # The app's own cache may be there as well, and is cleared alone.
         Cache.local("celery-example").clear()

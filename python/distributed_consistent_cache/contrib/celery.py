@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import logging
 import math
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from celery import states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import BackendStoreError, ChordError, ImproperlyConfigured
@@ -19,17 +22,33 @@ from kombu.utils.functional import retry_over_time
 
 from .. import _core
 from .._core import NoLiveNodeError, QuorumError
+from ._chord import Chord
 from ._shared import LOCAL, Shared
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
-# A chord's counter starts from _CHORD_BASE, so that a lost counter, which restarts at 0, can be detected. _UNSENT is
-# larger than the number of tasks in any chord.
-_CHORD_BASE: Final = 1 << 60
-_UNSENT: Final = 1 << 40
 _NOT_STORED: Final = (NoLiveNodeError, QuorumError)
+# The time that a worker has to send a chord's callback, besides joining the results. Then another one may take over.
+_SEND_SECONDS: Final = 30.0
+# Another delivery of a task writes at most twice: when it starts, and when it ends.
+_WRITE_CONFLICTS_MAX: Final = 2
+
+
+@dataclass
+class _Delivery:
+    """One finished run of a chord's member."""
+
+    request: Any
+    chord: Chord
+    is_repeat: bool = False
+    # The chord's `GroupResult`, once it has been read.
+    header: Any = None
+
+
+# Celery's `on_chord_part_return` does not pass the request to the methods that it calls.
+_delivery: Final[ContextVar[_Delivery | None]] = ContextVar("delivery", default=None)
 
 
 def _on_retry(error: Exception, pauses: Iterator[float], _: int) -> float:
@@ -91,10 +110,20 @@ class Backend(KeyValueStoreBackend):
         return {key: value for key, (value, _) in self._shared.cache().get_many(keys).items()}
 
     def set(self, key: str, value: str | bytes) -> None:
-        if not self._call_with_retry("put", key, value, ttl=self.expires or math.inf):
+        if not self._call_with_retry("put", key, value, ttl=self.expires or math.inf) and self.get(key) != value:
             raise BackendStoreError(
                 "the stored result has a newer timestamp, from a clock that is ahead; nothing changed"
             )
+
+    def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        """Store a task's state. A write may lose to another delivery of the same task, which is not an error."""
+        for _ in range(_WRITE_CONFLICTS_MAX):
+            try:
+                return super()._store_result(task_id, result, state, *args, **kwargs)
+            except BackendStoreError:
+                if state in states.READY_STATES and self._get_task_meta_for(task_id)["status"] == state:
+                    return result
+        return super()._store_result(task_id, result, state, *args, **kwargs)
 
     def delete(self, key: str) -> None:
         self._shared.cache().remove(key)
@@ -104,36 +133,67 @@ class Backend(KeyValueStoreBackend):
 
     # ---- chords: Celery runs the callback when `incr` returns how many results the group has
 
+    def _chord(self, key: str) -> Chord:
+        return Chord(self._call_with_retry, key, self.chord_expires, self._chord_result_expires)
+
     def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> Any:
         group_id, results = header_result_args
-        # The size is unknown until the last task is sent, because a result may itself be a group.
-        start = _CHORD_BASE + len(results) - _UNSENT
-        self._call_with_retry("put", self.get_key_for_chord(group_id), start, ttl=self.chord_expires or math.inf)
+        self._chord(self.get_key_for_chord(group_id)).start(len(results))
         return super()._apply_chord_incr(header_result_args, body, **kwargs)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record the number of tasks. Celery calls this when it sends the last one."""
         if self.implements_incr:
-            self._count(self.get_key_for_chord(group_id), _UNSENT - chord_size)
-
-    def incr(self, key: str) -> int:
-        total = self._count(key, 1) - _CHORD_BASE
-        if total < -_UNSENT:
-            raise ChordError("the cache has lost the chord's count of finished tasks")
-        return total
-
-    def _count(self, key: str, by: int) -> int:
-        # Do not retry after a QuorumError: a server may already have applied the increment.
-        total: int = self._call_with_retry(
-            "incr", key, by, ttl=self.chord_expires or math.inf, retry_on=NoLiveNodeError
-        )
-        return total
+            self._chord(self.get_key_for_chord(group_id)).set_size(chord_size)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
+        """Count a member of a chord, however often it is delivered. The last member sends the callback."""
+        if not (self.implements_incr and request.group):
+            return
+        chord = self._chord(self.get_key_for_chord(request.group))
+        delivery = _Delivery(request, chord)
+        token = _delivery.set(delivery)
         try:
-            super().on_chord_part_return(request, state, result, **kwargs)
+            delivery.is_repeat = not chord.mark(request.id)
+            if not (delivery.is_repeat and chord.is_finished()):
+                super().on_chord_part_return(request, state, result, **kwargs)
         except (ChordError, QuorumError) as error:
-            self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
+            if chord.has_claim or self._claim(chord):
+                self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
+        finally:
+            _delivery.reset(token)
+        if chord.has_claim:
+            chord.finish()
+
+    def incr(self, key: str) -> int:
+        """Count the current delivery. Returns the size of the chord only to the worker that must finish it."""
+        delivery = _delivery.get()
+        if delivery is None:
+            return self._chord(key).count(is_repeat=False)[0]
+        header = self.app.GroupResult.restore(delivery.request.group, backend=self)
+        size = delivery.request.chord.get("chord_size") or len(header)
+        members, repeats = delivery.chord.count(is_repeat=delivery.is_repeat)
+        is_complete = members >= size or (members + repeats >= size and header.ready())
+        return size if is_complete and self._claim(delivery.chord) else size - 1
+
+    def _claim(self, chord: Chord) -> bool:
+        return chord.claim(_SEND_SECONDS + (self.app.conf.result_chord_join_timeout or 0))
+
+    def restore_group(self, group_id: str, cache: bool = True) -> Any:
+        """Return a saved `GroupResult`. A chord's header is read once per delivery: it may be large."""
+        delivery = _delivery.get()
+        if delivery is None or delivery.request.group != group_id:
+            return super().restore_group(group_id, cache)
+        if delivery.header is None:
+            delivery.header = super().restore_group(group_id, cache)
+        return delivery.header
+
+    def chord_error_from_stack(self, callback: Any, exc: BaseException | None = None) -> Any:
+        """Fail a chord's callback, unless the chord's state is missing because another worker has finished it."""
+        delivery = _delivery.get()
+        if delivery is not None and delivery.chord.is_claimed_by_another():
+            return None
+        return super().chord_error_from_stack(callback, exc)
 
     # ---- other methods that Celery calls
 

@@ -1,0 +1,106 @@
+"""The state of a Celery chord in the cache: which members have finished, and which worker sends the callback.
+
+Used by `celery.py`. A broker may deliver a task twice, and a worker may die between any two writes.
+
+Invariant: every delivery changes the counter, as a new member or as a repeat. A repeat may stand for a member whose
+first worker died before it was counted, so members plus repeats is an upper bound of the members that have finished.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.exceptions import ChordError
+
+from .._core import NoLiveNodeError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+# The counter is one int, so that one increment reads and changes all of it:
+#     _BASE + repeats * _REPEAT + members, less _UNSENT until the last task has been sent
+# A lost counter restarts at 0, far below _BASE. _UNSENT is larger than any chord. Workers of two versions may share it.
+_BASE: Final = 1 << 60
+_REPEAT: Final = 1 << 42
+_UNSENT: Final = 1 << 40
+# The values of the claim.
+_FINISHING: Final = "finishing"
+_FINISHED: Final = "finished"
+# How often a worker checks the claim of another.
+_POLL_SECONDS: Final = 0.05
+
+
+def _unpack(counter: int) -> tuple[int, int]:
+    """Return the members and the repeats of a counter. The repeats are negative if the counter was lost."""
+    repeats, members = divmod(counter - _BASE + _REPEAT // 2, _REPEAT)
+    return members - _REPEAT // 2, repeats
+
+
+class Chord:
+    """The entries of one chord: a counter, a marker for each finished member, and the claim to finish it.
+
+    call: calls a method of the cache by name, with retries. key: the key of the counter. counter_ttl, marker_ttl:
+    seconds; 0 or None for no expiry. Markers and the claim outlive the counter, to recognize late deliveries.
+    """
+
+    def __init__(self, call: Callable[..., Any], key: str, counter_ttl: float | None, marker_ttl: float | None) -> None:
+        self._call, self.key, self._claim_key = call, key, f"{key}.claim"
+        self._counter_ttl, self._marker_ttl = counter_ttl or math.inf, marker_ttl or math.inf
+        self.has_claim = False
+
+    def start(self, results: int) -> None:
+        """Create the counter, unless the chord is already running. A finished chord starts again."""
+        # The size is unknown until the last task is sent, because a result may itself be a group.
+        is_new = self._call("add", self.key, _BASE + results - _UNSENT, ttl=self._counter_ttl)
+        if is_new and self.is_claimed_by_another():
+            self._call("remove", self._claim_key)
+
+    def set_size(self, size: int) -> None:
+        """Record the number of members, once. From then on, the count ends at the `results` given to `start`."""
+        while True:
+            counter, timestamp = self._call("get", self.key, 0)
+            if timestamp >= 0 and _unpack(counter)[0] > -_UNSENT // 2:
+                return
+            if self._call("compare_and_put", self.key, counter + _UNSENT - size, timestamp, ttl=self._counter_ttl):
+                return
+
+    def mark(self, task_id: str) -> bool:
+        """Record that a member has finished. Returns False if it had before."""
+        return bool(self._call("add", f"{self.key}.member.{task_id}", "", ttl=self._marker_ttl))
+
+    def count(self, *, is_repeat: bool) -> tuple[int, int]:
+        """Count a delivery. Returns the members and repeats so far. Raises ChordError if the counter was lost."""
+        # Do not retry after a QuorumError: a server may already have applied the increment.
+        by = _REPEAT if is_repeat else 1
+        members, repeats = _unpack(self._call("incr", self.key, by, ttl=self._counter_ttl, retry_on=NoLiveNodeError))
+        if repeats < 0:
+            # The increment has created an entry, which `start` would take for a running chord.
+            self._call("remove", self.key)
+            raise ChordError("the cache has lost the chord's count of finished tasks")
+        return members, repeats
+
+    def claim(self, lease_seconds: float) -> bool:
+        """Become the worker that finishes the chord. Returns False if another worker has finished it.
+
+        Waits while another worker holds the claim, and takes over if its lease expires.
+        """
+        while not self._call("add", self._claim_key, _FINISHING, ttl=lease_seconds):
+            if self.is_finished():
+                return False
+            time.sleep(_POLL_SECONDS)
+        self.has_claim = True
+        return True
+
+    def is_claimed_by_another(self) -> bool:
+        """Return whether another worker is finishing the chord, or has finished it."""
+        return not self.has_claim and self._call("get", self._claim_key)[0] is not None
+
+    def is_finished(self) -> bool:
+        """Return whether the callback has been sent or failed."""
+        return bool(self._call("get", self._claim_key)[0] == _FINISHED)
+
+    def finish(self) -> None:
+        """Record that the callback has been sent or failed."""
+        self._call("put", self._claim_key, _FINISHED, ttl=self._marker_ttl)
