@@ -13,7 +13,7 @@ from starlette.responses import Response
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 
-# They are for one connection alone, and uvicorn makes them anew.
+# Hop-by-hop headers of a request. Those of a response reach the middleware, which must not store them.
 CONNECTION = {"connection", "keep-alive", "transfer-encoding", "host"}
 # The tests' server says so when it is asked as if for the first time. uvicorn knows no such status.
 NOT_CONDITIONAL = 999
@@ -31,8 +31,9 @@ async def proxy(scope: Any, receive: Any, send: Any) -> None:
     path = scope["raw_path"].decode() + (f"?{request.url.query}" if request.url.query else "")
     found = await CLIENT.request(request.method, path, headers=headers, content=await request.body())
     answer = Response(found.content, 500 if found.status_code == NOT_CONDITIONAL else found.status_code)
+    # httpx has undone the transfer coding.
     answer.raw_headers = [
-        (name.lower(), value) for name, value in found.headers.raw if name.lower().decode() not in CONNECTION
+        (name.lower(), value) for name, value in found.headers.raw if name.lower() != b"transfer-encoding"
     ]
     await answer(scope, receive, send)
 

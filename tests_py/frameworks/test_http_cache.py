@@ -77,10 +77,12 @@ process.exit()
 """
 PASSED, FAILED = "✅", "⛔️"
 
-# They ask for more than the present rules, RFC 9111, or for what no app of ASGI does.
+# These tests follow a draft of RFC 9111. test_http_rules.py checks the final rule for Age.
+INVALID_AGES = ("nonnumeric", "negative", "float", "parameter", "numeric-parameter")
+AGE_LISTS = ("prefix-twoline", "dup-0", "dup-0-twoline", "dup-old")
 NOT_HERE = {
-    "age-parse-prefix": "a response with two ages is not kept",
-    "headers-omit-headers-listed-in-Connection": "apps have no headers for a connection",
+    **{f"age-parse-{case}": "RFC 9111, 5.1: an invalid Age is ignored" for case in INVALID_AGES},
+    **{f"age-parse-{case}": "RFC 9111, 5.1: the first of several ages counts" for case in AGE_LISTS},
     **{
         f"invalidate-{method}-{what}": "a change forgets its own URL; others it may, and need not"
         for method in ("POST", "PUT", "DELETE", "M-SEARCH")

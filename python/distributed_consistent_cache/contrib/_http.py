@@ -1,16 +1,16 @@
 """The rules of a shared HTTP cache (RFC 9111), without I/O. Used by `starlette.py`.
 
-`Request` gives the cache key, matches `Vary` and `If-None-Match`, and decides whether a response may be stored. `Page`
-is a stored response.
+`Request` gives the cache key, matches `Vary`, evaluates preconditions, and decides whether a response may be stored.
+`Page` is a stored response. Times are in seconds since 1970. Section numbers refer to RFC 9111.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-import time
-from email.utils import formatdate, parsedate_to_datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from ._http_date import parse_date
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -24,6 +24,36 @@ _SECONDS_MAX: Final = 2.0**31
 _SAFE_METHODS: Final = {"GET", "HEAD", "OPTIONS", "QUERY", "TRACE"}
 # Range requests and requests with these preconditions bypass the cache.
 _CONDITIONS: Final = {"range", "if-match", "if-unmodified-since"}
+# Headers that are not stored (3.1), besides those that Connection names. Age is computed for each hit, and trailers are
+# not stored.
+_UNSTORED_HEADERS: Final = {
+    "age",
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authentication-info",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+}
+# Headers that describe the body, which a 304 leaves out (RFC 9110, 15.4.5).
+_BODY_HEADERS: Final = {
+    b"content-digest",
+    b"content-disposition",
+    b"content-encoding",
+    b"content-language",
+    b"content-length",
+    b"content-md5",
+    b"content-range",
+    b"content-type",
+    b"repr-digest",
+    b"trailer",
+    b"transfer-encoding",
+}
+_LENGTH: Final = re.compile(r"[0-9]{1,19}")
 _DIRECTIVE: Final = re.compile(r'([^\s,;="]+)(?:\s*=\s*("[^"]*"|[^\s,]*))?')
 _ETAG: Final = re.compile(r'"[^"]*"')
 
@@ -47,28 +77,34 @@ def _names(listed: str) -> list[str]:
     return [name.strip() for name in listed.split(",") if name.strip()]
 
 
-def _seconds(text: str, otherwise: float) -> float:
-    return min(float(text), _SECONDS_MAX) if text.isdecimal() else otherwise
+def _seconds(text: str) -> float:
+    """Parse a number of seconds. Anything but a non-negative integer counts as 0."""
+    return min(float(text), _SECONDS_MAX) if text.isdecimal() else 0.0
 
 
-def _parse_date(date: str) -> float:
-    """Parse an HTTP date into seconds since 1970. Raises ValueError for any other format."""
-    moment = parsedate_to_datetime(date).timestamp()
-    if formatdate(moment, usegmt=True) != date:
-        raise ValueError(date)
-    return moment
-
-
-def _lifetime(cache_control: Mapping[str, str], headers: Mapping[str, str]) -> float:
-    """Return the freshness lifetime of a response in seconds, counted from its creation."""
+def _lifetime(cache_control: Mapping[str, str], headers: Mapping[str, str], date: float) -> float:
+    """Return the freshness lifetime (4.2.1) of a response that is dated `date`, in seconds."""
     seconds = cache_control.get("s-maxage", cache_control.get("max-age"))
     if seconds is not None:
-        return _seconds(seconds, 0.0)
-    try:
-        made = _parse_date(headers["date"]) if "date" in headers else time.time()
-        return min(_parse_date(headers["expires"]) - made, _SECONDS_MAX)
-    except (KeyError, ValueError, OverflowError):
-        return 0.0
+        return _seconds(seconds)
+    expires = parse_date(headers.get("expires", ""), date)
+    return 0.0 if expires is None else min(expires - date, _SECONDS_MAX)
+
+
+def _date_or(text: str, default: float) -> float:
+    date = parse_date(text, default)
+    return default if date is None else date
+
+
+def _has_plain_framing(headers: Mapping[str, str]) -> bool:
+    """Return whether the body's length can be checked, and the body is readable without Transfer-Encoding."""
+    is_chunked_at_most = headers.get("transfer-encoding", "chunked").lower() == "chunked"
+    return is_chunked_at_most and _LENGTH.fullmatch(headers.get("content-length", "0")) is not None
+
+
+def not_modified_headers(headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Return the headers of a 304, given those of the 200 that it stands for."""
+    return [(name, value) for name, value in headers if name.lower() not in _BODY_HEADERS]
 
 
 class Page(NamedTuple):
@@ -77,8 +113,11 @@ class Page(NamedTuple):
     status: int
     headers: list[tuple[bytes, bytes]]
     body: bytes
+    # When its age was 0, and when it becomes stale.
     made_at: float
-    ttl: float
+    stale_at: float
+    # The time that If-Modified-Since is compared with.
+    modified_at: int
     # The request headers that the response varies by, with the values that it was made for.
     varies: dict[str, str]
     tags: list[str]
@@ -86,12 +125,16 @@ class Page(NamedTuple):
     @property
     def length(self) -> int | None:
         """The Content-Length of the response, if it has one."""
-        said = by_name(self.headers).get("content-length", "")
-        return int(said) if said.isdecimal() else None
+        length = by_name(self.headers).get("content-length")
+        return None if length is None else int(length)
 
-    def age(self) -> int:
-        """Return the age of the response in seconds."""
-        return max(0, int(time.time() - self.made_at))
+    def age(self, now: float) -> int:
+        """Return the current age (4.2.3) in whole seconds."""
+        return max(0, int(now - self.made_at))
+
+    def is_fresh(self, now: float) -> bool:
+        """Return whether the page's age is below its freshness lifetime (4.2)."""
+        return now < self.stale_at
 
     def with_body(self, body: bytes) -> Page:
         """Return the page with its body, and with an ETag if it had none."""
@@ -111,9 +154,9 @@ class Request:
         host = self.headers.get("host") or scope.get("server")
         path = (scope.get("raw_path") or self.path.encode()).decode("latin-1")
         query = scope.get("query_string", b"").decode("latin-1")
-        # Change the "page:" prefix when the fields of `Page` change: workers of two versions may share a cache. The
+        # Change the "page2:" prefix when the fields of `Page` change: workers of two versions may share a cache. The
         # parts are quoted because the client chooses them: a host such as "shop/products" must not name another page.
-        self.key = f"page:{(scope.get('scheme', 'http'), host, path, query)!r}"
+        self.key = f"page2:{(scope.get('scheme', 'http'), host, path, query)!r}"
 
     @property
     def is_unsafe(self) -> bool:
@@ -135,18 +178,30 @@ class Request:
         values = repr([self.headers.get(name, "") for name in page.varies])
         return f"{self.key} {hashlib.blake2b(values.encode(), digest_size=16).hexdigest()}"
 
-    def has(self, page: Page) -> bool:
+    def has_etag_of(self, page: Page) -> bool:
         """Return whether the client already has this page, according to If-None-Match."""
         known = self.headers.get("if-none-match")
         if known is None or page.status != 200:
             return False
         return known == "*" or by_name(page.headers).get("etag", "").removeprefix("W/") in _ETAG.findall(known)
 
-    def draft(self, status: int, raw_headers: list[tuple[bytes, bytes]]) -> Page | None:
-        """Return a response as a page without its body, or None if it must not be stored."""
+    def has(self, page: Page, now: float) -> bool:
+        """Return whether the client already has a stored page (4.3.2). If-None-Match overrides If-Modified-Since."""
+        if "if-none-match" in self.headers:
+            return self.has_etag_of(page)
+        since = parse_date(self.headers.get("if-modified-since", ""), now)
+        return page.status == 200 and since is not None and page.modified_at <= since
+
+    def draft(
+        self, status: int, raw_headers: list[tuple[bytes, bytes]], requested_at: float, received_at: float
+    ) -> Page | None:
+        """Return a response as a page without its body, or None if it must not be stored.
+
+        requested_at: when the app was called. received_at: when it sent the headers.
+        """
         headers = by_name(raw_headers)
         cache_control, varies = directives(headers), {name.lower() for name in _names(headers.get("vary", ""))}
-        if status not in _STATUSES or "set-cookie" in headers or "*" in varies:
+        if status not in _STATUSES or "set-cookie" in headers or "*" in varies or not _has_plain_framing(headers):
             return None
         if cache_control.keys() & {"no-store", "private", "no-cache"}:
             return None
@@ -155,11 +210,19 @@ class Request:
             if "authorization" in self.headers:
                 return None
             varies.add("authorization")
-        age = _seconds(headers.get("age", "0"), _SECONDS_MAX)
-        ttl = _lifetime(cache_control, headers) - age
-        if ttl <= 0:
+        # A missing Date is not added: ASGI servers such as uvicorn add theirs regardless, and two would be invalid.
+        date = _date_or(headers.get("date", ""), received_at)
+        # Of several ages the first counts (5.1). It is relative to the request, and Date may show a higher one (4.2.3).
+        age = _seconds(headers.get("age", "").partition(",")[0].strip())
+        made_at = min(requested_at - age, date)
+        stale_at = made_at + _lifetime(cache_control, headers, date)
+        if stale_at <= received_at:
             return None
-        kept = [(bytes(name), bytes(value)) for name, value in raw_headers if name.lower() != b"age"]
+        modified_at = int(_date_or(headers.get("last-modified", ""), date))
+        unstored = _UNSTORED_HEADERS.union(_names(headers.get("connection", "").lower()))
+        kept = [
+            (bytes(name), bytes(value)) for name, value in raw_headers if name.decode("latin-1").lower() not in unstored
+        ]
         asked = {name: self.headers.get(name, "") for name in sorted(varies)}
         tags = [ALL_PAGES, self.path, *_names(headers.get("cache-tag", ""))]
-        return Page(status, kept, b"", time.time() - age, ttl, asked, tags)
+        return Page(status, kept, b"", made_at, stale_at, modified_at, asked, tags)

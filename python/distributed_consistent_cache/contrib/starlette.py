@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -18,11 +19,11 @@ from .._compute.get_or_compute import resolve, unwrap
 from .._compute.policy import Policy, tag_stamp
 from .._core import Cache, CacheError
 from ..aio import AsyncCache
-from ._http import Page, Request
+from ._http import Page, Request, by_name, not_modified_headers
 from ._shared import Shared
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, MutableMapping
+    from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMapping
 
     Message: TypeAlias = MutableMapping[str, Any]
     Receive: TypeAlias = Callable[[], Awaitable[Message]]
@@ -67,7 +68,7 @@ class CacheMiddleware:
             return
         key, page = await self._lookup(request)
         if page is not None and "no-cache" not in request.cache_control:
-            await _respond(page, request, send, is_new=False)
+            await _send_stored(page, request, send)
         elif "only-if-cached" in request.cache_control:
             await _send(send, 504, [(b"content-length", b"0")], b"")
         elif request.method == "HEAD":
@@ -87,7 +88,7 @@ class CacheMiddleware:
 
     async def _get(self, key: str) -> Page | None:
         found = await self._or_none(self.cache.get(key))
-        return None if found is None or found[1] < 0 else Page(*found[0])
+        return None if found is None or found[1] < 0 else _if_fresh(Page(*found[0]))
 
     async def _call_app(self, key: str, call: _Call, request: Request, send: Send) -> None:
         """Respond with the app's response to this request, or to a concurrent one for the same page."""
@@ -97,6 +98,7 @@ class CacheMiddleware:
             # The app may keep running after its response.
             if call.task is not None:
                 await call.task
+        # Only now: after an error, an inner middleware may end a partial body normally and then raise.
         if call.page is not None and call.was_streamed:
             await self._store(call.key, call.page, call.as_of)
 
@@ -107,11 +109,10 @@ class CacheMiddleware:
             if page is not None and not request.matches(page):
                 key = request.variant_key(page)
                 page = await self._coalesce(key, call)
-        is_new = call.task is not None or page is None or not request.matches(page)
-        if is_new:
-            page = await self._make(key, call)
-        if page is not None:
-            await _respond(page, request, send, is_new=is_new)
+        if call.task is None and page is not None and request.matches(page):
+            await _send_stored(page, request, send)
+        elif (page := await self._make(key, call)) is not None:
+            await _send_new(page, call.headers, request, send)
 
     def _is_uncacheable(self, key: str) -> bool:
         return self._uncacheable_until.get(key, 0.0) > time.monotonic()
@@ -125,7 +126,7 @@ class CacheMiddleware:
 
         made = await self._or_none(resolve(self._driver, key, make, Policy(), None))
         page = unwrap(made)
-        return None if page is None else Page(*page)
+        return None if page is None else _if_fresh(Page(*page))
 
     async def _make(self, key: str, call: _Call) -> Page | None:
         """Call the app unless this request already has, and store the page."""
@@ -145,11 +146,12 @@ class CacheMiddleware:
     # ---- storing and invalidating pages
 
     async def _store(self, key: str, page: Page, as_of: int) -> None:
-        """Store a page that was started at `as_of`, unless one of its tags has been cleared since."""
+        """Store a page that was started at `as_of`, unless it is stale or one of its tags has been cleared since."""
         found = [(tag, await self._or_none(self._stamp(tag, as_of))) for tag in page.tags]
         stamps = [(tag, stamp) for tag, stamp in found if stamp is not None]
-        if len(stamps) == len(found):
-            await self._or_none(self.cache._put_tagged(key, tuple(page), as_of, page.ttl, stamps))
+        ttl = page.stale_at - time.time()
+        if len(stamps) == len(found) and ttl > 0:
+            await self._or_none(self.cache._put_tagged(key, tuple(page), as_of, ttl, stamps))
 
     async def _stamp(self, tag: str, as_of: int) -> int | None:
         """Return the timestamp of a tag's entry, or None if the tag has been cleared since `as_of`."""
@@ -187,11 +189,11 @@ class _Call:
     """
 
     def __init__(self, app: App, scope: Message, receive: Receive, send: Send, request: Request, body_max: int) -> None:
-        extensions = {
-            name: what for name, what in (scope.get("extensions") or {}).items() if name not in _BYPASS_EXTENSIONS
-        }
-        self._call_app = partial(app, {**scope, "extensions": extensions}, receive, self._on_message)
-        self._send, self._request, self._body_max = send, request, body_max
+        self._app, self._scope, self._receive, self._send = app, scope, receive, send
+        self._request, self._body_max = request, body_max
+        self._requested_at, self._is_disconnected = 0.0, False
+        # The headers as the app sent them.
+        self.headers: list[tuple[bytes, bytes]] = []
         self._draft: Page | None = None
         self._body = bytearray()
         # The buffered messages, and whether buffering continues.
@@ -209,7 +211,7 @@ class _Call:
 
     async def begin(self, key: str, as_of: int) -> Page | None:
         """Start the app. Returns the complete page, or None as soon as the response is streamed or there is none."""
-        self.key, self.as_of = key, as_of
+        self.key, self.as_of, self._requested_at = key, as_of, time.time()
         # The app may keep running after its response.
         self.task = asyncio.create_task(self._run())
         try:
@@ -220,7 +222,11 @@ class _Call:
 
     async def _run(self) -> None:
         try:
-            await self._call_app()
+            with _without_bypass_extensions(self._scope):
+                await self._app(self._scope, self._on_receive, self._on_message)
+            if self.page is None:
+                # The app has abandoned its response. The server must see that it is incomplete.
+                await self._flush()
         finally:
             self._decide(None)
 
@@ -228,11 +234,16 @@ class _Call:
         if not self.decided.done():
             self.decided.set_result(page)
 
+    async def _on_receive(self) -> Message:
+        message = await self._receive()
+        self._is_disconnected |= message["type"] == "http.disconnect"
+        return message
+
     async def _on_message(self, message: Message) -> None:
         """Handle a message that the app sends."""
         if message["type"] == "http.response.start":
-            message["headers"] = headers = list(message.get("headers", ()))
-            draft = self._request.draft(message["status"], headers)
+            message["headers"] = self.headers = list(message.get("headers", ()))
+            draft = self._request.draft(message["status"], self.headers, self._requested_at, time.time())
             self._draft = None if draft is None or (draft.length or 0) > self._body_max else draft
             self._holds = self._draft is not None
         elif message["type"] != "http.response.body":
@@ -243,31 +254,69 @@ class _Call:
         self._held.append(message)
         if not self._holds:
             self._decide(None)
-            held, self._held = self._held, []
-            for each in held:
-                await self._send(each)
+            await self._flush()
         elif self.page is not None:
             self._decide(self.page)
 
+    async def _flush(self) -> None:
+        held, self._held = self._held, []
+        for message in held:
+            await self._send(message)
+
     def _take(self, draft: Page, message: Message) -> None:
+        """Add a part of the body to the draft. The last part makes it a page, if the body is complete."""
         self._body += message.get("body", b"")
-        if len(self._body) > self._body_max:
+        length, is_last = draft.length, not message.get("more_body", False)
+        # Without a length, a body that the app cut short when its client left looks complete.
+        is_complete = not self._is_disconnected if length is None else len(self._body) == length
+        if len(self._body) > self._body_max or (is_last and not is_complete):
             self._draft, self._holds = None, False
-        elif not message.get("more_body", False):
+            return
+        if is_last:
             self.page = draft.with_body(bytes(self._body))
-        elif draft.length is None:
+        # An empty body may be a stream that failed before its first part.
+        if length is None and draft.status != 204 and not (is_last and self._body):
             self._holds = False
 
 
-async def _respond(page: Page, request: Request, send: Send, *, is_new: bool) -> None:
-    """Send a page, or 304 if the client already has it."""
-    status, headers, body = page.status, page.headers, page.body
-    if request.has(page):
-        status, body = 304, b""
-        headers = [(name, value) for name, value in headers if not name.lower().startswith(b"content-")]
-    if not is_new or page.age():
-        headers = [*headers, (b"age", str(page.age()).encode())]
-    await _send(send, status, headers, b"" if request.method == "HEAD" else body)
+@contextmanager
+def _without_bypass_extensions(scope: Message) -> Iterator[None]:
+    """Hide the bypass extensions. The scope is not copied: outer middleware reads `route` and the like from it."""
+    offered = scope.get("extensions") or {}
+    if _BYPASS_EXTENSIONS.isdisjoint(offered):
+        yield
+        return
+    scope["extensions"] = {name: options for name, options in offered.items() if name not in _BYPASS_EXTENSIONS}
+    try:
+        yield
+    finally:
+        scope["extensions"] = offered
+
+
+def _if_fresh(page: Page) -> Page | None:
+    # The entry's TTL is not enough: it starts when the write arrives, and follows the server's clock.
+    return page if page.is_fresh(time.time()) else None
+
+
+async def _send_stored(page: Page, request: Request, send: Send) -> None:
+    """Send a page that was made for another request, or 304 if the client already has it."""
+    now = time.time()
+    headers = [*page.headers, (b"age", str(page.age(now)).encode())]
+    if request.has(page, now):
+        await _send(send, 304, not_modified_headers(headers), b"")
+    else:
+        await _send(send, page.status, headers, b"" if request.method == "HEAD" else page.body)
+
+
+async def _send_new(page: Page, headers: list[tuple[bytes, bytes]], request: Request, send: Send) -> None:
+    """Send the page that the app made for this request, with the app's own headers and the page's ETag."""
+    if "etag" not in by_name(headers):
+        headers = [*headers, *(header for header in page.headers if header[0] == b"etag")]
+    # The app has seen If-Modified-Since, but it cannot match an ETag that was added here.
+    if request.has_etag_of(page):
+        await _send(send, 304, not_modified_headers(headers), b"")
+    else:
+        await _send(send, page.status, headers, page.body)
 
 
 async def _send(send: Send, status: int, headers: list[tuple[bytes, bytes]], body: bytes) -> None:
