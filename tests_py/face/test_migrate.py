@@ -6,8 +6,9 @@
 
 import ast
 import importlib
-import math
 import re
+import subprocess
+import sys
 import threading
 import warnings
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ import pytest
 import outside
 import servers
 from distributed_consistent_cache import Cache
+from face.manual import block
 
 PAGE = Path(__file__).parents[2] / "docs" / "migrate.md"
 ROW = re.compile(r"^\| `(.+)` \| `(.+)` \|$", re.MULTILINE)
@@ -34,16 +36,6 @@ def diskcache(folder: Path) -> dict[str, Any]:
     return {"cache": module.Cache(str(folder)), "memoize_stampede": module.memoize_stampede}
 
 
-def django_redis(_: Path) -> dict[str, Any]:
-    import django
-    from django.conf import settings
-
-    if not settings.configured:
-        settings.configure(SECRET_KEY="of tests")
-        django.setup()
-    return {"cache": importlib.import_module("django_redis.cache").RedisCache(servers.three()[0].url, {})}
-
-
 def flask_caching(_: Path) -> dict[str, Any]:
     from flask import Flask
 
@@ -56,7 +48,7 @@ class Side:
     """One of the two caches, and what its calls need."""
 
     def __init__(self, names: dict[str, Any]) -> None:
-        self.names = {"math": math} | names
+        self.names = names
         self.calls: list[int] = []
 
     def does(self, code: str) -> Any:
@@ -97,7 +89,6 @@ def ours() -> Iterator[Side]:
     [
         pytest.param("cachetools", cachetools, marks=outside.needs("cachetools")),
         pytest.param("diskcache", diskcache, marks=outside.needs("diskcache")),
-        pytest.param("django-redis", django_redis, marks=[outside.needs("django_redis"), outside.needs("server")]),
         pytest.param("Flask-Caching", flask_caching, marks=outside.needs("flask_caching")),
     ],
 )
@@ -112,3 +103,32 @@ def test_a_pair_of_calls_does_the_same(title: str, make: Any, ours: Side, tmp_pa
             returned = theirs.does(there), ours.does(here)
             assert returned[0] == returned[1] or None in returned, (there, here)
             assert theirs.state() == ours.state(), (there, here)
+
+
+SITE = """
+import django
+from django.conf import settings
+settings.configure(SECRET_KEY="secret", CACHES=CACHES)
+django.setup()
+from django.core.cache import cache
+from django.core.management import call_command
+call_command("check")
+cache.set_many({"user:1": "Ada", "user:2": "Bob", "visits": 1}, 600)
+with cache.lock("import", timeout=600):
+    print(cache.lock("import").acquire(blocking=False), cache.set("visits", 5, nx=True), cache.incr("visits"))
+print(sorted(cache.keys("user:*")), cache.delete_pattern("user:*"), list(cache.iter_keys("*")), cache.ttl("user:1"))
+print(cache.ttl("visits") > 500, cache.persist("visits"), cache.persist("visits"), cache.ttl("visits"))
+print(cache.expire("visits", 0), cache.get("visits"), cache.set("a", 1), cache.delete_many(["a", "b"]))
+"""
+
+
+@outside.needs("django_redis")
+@outside.needs("server")
+def test_a_django_redis_site_behaves_the_same_after_only_its_backend_changed() -> None:
+    server = servers.Server()
+    after = block("migrate", "python").replace("redis://localhost:6379", server.url)
+    before = after.replace("distributed_consistent_cache.contrib.django.Cache", "django_redis.cache.RedisCache")
+    assert before != after
+    printed = [subprocess.check_output([sys.executable, "-c", text + SITE], timeout=100) for text in (before, after)]
+    server.kill()
+    assert printed[0] == printed[1]

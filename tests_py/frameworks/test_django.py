@@ -125,7 +125,7 @@ def test_a_cache_that_nobody_can_reach_is_a_miss_and_comes_back() -> None:
     with pytest.raises(ValueError, match="not found"):
         cache.incr("none")
     server.start()
-    helpers.wait_until(lambda: cache.set("key", 2) or cache.get("key") == 2)
+    helpers.wait_until(lambda: cache.set("key", 2) and cache.get("key") == 2)
 
 
 @outside.needs("server")
@@ -144,13 +144,6 @@ def test_values_on_a_network_are_signed_with_a_key_made_of_the_secret_one() -> N
     stranger = cache(SECRET_KEY="another")
     assert stranger.get("key") is None
     assert stranger.failures["SerializationError"] == 1
-
-
-def test_a_place_that_makes_no_sense_is_told_at_the_first_call() -> None:
-    with pytest.raises(ValueError, match="invalid URL"):
-        Cache("http://host", {}).get("key")
-    with pytest.raises(TypeError, match="colour"):
-        Cache("", {"OPTIONS": {"colour": 1}}).get("key")
 
 
 def test_one_place_is_one_cache_in_every_thread_and_another_is_another() -> None:

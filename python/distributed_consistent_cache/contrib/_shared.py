@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import hmac
 import logging
+import re
 import threading
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
 from .._core import CacheError, SerializationError, ValueTooLargeError
@@ -26,6 +27,20 @@ LOCAL: Final = "local:"
 _READS_SAFELY: Final = {"signing_key", "serializer", "decode", "unsigned"}
 # When a new value is too large, the old one must not stay. These operations remove it.
 _REMOVE_OPERATIONS: Final = {"put": "remove", "put_many": "remove_many"}
+# A location without a scheme that was probably meant to be shared: host:port, a path, a dotted or a usual host name.
+_LOOKS_LIKE_ADDRESS: Final = re.compile(r"[:/.@]|^\s*(localhost|redis|valkey|memcached)\s*$", re.IGNORECASE)
+
+Kind: TypeAlias = Literal["process", "host", "servers"]
+
+
+def kind_of(location: str | Iterable[str]) -> Kind:
+    """Return where the entries of a location are stored."""
+    if not isinstance(location, str):
+        return "servers"
+    scheme, is_url, _ = location.strip().lower().partition("://")
+    if not is_url:
+        return "host" if location.startswith(LOCAL) else "process"
+    return "process" if scheme == "memory" else "host" if scheme == "local" else "servers"
 
 
 def wants_key(location: str | Iterable[str], options: Mapping[str, Any]) -> bool:
@@ -43,7 +58,7 @@ def signing_keys(secrets: Iterable[str | bytes]) -> list[bytes]:
 class Shared:
     """The cache of one location and its options, shared by all threads of this process.
 
-    location: URLs of servers, "local:NAME" for `Cache.local`, or any other name for an in-process cache.
+    location: what `Cache.from_url` takes, "local:NAME" for `Cache.local`, or a plain name for an in-process cache.
     """
 
     _all: ClassVar[list[Shared]] = []
@@ -73,7 +88,15 @@ class Shared:
     @property
     def is_multiprocess(self) -> bool:
         """Whether other processes share the entries."""
-        return not isinstance(self._location, str) or "://" in self._location or self._location.startswith(LOCAL)
+        return kind_of(self._location) != "process"
+
+    def is_fleet(self) -> bool:
+        """Whether the cache is on several independent servers. Raises as `cache` does."""
+        if kind_of(self._location) != "servers":
+            return False
+        # A cluster also has several servers and one replica, but needs no option for that.
+        cache = self.cache()
+        return cache.replicas > 1 or (self._options.get("replicas") is not None and len(cache.servers()) > 1)
 
     def cache(self) -> Cache[Any]:
         """Return the cache. Raises CacheError if it cannot be created, ValueError or TypeError for a bad option."""
@@ -104,12 +127,20 @@ class Shared:
 
     def _create(self) -> Cache[Any]:
         location, options = self._location, dict(self._options)
-        if not isinstance(location, str) or "://" in location:
+        if not isinstance(location, str) or kind_of(location) == "servers":
             # A process that starts while all servers are down runs without them.
             options.setdefault("connect_timeout", None)
             return Cache.connect(location, **options)
+        if "://" in location:
+            return Cache.from_url(location, **options)
         if location.startswith(LOCAL):
             return Cache.local(location.removeprefix(LOCAL), **options)
+        if _LOOKS_LIKE_ADDRESS.search(location):
+            # The location is not shown, because it may hold a password.
+            _LOG.warning(
+                "the cache location looks like an address but is no URL, so each process has a private cache: "
+                "write redis://HOST:PORT, unix:///PATH or local:NAME to share it, or a plain name to keep it private"
+            )
         return Cache(**{"nodes": 1, "node_capacity": "64MiB", **options})
 
     def call(

@@ -1,0 +1,381 @@
+"""The backend class: Django's cache API and the extensions of django-redis.
+
+Most methods describe their operation as a `_Call`. `set` runs it on the `Cache`, and `aset` on the `AsyncCache`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+import math
+import pickle
+import time
+from datetime import datetime, timedelta
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from asgiref.sync import sync_to_async
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
+from django.core.exceptions import SynchronousOnlyOperation
+from django.utils.module_loading import import_string
+
+from ..._compute.sync_driver import run_sync
+from ..._core import CacheError, SerializationError
+from . import _operations as operations
+from ._patterns import compile_pattern, escape
+from ._settings import shared_cache
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+
+    from ... import AsyncCache, _core
+    from .lock import Lock
+
+# How many matching keys are read or deleted in one round trip.
+_BATCH_KEYS: Final = 500
+# Stands for the key in a call of KEY_FUNCTION, to find out what that puts around it.
+_PLACEHOLDER: Final = "\0"
+
+
+class _Call(NamedTuple):
+    """A function of `_operations`, its arguments after the cache, and the result if the cache fails."""
+
+    operation: Callable[..., Coroutine[Any, Any, Any]]
+    args: tuple[Any, ...]
+    fallback: Any = False
+
+
+def _sync_method(build_call: Callable[..., _Call]) -> Callable[..., Any]:
+    """Turn a function that builds a `_Call` into a method that runs it."""
+
+    @functools.wraps(build_call)
+    def method(self: Cache, *args: Any, **kwargs: Any) -> Any:
+        return self._run(build_call(self, *args, **kwargs))
+
+    return method
+
+
+def _async_method(sync_method: Callable[..., Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
+    """Return the async version of a method that `_sync_method` made."""
+    build_call: Callable[..., _Call] = sync_method.__wrapped__  # type: ignore[attr-defined]
+
+    @functools.wraps(build_call)
+    async def method(self: Cache, *args: Any, **kwargs: Any) -> Any:
+        return await self._run_async(build_call(self, *args, **kwargs))
+
+    return method
+
+
+class Cache(BaseCache):
+    """A cache backend, configured by Django's CACHES setting.
+
+    LOCATION: what `Cache.from_url` takes, a list of server URLs, "local:NAME" for `Cache.local`, or a plain name for an
+    in-process cache of 64 MiB. OPTIONS, in any letter case: arguments of `Cache.connect`, `Cache.local` or `Cache`, and
+    the usual options of django-redis and of Django's Redis backend. TIMEOUT, KEY_PREFIX, VERSION and KEY_FUNCTION work
+    as in Django. Values on a network are signed with a key derived from SECRET_KEY, unless OPTIONS say otherwise.
+
+    While the cache is unavailable, reads miss and writes are skipped. `failures` counts such calls by error type.
+    `clear()` clears the whole LOCATION.
+
+    Raises ImproperlyConfigured for an invalid LOCATION or option.
+    """
+
+    def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
+        super().__init__(params)
+        self._shared = shared_cache(location, params.get("OPTIONS", {}))
+        self._reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
+        self.failures = self._shared.failures
+
+    @property
+    def cache(self) -> _core.Cache[Any]:
+        """The underlying `Cache`, for `stats()`, `serve()` or `memoize`. Its keys are the results of `make_key`."""
+        return self._shared.cache()
+
+    # ---- running a call
+
+    def _run(self, call: _Call) -> Any:
+        try:
+            return run_sync(call.operation(operations.Blocking(self._shared.cache()), *call.args))
+        except CacheError as error:
+            return self._fall_back(call, error)
+
+    async def _run_async(self, call: _Call) -> Any:
+        try:
+            return await call.operation(self._shared.async_cache() or await self._open_async_cache(), *call.args)
+        except SynchronousOnlyOperation:
+            # Pickling a queryset queries the database.
+            return await sync_to_async(self._run, thread_sensitive=True)(call)
+        except CacheError as error:
+            return self._fall_back(call, error)
+
+    async def _open_async_cache(self) -> AsyncCache[Any]:
+        # Creating the cache may block.
+        return await asyncio.to_thread(self._shared.open_async_cache)
+
+    def _fall_back(self, call: _Call, error: CacheError) -> Any:
+        if isinstance(error, SerializationError) and call.operation is not operations.get:
+            # A value that cannot be pickled is the caller's mistake.
+            raise error.__cause__ or error
+        self._shared.record_failure(error)
+        return call.fallback
+
+    def validate_key(self, key: str) -> None:
+        # A fast path for valid keys, which takes a tenth of the time of Django's check.
+        if not (len(key) <= MEMCACHE_MAX_KEY_LENGTH and key.isascii() and key.isprintable() and " " not in key):
+            super().validate_key(key)
+
+    def _ttl(self, timeout: Any) -> float:
+        """Convert a timeout to a TTL in seconds. 0 or less means that the value must not be stored."""
+        if timeout is DEFAULT_TIMEOUT:
+            timeout = self.default_timeout
+        if isinstance(timeout, timedelta):
+            return timeout.total_seconds()
+        return math.inf if timeout is None else timeout
+
+    # ---- Django's methods
+
+    def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
+        key = self.make_and_validate_key(key, version=version)
+        try:
+            return self._shared.cache().get(key, default)[0]
+        except CacheError as error:
+            self._shared.record_failure(error)
+            return default
+
+    async def aget(self, key: str, default: Any = None, version: int | None = None) -> Any:
+        key = self.make_and_validate_key(key, version=version)
+        return await self._run_async(_Call(operations.get, (key, default), default))
+
+    @_sync_method
+    def has_key(self, key: str, version: int | None = None) -> _Call:
+        return _Call(operations.has_key, (self.make_and_validate_key(key, version=version),))
+
+    @_sync_method
+    def set(
+        self,
+        key: str,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> _Call:
+        """Store a value, and return whether it was stored. nx: only if the key is absent. xx: only if it is present."""
+        if nx and xx:
+            raise ValueError("nx and xx exclude each other; nothing was stored")
+        operation = operations.add if nx else operations.replace if xx else operations.put
+        return _Call(operation, (self.make_and_validate_key(key, version=version), value, self._ttl(timeout)))
+
+    @_sync_method
+    def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
+        return _Call(operations.add, (self.make_and_validate_key(key, version=version), value, self._ttl(timeout)))
+
+    @_sync_method
+    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
+        return _Call(operations.touch, (self.make_and_validate_key(key, version=version), self._ttl(timeout)))
+
+    @_sync_method
+    def delete(self, key: str, version: int | None = None) -> _Call:
+        return _Call(operations.delete, (self.make_and_validate_key(key, version=version),))
+
+    @_sync_method
+    def get_many(self, keys: Iterable[str], version: int | None = None) -> _Call:
+        return _Call(operations.get_many, (self._names(keys, version),), {})
+
+    @_sync_method
+    def set_many(self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
+        names = self._names(data, version)
+        items = {full_key: data[key] for full_key, key in names.items()}
+        return _Call(operations.put_many, (items, names, self._ttl(timeout)), list(data))
+
+    @_sync_method
+    def delete_many(self, keys: Iterable[str], version: int | None = None) -> _Call:
+        """Delete keys, and return how many were present. As in Django, the result is None without keys."""
+        return _Call(operations.delete_many, (self._names(keys, version),), 0)
+
+    def _names(self, keys: Iterable[str], version: int | None) -> dict[str, str]:
+        return {self.make_and_validate_key(key, version=version): key for key in keys}
+
+    @_sync_method
+    def clear(self) -> _Call:
+        return _Call(operations.clear, (), None)
+
+    def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
+        """Add to a number atomically, keeping its TTL. Raises ValueError if it is absent, unless `ignore_key_check`."""
+        return _require_found(key, self._run(self._incr(key, delta, version, ignore_key_check)))
+
+    async def aincr(
+        self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False
+    ) -> int:
+        """See `incr`."""
+        return _require_found(key, await self._run_async(self._incr(key, delta, version, ignore_key_check)))
+
+    def _incr(self, key: str, delta: int, version: int | None, creates: bool) -> _Call:
+        return _Call(operations.incr, (self.make_and_validate_key(key, version=version), delta, creates), None)
+
+    def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        """Move a value and its TTL to another version, and return that. Raises ValueError if it is absent."""
+        call, new_version = self._incr_version(key, delta, version)
+        return _require_found(key, new_version if self._run(call) else None)
+
+    async def aincr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        """See `incr_version`."""
+        call, new_version = self._incr_version(key, delta, version)
+        return _require_found(key, new_version if await self._run_async(call) else None)
+
+    def _incr_version(self, key: str, delta: int, version: int | None) -> tuple[_Call, int]:
+        old = self.version if version is None else version
+        keys = self.make_and_validate_key(key, version=old), self.make_key(key, version=old + delta)
+        return _Call(operations.rename, keys), old + delta
+
+    def get_or_set(self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        """Like Django's, with stampede protection: concurrent misses of one key call `default` once."""
+        full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
+        factory = default if callable(default) else lambda: default
+        try:
+            cache = self._shared.cache()
+        except CacheError as error:
+            self._shared.record_failure(error)
+            return factory()
+        if ttl <= 0:
+            found = self.get(key, self._missing_key, version=version)
+            return factory() if found is self._missing_key else found
+        return cache.get_or_compute(full_key, factory, ttl=ttl)
+
+    async def aget_or_set(
+        self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """See `get_or_set`. `default` may also be a coroutine function."""
+        full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
+        found = await self.aget(key, self._missing_key, version=version)
+        if found is not self._missing_key:
+            return found
+        cache, factory = self._shared.async_cache(), functools.partial(_evaluate, default)
+        return await (factory() if ttl <= 0 or cache is None else cache.get_or_compute(full_key, factory, ttl=ttl))
+
+    # ---- the extensions of django-redis
+
+    @_sync_method
+    def ttl(self, key: str, version: int | None = None) -> _Call:
+        """Return the remaining whole seconds: None without an expiry, and 0 for an absent key."""
+        return _Call(operations.remaining_seconds, (self.make_and_validate_key(key, version=version),), 0)
+
+    @_sync_method
+    def pttl(self, key: str, version: int | None = None) -> _Call:
+        """Like `ttl`, in milliseconds."""
+        return _Call(operations.remaining_ms, (self.make_and_validate_key(key, version=version),), 0)
+
+    @_sync_method
+    def persist(self, key: str, version: int | None = None) -> _Call:
+        """Remove a key's TTL. Returns whether it had one."""
+        return _Call(operations.persist, (self.make_and_validate_key(key, version=version),))
+
+    def expire(self, key: str, timeout: Any, version: int | None = None) -> bool:
+        """Set a key's TTL, in seconds or as a timedelta. Returns whether the key is present."""
+        return self.touch(key, timeout, version)
+
+    def pexpire(self, key: str, timeout: Any, version: int | None = None) -> bool:
+        """Like `expire`, in milliseconds."""
+        return self.touch(key, timeout / 1000 if isinstance(timeout, int | float) else timeout, version)
+
+    def expire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
+        """Like `expire`, with a datetime or a Unix time in seconds."""
+        return self.touch(key, (when.timestamp() if isinstance(when, datetime) else when) - time.time(), version)
+
+    def pexpire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
+        """Like `expire_at`, in milliseconds."""
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a Redis glob pattern. It scans the whole cache, and reads the matching values."""
+        return list(self.iter_keys(search, version=version))
+
+    def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
+        """Like `keys`, lazily. itersize is accepted for django-redis, and has no effect."""
+        reverse = self._reverse_key_function
+        reverse = import_string(reverse) if isinstance(reverse, str) else reverse
+        head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
+        for batch in self._scan(search, version, self.key_prefix):
+            for key in self._run(_Call(operations.present, (batch,), ())):
+                yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
+
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
+    ) -> int:
+        """Delete the keys that `keys` would find, and return their number. prefix: replaces KEY_PREFIX."""
+        batches = self._scan(pattern, version, self.key_prefix if prefix is None else prefix)
+        return sum(self._run(_Call(operations.delete_many, (batch,), 0)) for batch in batches)
+
+    def _scan(self, pattern: str, version: int | None, prefix: str) -> Iterator[list[str]]:
+        """Yield batches of the full keys that match. The scan ends early if the cache fails."""
+        full_pattern = self.key_func(pattern, escape(prefix), self.version if version is None else version)
+        try:
+            keys = filter(compile_pattern(full_pattern).fullmatch, self._shared.cache())
+            while batch := list(islice(keys, _BATCH_KEYS)):
+                yield batch
+        except CacheError as error:
+            self._shared.record_failure(error)
+
+    def lock(
+        self,
+        key: str,
+        version: int | None = None,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        *,
+        thread_local: bool = True,
+    ) -> Lock:
+        """Return a lock with the semantics of redis-py's; see `Lock`. Raises NotImplementedError on a fleet."""
+        # It imports redis-py if that is installed, which is slow.
+        from .lock import Lock
+
+        self._cache_for_locks()
+        return Lock(
+            self._cache_for_locks,
+            self.make_and_validate_key(key, version=version),
+            timeout=timeout,
+            sleep=sleep,
+            blocking=blocking,
+            blocking_timeout=blocking_timeout,
+            thread_local=thread_local,
+        )
+
+    def _cache_for_locks(self) -> _core.Cache[Any]:
+        if self._shared.is_fleet():
+            raise NotImplementedError(
+                "lock() is not supported on a fleet, where two servers could each grant the lock; no lock was taken. "
+                "Add an entry to CACHES with a single server, Sentinel or a Cluster, and take locks there"
+            )
+        return self._shared.cache()
+
+
+def _require_found(key: str, result: int | None) -> int:
+    if result is None:
+        raise ValueError(f"Key {key!r} not found")
+    return result
+
+
+async def _evaluate(default: Any) -> Any:
+    """Return the value for `aget_or_set`, with its querysets evaluated so that it can be pickled in the event loop."""
+    value = default() if callable(default) else default
+    value = await value if inspect.isawaitable(value) else value
+    try:
+        _try_pickling(value)
+    except SynchronousOnlyOperation:
+        await sync_to_async(_try_pickling, thread_sensitive=True)(value)
+    return value
+
+
+def _try_pickling(value: Any) -> None:
+    # An unpicklable value is left to the cache, which may have another serializer.
+    with contextlib.suppress(pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError):
+        pickle.dumps(value)
+
+
+for _name in ("has_key", "set", "add", "touch", "delete", "get_many", "set_many", "delete_many", "clear"):
+    setattr(Cache, f"a{_name}", _async_method(getattr(Cache, _name)))

@@ -1,0 +1,196 @@
+"""The cache operations behind the backend's methods, with Django's and django-redis's semantics.
+
+Each is written once, as a coroutine. It runs on an `AsyncCache`, or without suspending on a `Blocking` cache. Keys are
+full keys, and a TTL of 0 or less means that the value expires at once.
+
+Invariant: a value that cannot be verified or unpickled counts as absent.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
+
+from ..._compute.async_driver import AsyncDriver
+from ..._compute.cas import _retry_on_conflict
+from ..._compute.sync_driver import SyncDriver
+from ..._core import SerializationError, ValueTooLargeError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection, Mapping
+
+    from ... import AsyncCache, Cache
+    from ..._compute.driver import Driver
+
+# The timestamp and the TTL of a key without a value.
+MISS: Final = -1
+# The cache rounds a TTL up to this.
+_TTL_MIN_SECONDS: Final = 0.001
+
+
+class Blocking:
+    """A `Cache` with the interface of an `AsyncCache`. Its coroutines block instead of suspending."""
+
+    def __init__(self, cache: Cache[Any]) -> None:
+        self.cache = cache
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+        method = getattr(self.cache, name)
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            return method(*args, **kwargs)
+
+        return call
+
+
+AnyCache: TypeAlias = "AsyncCache[Any] | Blocking"
+
+
+class Entry(NamedTuple):
+    """What a read found. An unreadable entry is not present, but has a timestamp."""
+
+    is_present: bool
+    value: Any
+    timestamp: int
+
+
+async def read(cache: AnyCache, key: str, quorum: Literal["one"] | None = "one") -> Entry:
+    """Read a key. A quorum bypasses and refreshes the near cache, so that no decision rests on a stale entry."""
+    found = await cache.get_many([key], on_error="return", read_quorum=quorum)
+    value, timestamp = found.get(key, (None, MISS))
+    return Entry(timestamp != MISS and not isinstance(value, SerializationError), value, timestamp)
+
+
+def _driver(cache: AnyCache) -> Driver:
+    return SyncDriver(cache.cache) if isinstance(cache, Blocking) else AsyncDriver(cache)
+
+
+async def get(cache: AnyCache, key: str, default: Any) -> Any:
+    """Raises SerializationError for an unreadable value, so that the backend can count it."""
+    return (await cache.get(key, default))[0]
+
+
+async def present(cache: AnyCache, keys: Collection[str]) -> list[str]:
+    return list(await cache.get_many(keys, on_error="skip"))
+
+
+async def get_many(cache: AnyCache, names: Mapping[str, str]) -> dict[str, Any]:
+    """Return the values that are present. `names` maps each full key to its key in the result."""
+    return {names[key]: value for key, (value, _) in (await cache.get_many(names, on_error="skip")).items()}
+
+
+async def has_key(cache: AnyCache, key: str) -> bool:
+    return (await read(cache, key, None)).is_present
+
+
+async def remaining_ms(cache: AnyCache, key: str) -> int | None:
+    """Return the remaining TTL: None without an expiry, and 0 for an absent key."""
+    seconds = await cache.ttl(key) if (await read(cache, key)).is_present else 0
+    return None if seconds is None else max(0, round(seconds * 1000))
+
+
+async def remaining_seconds(cache: AnyCache, key: str) -> int | None:
+    """Like `remaining_ms`, rounded to the nearest second as Redis does."""
+    ms = await remaining_ms(cache, key)
+    return None if ms is None else (ms + 500) // 1000
+
+
+async def put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
+    if ttl <= 0:
+        return await cache.remove(key)
+    try:
+        return await cache.put(key, value, ttl=ttl)
+    except ValueTooLargeError:
+        # The old value must not outlive the attempt to replace it.
+        await cache.remove(key)
+        raise
+
+
+async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str, str], ttl: float) -> list[str]:
+    """Return the names of the keys that were not stored."""
+    if ttl <= 0:
+        await cache.remove_many(items)
+        return []
+    try:
+        return [names[key] for key in await cache.put_many(items, ttl=ttl)]
+    except ValueTooLargeError:
+        await cache.remove_many(items)
+        raise
+
+
+async def add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
+    if ttl > 0 and await cache.compare_and_put(key, value, MISS, ttl=ttl):
+        return True
+    entry = await read(cache, key)
+    return not entry.is_present and (ttl <= 0 or await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl))
+
+
+async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
+    if ttl <= 0:
+        return await delete(cache, key)
+
+    async def attempt() -> bool | None:
+        entry = await read(cache, key)
+        return entry.is_present and (await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl) or None)
+
+    return await _retry_on_conflict(_driver(cache), key, attempt)
+
+
+async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | None:
+    """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
+
+    async def attempt() -> tuple[int | None] | None:
+        entry = await read(cache, key)
+        if entry.is_present:
+            total, ttl = entry.value + delta, await cache.ttl(key)
+        elif creates:
+            total, ttl = delta, None
+        else:
+            return (None,)
+        if ttl == MISS:
+            # It has expired since the read.
+            return None
+        ttl = math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)
+        return (total,) if await cache.compare_and_put(key, total, entry.timestamp, ttl=ttl) else None
+
+    return (await _retry_on_conflict(_driver(cache), key, attempt))[0]
+
+
+async def touch(cache: AnyCache, key: str, ttl: float) -> bool:
+    if ttl <= 0:
+        return await delete(cache, key)
+    return (await read(cache, key)).is_present and await cache.touch(key, ttl)
+
+
+async def persist(cache: AnyCache, key: str) -> bool:
+    """Remove the TTL. Returns whether there was one."""
+    return bool(await remaining_ms(cache, key)) and await cache.touch(key, math.inf)
+
+
+async def rename(cache: AnyCache, key: str, new_key: str) -> bool:
+    """Move a value and its TTL to another key, not atomically. Returns whether it was present."""
+    entry, ttl = await read(cache, key), await cache.ttl(key)
+    if entry.is_present and new_key != key:
+        await put(cache, new_key, entry.value, math.inf if ttl is None else ttl)
+        await cache.remove(key)
+    return entry.is_present
+
+
+async def delete(cache: AnyCache, key: str) -> bool:
+    return bool(await delete_many(cache, [key]))
+
+
+async def delete_many(cache: AnyCache, keys: Collection[str]) -> int | None:
+    """Remove keys, and return how many were present. Unreadable values go too, since another process may read them."""
+    if not keys:
+        return None
+    try:
+        found = await cache.get_many(keys, on_error="return")
+    finally:
+        # A failed read must not cancel an invalidation.
+        removed = await cache.remove_many(keys)
+    return max(0, removed - sum(isinstance(value, SerializationError) for value, _ in found.values()))
+
+
+async def clear(cache: AnyCache) -> int | None:
+    return await cache.clear()

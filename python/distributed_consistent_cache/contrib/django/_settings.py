@@ -1,0 +1,134 @@
+"""Turns an entry of Django's CACHES setting into a shared cache, and checks it without connecting.
+
+Django's system checks create every backend, so `manage.py check` reports what is raised or logged here. A registered
+check would not run: Django lists the checks before it first imports a backend.
+"""
+
+from __future__ import annotations
+
+import difflib
+import inspect
+import logging
+import threading
+from typing import TYPE_CHECKING, Any, Final
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import SystemCheckError
+
+from ... import Cache, _core
+from ..._from_url import _LOCAL_QUERY, _parse_query
+from .._shared import Kind, Shared, kind_of, signing_keys, wants_key
+from ._redis_options import RedisStyleSerializer, Translation, lower_case
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+_SERVER_OPTIONS: Final = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
+_OPTIONS: Final[dict[Kind, set[str]]] = {
+    "process": set(inspect.signature(Cache).parameters),
+    "host": _SERVER_OPTIONS - {"replicas"} | {"memory"},
+    "servers": _SERVER_OPTIONS,
+}
+_ALL_OPTIONS: Final = set[str]().union(*_OPTIONS.values())
+
+# Django creates a backend for each thread and each ASGI request, so the result for each entry is kept.
+_resolved: list[tuple[object, Shared]] = []
+_lock: Final = threading.RLock()
+
+
+class SettingsError(ImproperlyConfigured, SystemCheckError):
+    """An invalid entry of CACHES. `manage.py` prints it as a failed system check, without a traceback."""
+
+
+def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
+    """Return the cache for LOCATION and OPTIONS. Raises ImproperlyConfigured if they are invalid."""
+    location = location if isinstance(location, str) else list(location or ())
+    entry = location, dict(options), _secrets() if kind_of(location) == "servers" else None
+    with _lock:
+        for known, shared in _resolved:
+            if known == entry:
+                return shared
+        name = _name_of(location, options)
+        try:
+            shared = _resolve(location, options, name)
+        except (ValueError, TypeError, ImportError) as error:
+            raise SettingsError(f"{name} is invalid: {error}") from error
+        _resolved.append((entry, shared))
+        return shared
+
+
+def _secrets() -> tuple[str | bytes, ...]:
+    """Return the site's secrets, or none if SECRET_KEY is empty. OPTIONS may make them unnecessary."""
+    try:
+        return (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
+    except ImproperlyConfigured:
+        return ()
+
+
+def _name_of(location: str | list[str], options: Mapping[str, Any]) -> str:
+    """Name the entry for messages. Django does not tell a backend its alias, and LOCATION may hold a password."""
+    for alias, entry in settings.CACHES.items() if settings.configured else ():
+        if (entry.get("LOCATION", ""), entry.get("OPTIONS", {})) == (location, options):
+            return f"CACHES[{alias!r}]"
+    return "an entry of CACHES"
+
+
+def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> Shared:
+    kind = kind_of(location)
+    urls = _core.split_urls(location if isinstance(location, str) else " ".join(location)) if kind == "servers" else []
+    translation = Translation(urls, lower_case(given))
+    _refuse_unknown(translation.options)
+    # Options for another kind of LOCATION are left out, so that an environment variable alone can switch.
+    options = {option: value for option, value in translation.options.items() if option in _OPTIONS[kind]}
+    if kind == "servers":
+        location = translation.urls
+        # Another backend's serializer may run code when it loads, so its values are signed too.
+        trusted = {option: value for option, value in options.items() if not isinstance(value, RedisStyleSerializer)}
+        if wants_key(location, trusted):
+            options["signing_key"] = signing_keys((settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS))
+        _check_urls(location)
+        _check_options(options, servers=len(location))
+    elif kind == "host":
+        _check_options(options | _options_in_local_url(str(location)), servers=1)
+    shared = Shared.of(location, options)
+    if kind == "process":
+        shared.cache()
+    for warning in translation.warnings:
+        _LOG.warning("%s: %s", name, warning)
+    return shared
+
+
+def _refuse_unknown(options: Iterable[str]) -> None:
+    problems = []
+    for option in sorted(set(options) - _ALL_OPTIONS):
+        similar = difflib.get_close_matches(option, _ALL_OPTIONS, 1, cutoff=0.75)
+        problems.append(f"the option {option!r} is unknown: {f'write {similar[0]!r}' if similar else 'remove it'}")
+    if problems:
+        raise TypeError("; ".join(problems))
+
+
+def _options_in_local_url(location: str) -> dict[str, Any]:
+    _, is_url, rest = location.strip().partition("://")
+    name, _, query = rest.partition("?")
+    if is_url and not name.rstrip("/"):
+        raise ValueError('local:// needs a name, as in "local://shop"')
+    return _parse_query(query, _LOCAL_QUERY)
+
+
+def _check_urls(urls: list[str]) -> None:
+    # With a network URL at the end, the answer is False only for a list that does not parse.
+    if not urls or not _core.urls_use_network(" ".join([*urls, "redis://localhost"])):
+        # This raises the parser's error, before any connection is made.
+        Cache.connect(urls, unsigned=True)
+
+
+def _check_options(options: Mapping[str, Any], servers: int) -> None:
+    """Raise what `Cache.connect` would raise for these options. It checks them before it refuses the URLs."""
+    checked = {name: value for name, value in options.items() if name not in {"memory", "credentials"}}
+    try:
+        Cache.connect(["invalid://"] * servers, **checked)
+    except ValueError as error:
+        if not str(error).startswith("invalid URL"):
+            raise

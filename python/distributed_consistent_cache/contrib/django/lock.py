@@ -1,0 +1,164 @@
+"""The lock that the Django backend's `lock()` returns, with the interface of redis-py's `Lock`.
+
+A lock is an entry whose value is its holder's token. It is taken, extended and released by compare-and-swap.
+
+Invariant: no method reports success unless the server confirmed it. If the server is unreachable, `CacheError` is
+raised, although the backend's other methods would return a miss.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+import uuid
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Literal, Self
+
+from ..._compute.sync_driver import run_sync
+from ..._core import NoLiveNodeError
+from ._operations import MISS, Blocking, Entry, read
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from ... import Cache
+
+try:
+    # Code that was written for django-redis catches these.
+    from redis.exceptions import LockError, LockNotOwnedError
+except ImportError:
+
+    class LockError(ValueError):  # type: ignore[no-redef]
+        """A lock could not be acquired or released."""
+
+    class LockNotOwnedError(LockError):  # type: ignore[no-redef]
+        """The lock has expired, or has another holder."""
+
+
+__all__ = ["Lock", "LockError", "LockNotOwnedError"]
+
+
+class Lock:
+    """A lock that is shared by all processes that share the cache. It is not reentrant.
+
+    timeout: seconds after which the lock expires; None for never. sleep: seconds between attempts. blocking: whether
+    `acquire` waits. blocking_timeout: the longest wait in seconds; None for no limit. thread_local: with False, another
+    thread may release the lock.
+    """
+
+    def __init__(
+        self,
+        open_cache: Callable[[], Cache[Any]],
+        name: str,
+        *,
+        timeout: float | None,
+        sleep: float,
+        blocking: bool,
+        blocking_timeout: float | None,
+        thread_local: bool,
+    ) -> None:
+        self._open_cache, self.name = open_cache, name
+        self.timeout, self.sleep, self.blocking, self.blocking_timeout = timeout, sleep, blocking, blocking_timeout
+        self.local = threading.local() if thread_local else SimpleNamespace()
+        self.local.token = None
+
+    def __enter__(self) -> Self:
+        if not self.acquire():
+            raise LockError(f"the lock {self.name!r} has another holder; it was not acquired")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def acquire(
+        self,
+        sleep: float | None = None,
+        blocking: bool | None = None,
+        blocking_timeout: float | None = None,
+        token: str | bytes | None = None,
+    ) -> bool:
+        """Take the lock, and return whether that succeeded. The arguments override those of the lock.
+
+        token: identifies the holder; None for a random one.
+        """
+        sleep = self.sleep if sleep is None else sleep
+        blocking = self.blocking if blocking is None else blocking
+        blocking_timeout = self.blocking_timeout if blocking_timeout is None else blocking_timeout
+        deadline = math.inf if blocking_timeout is None else time.monotonic() + blocking_timeout
+        token = uuid.uuid4().hex if token is None else token
+        # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
+        while not self._open_cache().add(self.name, _as_text(token), self.timeout or math.inf):
+            if not blocking or time.monotonic() + sleep > deadline:
+                return False
+            time.sleep(sleep)
+        self.local.token = token.encode() if isinstance(token, str) else token
+        return True
+
+    def locked(self) -> bool:
+        """Return whether any process holds the lock."""
+        return self._read().timestamp != MISS
+
+    def owned(self) -> bool:
+        """Return whether this object holds the lock."""
+        token = getattr(self.local, "token", None)
+        return token is not None and self._timestamp_if_held(token) is not None
+
+    def release(self) -> None:
+        """Release the lock. Raises LockError if it was not acquired, and LockNotOwnedError if it has expired.
+
+        After a CacheError, the call may be repeated.
+        """
+        token = self._token("release")
+        timestamp = self._timestamp_if_held(token)
+        is_released = timestamp is not None and self._open_cache().compare_and_remove(self.name, timestamp)
+        # Without thread_local, another thread may have acquired the lock by now.
+        if self.local.token == token:
+            self.local.token = None
+        if not is_released:
+            raise self._not_owned("release")
+
+    def extend(self, additional_time: float, replace_ttl: bool = False) -> Literal[True]:
+        """Add seconds to the lock's TTL, or replace the TTL. Raises as `release` does, or if it has no timeout."""
+        token = self._token("extend")
+        if not self.timeout:
+            raise LockError(f"cannot extend the lock {self.name!r}: it has no timeout")
+        cache, timestamp = self._open_cache(), self._timestamp_if_held(token)
+        remaining = cache.ttl(self.name)
+        if timestamp is None or remaining is None or remaining == MISS:
+            raise self._not_owned("extend")
+        ttl = additional_time if replace_ttl else remaining + additional_time
+        # `touch` has no condition, so it could extend the next holder's lock.
+        if ttl > 0 and not cache.compare_and_put(self.name, _as_text(token), timestamp, ttl=ttl):
+            raise self._not_owned("extend")
+        return True
+
+    def reacquire(self) -> Literal[True]:
+        """Reset the lock's TTL to its timeout. Raises as `extend` does."""
+        return self.extend(self.timeout or 0, replace_ttl=True)
+
+    def _token(self, action: str) -> str | bytes:
+        token: str | bytes | None = getattr(self.local, "token", None)
+        if token is None:
+            raise LockError(f"cannot {action} the lock {self.name!r}: it is not acquired")
+        return token
+
+    def _not_owned(self, action: str) -> Exception:
+        return LockNotOwnedError(f"cannot {action} the lock {self.name!r}: it has expired or was deleted")
+
+    def _timestamp_if_held(self, token: str | bytes) -> int | None:
+        entry = self._read()
+        return entry.timestamp if entry.is_present and entry.value == _as_text(token) else None
+
+    def _read(self) -> Entry:
+        cache = self._open_cache()
+        entry = run_sync(read(Blocking(cache), self.name))
+        # A read also misses when the server is down.
+        if entry.timestamp == MISS and cache.explain(self.name).reason == "server_down":
+            raise NoLiveNodeError(f"the server of the lock {self.name!r} is down; nothing was changed, so try again")
+        return entry
+
+
+def _as_text(token: str | bytes) -> str:
+    """Return the stored form of a token: text, which every serializer can store."""
+    return (token.encode() if isinstance(token, str) else token).hex()
