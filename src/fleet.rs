@@ -3,6 +3,8 @@
 /// Connecting to Valkey or Redis servers.
 pub mod servers {
     #[doc(inline)]
+    pub use crate::remote::backend::OnDataLoss;
+    #[doc(inline)]
     pub use crate::remote::connect::Options;
     #[doc(inline)]
     pub use crate::remote::engine::{ServerStatus, Servers};

@@ -62,6 +62,8 @@ fn ask(chance: &mut Chance) -> Request<'static> {
         15 if chance.permille(500) => Request::Purge(key.into(), clear),
         15 if chance.permille(500) => Request::ProbeWrite(number),
         15 => Request::SetSweep(number, Sweep { cleared_ms: clear.written_ms, cursor: chance.bits() }),
+        16 if chance.permille(300) => Request::SetHistory(number, chance.bits()),
+        16 if chance.permille(300) => Request::ReadHistory(number),
         0 => Request::Read(key.into()),
         1 => Request::Head(key.into()),
         2 => Request::Forget(key.into(), header),
@@ -101,6 +103,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 record,
                 keep_ms: None,
                 only,
+                guard: None,
                 by_clock: chance.permille(200),
                 cleared,
                 uses_metadata,
@@ -133,7 +136,14 @@ fn scripts_do_what_their_model_does_also_where_numbers_are_large() {
             let mut requests: Vec<_> = (0..1 + chance.below(5)).map(|_| ask(&mut chance)).collect();
             if let Some(Request::Put(put)) = requests.last() {
                 let (key, held) = (put.key.clone(), put.record.header);
-                requests.push(Request::Renew { key, held, header: Header { written_ms: 1, ..held }, keep_ms: None });
+                let mut fill = PutRequest { guard: Some(held), only: Condition::Always, ..put.clone() };
+                fill.record.header.version = Version::put(Timestamp::MAX, 1);
+                let placeholder = Header::placeholder(chance.bits(), chance.below(1 << 48));
+                requests.push(match chance.below(4) {
+                    0 => Request::Guard(key, placeholder, fill.cleared),
+                    1 if chance.permille(100) => Request::Put(fill),
+                    _ => Request::Renew { key, held, header: Header { written_ms: 1, ..held }, keep_ms: None },
+                });
             }
             let responses = |batches: Vec<ServerBatch<'_>>| {
                 let heard = batches.into_iter().next().expect("one").reply;

@@ -12,7 +12,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
 use crate::telemetry::near::{NearReport, STALE_BOUNDS_MS, Staleness};
-use crate::telemetry::servers::{FleetReport, ServerReport};
+use crate::telemetry::servers::{FleetReport, JournalReport, ServerReport};
 use crate::telemetry::stats::Statistics;
 
 /// How a server can be.
@@ -79,7 +79,30 @@ pub(super) fn encode(report: &Statistics, to: &mut DescriptorEncoder<'_>) -> Res
     }
     let help = "How much of all keys the repair under way in this process has compared, 1 when there is none";
     to.encode_descriptor("dcc_repair_progress", help, None, MetricType::Gauge)?.encode_gauge(&fleet.progress)?;
+    encode_journal(&fleet.journal, to)?;
     report.near.as_ref().map_or(Ok(()), |near| encode_near(near, to))
+}
+
+fn encode_journal(journal: &JournalReport, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+    let gauges = [
+        ("dcc_journal_entries", "Writes and removes in the invalidation journal", None, journal.entries),
+        ("dcc_journal_used", "Memory of the invalidation journal", Some(Unit::Bytes), journal.bytes),
+        ("dcc_journal_pending", "Keys with an invalidation that the servers may lack", None, journal.pending),
+    ];
+    for (name, help, unit, value) in gauges {
+        to.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?.encode_gauge(&value)?;
+    }
+    let counters = [
+        ("dcc_journal_retries", "Failed invalidations that a retry has delivered", journal.retries),
+        ("dcc_journal_replays", "Invalidations replayed after a restart or a failover", journal.replays),
+        ("dcc_journal_overflows", "Journal entries dropped for room", journal.overflows),
+        ("dcc_journal_clears", "Clears because dropped entries were needed, or a clear had failed", journal.clears),
+    ];
+    for (name, help, value) in counters {
+        let mut counter = to.encode_descriptor(name, help, None, MetricType::Counter)?;
+        counter.encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
+    }
+    Ok(())
 }
 
 fn encode_near(near: &NearReport, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {

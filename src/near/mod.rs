@@ -12,6 +12,7 @@
 //! read checks the deadline itself, because a background thread could be stalled too.
 
 mod meter;
+mod recency;
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -34,6 +35,7 @@ use crate::telemetry::near::NearReport;
 use meter::Meter;
 
 pub use meter::Sample;
+pub use recency::Recency;
 
 /// The number of invalidation counters. Keys that share one cause an occasional extra fetch.
 const CHANGE_COUNTERS: usize = 4096;
@@ -75,6 +77,18 @@ pub struct Near {
     misses: AtomicU64,
     invalidated: AtomicU64,
     meter: Meter,
+    recency: Recency,
+}
+
+/// What a lookup counts as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Usage {
+    /// Nothing.
+    Peek,
+    /// A use of the key, for the LRU order here and on its server.
+    Uncounted,
+    /// A use of the key, and a hit or a miss in the statistics.
+    Counted,
 }
 
 /// The result of a near-cache lookup.
@@ -111,6 +125,7 @@ impl Near {
             misses: AtomicU64::new(0),
             invalidated: AtomicU64::new(0),
             meter: Meter::default(),
+            recency: Recency::default(),
         }
     }
 
@@ -131,13 +146,13 @@ impl Near {
         self.settings.staleness.saturating_sub(Duration::from_micros(left_us))
     }
 
-    /// Looks up a key. `promote` updates LRU order and the counters. `waits` blocks if another thread holds the lock.
+    /// Looks up a key. `waits` blocks if another thread holds the lock.
     /// `now_ms` supplies the time for TTLs.
     #[inline]
     pub fn read(
         &self,
         key: Key<'_>,
-        (promote, waits): (bool, bool),
+        (usage, waits): (Usage, bool),
         now_us: u64,
         now_ms: impl FnOnce() -> u64,
         visit: Visit<'_>,
@@ -147,18 +162,21 @@ impl Near {
         }
         let node = if waits { Some(self.node.lock()) } else { self.node.try_lock() };
         let Some(mut node) = node else { return Here::Busy };
-        let read = node.get(key, promote, visit);
+        let read = node.get(key, usage != Usage::Peek, visit);
         drop(node);
         match read.known {
             Known::Live(version) if !version.lifetime.expires() || !version.lifetime.is_expired(now_ms()) => {
-                if promote && self.hits.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
+                if usage != Usage::Peek {
+                    self.recency.note_hit(key, now_us);
+                }
+                if usage == Usage::Counted && self.hits.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
                     self.meter.sample(key, version, now_us);
                 }
                 Here::Value(version.timestamp)
             }
             Known::Marker(version) => match decode_miss(version) {
                 Some(why) => {
-                    if promote {
+                    if usage == Usage::Counted {
                         self.misses.fetch_add(1, Ordering::Relaxed);
                     }
                     Here::Nothing(why)
@@ -272,6 +290,12 @@ impl Near {
         }
     }
 
+    /// The keys to touch on their servers.
+    #[inline]
+    pub const fn recency(&self) -> &Recency {
+        &self.recency
+    }
+
     /// The staleness meter.
     pub const fn meter(&self) -> &Meter {
         &self.meter
@@ -282,6 +306,7 @@ impl Near {
         each(raw(&self.tracked_servers));
         each(raw(&self.node));
         each(self.meter.lock());
+        each(self.recency.lock());
     }
 
     /// Stops hits in a forked child, which receives no invalidations yet.

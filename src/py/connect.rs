@@ -23,6 +23,7 @@ use crate::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
 use crate::model::error::Error;
 use crate::model::lifetime::Ttl;
 use crate::near;
+use crate::remote::backend::OnDataLoss;
 use crate::remote::connect::Options;
 use crate::remote::engine::Servers;
 use crate::remote::targets::{Target, parse_urls};
@@ -54,6 +55,7 @@ pub(super) struct Arguments<'a, 'py> {
     pub(super) unsigned: Option<&'a Bound<'py, PyAny>>,
     pub(super) clock: Option<&'a Bound<'py, PyAny>>,
     pub(super) credentials: Option<&'a Bound<'py, PyAny>>,
+    pub(super) on_data_loss: Option<&'a Bound<'py, PyAny>>,
     /// See [`Options::only_looks`].
     pub(super) read_only: bool,
 }
@@ -183,6 +185,14 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
     }
     if let Given(Some(timeout)) = given.connect_timeout {
         options.connect_timeout = if timeout.is_none() { None } else { Some(seconds("connect_timeout", &timeout)?) };
+    }
+    if let Some(choice) = given.on_data_loss {
+        let text = choice.cast::<PyString>().map_err(|_| convert::wrong_type("on_data_loss", "str", choice))?;
+        options.on_data_loss = match &*text.to_string_lossy() {
+            "replay" => OnDataLoss::Replay,
+            "clear" => OnDataLoss::Clear,
+            _ => return Err(convert::out_of_range("on_data_loss", choice, "\"replay\" or \"clear\"")),
+        };
     }
     if let Some(time) = given.remember_removes {
         options.remember_removes = seconds("remember_removes", time)?;

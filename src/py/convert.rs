@@ -72,7 +72,10 @@ pub(super) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
 
 #[cold]
 fn unusual_timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
-    let Some(number) = index(given)? else { return Err(wrong_type("timestamp", "int or None", given)) };
+    let Some(number) = index(given)? else {
+        let error = wrong_type("timestamp", "int or None", given);
+        return Err(PyTypeError::new_err(format!("{}. For an expiry time, pass ttl=", error.value(given.py()))));
+    };
     if let Some(timestamp) = number.extract::<u64>().ok().and_then(Timestamp::new) {
         return Ok(timestamp);
     }
@@ -209,15 +212,22 @@ pub(super) fn compression(name: &Bound<'_, PyAny>) -> PyResult<Compression> {
     }
 }
 
-/// Keys to sign with: `bytes`, a list or tuple of one or two, or `None`. What they are is never repeated in a message.
+/// Keys to sign with: `bytes` or `str`, a list or tuple of one or two, or `None`. What they are is never repeated in a message.
 pub(super) fn signing_keys(given: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>> {
     let key = |given: &Bound<'_, PyAny>| {
         let kind = type_name(given);
         let wrong = || {
-            let said =
-                format!("signing_key must be bytes, a list or tuple of bytes, or None, not {kind}; nothing was done");
+            let said = format!(
+                "signing_key must be bytes or str, a list or tuple of those, or None, not {kind}; nothing was done"
+            );
             PyTypeError::new_err(said)
         };
+        if let Ok(text) = given.cast::<PyString>() {
+            let text = text.to_string_lossy();
+            // A secret in text is often longer than a key in bytes may be.
+            let hash = (text.len() > *SigningKey::BYTES.end()).then(|| blake3::hash(text.as_bytes()));
+            return SigningKey::new(hash.as_ref().map_or(text.as_bytes(), |hash| hash.as_bytes())).map_err(raise);
+        }
         SigningKey::new(given.cast::<PyBytes>().map_err(|_| wrong())?.as_bytes()).map_err(raise)
     };
     if given.is_none() {

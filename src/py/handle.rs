@@ -66,8 +66,9 @@ use crate::values::ValueCodec;
 /// in `gossip` and `sync`; see `value_stats`). Each value records its own
 /// compression, so the setting may change.
 ///
-/// signing_key: a secret of 16 to 64 bytes, or a list or tuple of one or
-/// two. Values are signed with the first and verified with either. Reading
+/// signing_key: a secret of 16 to 64 bytes, a str of at least 16, or a list
+/// or tuple of one or two of those.
+/// Values are signed with the first and verified with either. Reading
 /// any other value raises SerializationError before it is decompressed or
 /// unpickled. It is counted in `value_stats().refused`, and stays until it
 /// is overwritten. A cache without a key rejects signed values. A signature

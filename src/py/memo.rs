@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
 use pyo3::{PyTraverseError, PyVisit, intern};
 
+use super::engine::Engine;
 use super::errors::is_cache_error;
 use super::handle::Cache;
 use super::runtime::unwinding::Run;
@@ -54,7 +55,13 @@ impl Memo {
             key.push_str(part);
         }
         let cache = self.cache.get();
-        let found = match cache.read_here(py, cache.engine().ok()?, Key::new(key.as_bytes()).ok()?, None, None) {
+        let key = Key::new(key.as_bytes()).ok()?;
+        let found = match cache.engine().ok()? {
+            // A result without its function's tag needs another check, in Python.
+            Engine::Servers(servers) => cache.read_near(py, servers, key, None, true),
+            nodes @ Engine::Nodes(_) => cache.read_here(py, nodes, key, None, None),
+        };
+        let found = match found {
             Ok(found) => found?,
             // Whoever looks again meets the same error of the cache. But Ctrl-C, or a time limit, comes only once.
             Err(error) => return (!is_cache_error(py, &error)).then_some(MemoLookup::Raised(error)),

@@ -16,6 +16,7 @@ mod credentials;
 mod engine;
 mod errors;
 mod events;
+mod fill;
 mod given;
 mod handle;
 mod keys;
@@ -52,6 +53,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<asyncio::answer::PendingCall>()?;
     module.add_class::<asyncio::awaited::LoopExecutor>()?;
     module.add_class::<credentials::CredentialSlot>()?;
+    module.add_class::<fill::Fill>()?;
     module.add_class::<handle::Cache>()?;
     module.add_class::<keys::KeyIterator>()?;
     module.add_class::<memo::Memo>()?;

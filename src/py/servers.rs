@@ -43,6 +43,7 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         unsigned: None,
         clock: None,
         credentials: None,
+        on_data_loss: None,
         read_only: true,
     };
     connect(py, urls, arguments)

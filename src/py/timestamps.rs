@@ -150,6 +150,10 @@ pub(super) fn tell(
             format_duration(by)
         ),
         RejectReason::Older | RejectReason::ByClockAhead(_) => return Ok(()),
+        RejectReason::Tied => format!(
+            "the put of {name} was rejected, because the key has a different value with the same timestamp {tried}; nothing \
+             changed. The third argument of put is a timestamp: for a TTL, use set(key, value, ttl) or put(key, value, ttl=..)"
+        ),
         RejectReason::ByOtherUnit(known) => format!(
             "the write of {name} with the clock's timestamp {tried} (microseconds since 1970) was refused: {} has {}, of \
              another unit; it changed nothing. Give every write of a key a timestamp, or none",

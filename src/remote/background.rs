@@ -1,4 +1,4 @@
-//! The background thread of a cache on servers: heartbeats, repair, advice and events. One per cache and process.
+//! The background thread of a cache on servers: heartbeats, recovery, lease renewal, repair, advice and events. One per cache and process.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Weak};
@@ -17,6 +17,8 @@ const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// The shortest time between two heartbeats when failing calls ask for early ones.
 pub(crate) const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
+
+const AUDIT_EVERY: Duration = Duration::from_secs(3);
 
 /// After `close`, calls in flight have this long to finish before the connections are dropped.
 const CLOSE_GRACE: Duration = Duration::from_millis(100);
@@ -39,23 +41,32 @@ impl Servers {
     }
 
     /// One round of background work. `initial` holds the servers' states when the thread was started.
-    fn tick(self: &Arc<Self>, initial: &[(NodeId, State)], last_repair: &mut Option<Instant>) {
+    fn tick(self: &Arc<Self>, initial: &[(NodeId, State)], (last_repair, last_audit): &mut (Option<Instant>, Instant)) {
         let backend = self.backend();
         let mut reported = self.reported.lock().take();
         block_on(backend.heartbeat());
+        block_on(self.client.recover());
         self.track_invalidations();
         // Also flushes the near cache periodically where no invalidations arrive.
         self.trust_near();
+        block_on(self.client.renew_fills());
+        block_on(self.client.send_touches());
         let status = self.status();
         log_advice(&status);
         let were_all_in_sync = status.iter().all(|server| server.state == State::Live);
+        let is_recovering = status.iter().any(|server| server.is_quarantined);
         if let Some(reported) = &mut reported {
             reported.report(&backend.roster(), status, &self.events);
         }
-        if last_repair.is_none_or(|at| at.elapsed() >= HEARTBEAT) {
+        // A server that has just come back may lack the latest clear.
+        if last_repair.is_none_or(|at| at.elapsed() >= HEARTBEAT) || is_recovering && !backend.is_fleet() {
             block_on(backend.repair_tick());
             block_on(self.client.measure_near());
             *last_repair = Some(Instant::now());
+        }
+        if last_audit.elapsed() >= AUDIT_EVERY {
+            block_on(self.audit());
+            *last_audit = Instant::now();
         }
         if !were_all_in_sync && backend.is_fleet() {
             // Start using a repaired server now, not a second later.
@@ -90,12 +101,17 @@ pub(crate) fn heartbeat_pause(settings: &Settings) -> Duration {
 }
 
 fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) {
-    let mut last_repair = None;
+    let mut last_runs = (None, Instant::now());
     while let Some(servers) = open(weak) {
         servers.backend().shared().take_heartbeat_request();
-        servers.tick(initial, &mut last_repair);
+        servers.tick(initial, &mut last_runs);
         let ticked = Instant::now();
-        let pause = heartbeat_pause(&servers.backend().shared().settings);
+        let (roster, shared) = (servers.backend().roster(), servers.backend().shared());
+        if roster.servers.len() - roster.up().count() >= usize::from(roster.replicas) {
+            // Other clients wait only briefly for this one to replay its invalidations.
+            shared.request_heartbeat();
+        }
+        let pause = heartbeat_pause(&shared.settings);
         drop(servers);
         match woken.recv_timeout(pause) {
             Ok(()) => std::thread::sleep(EARLY_HEARTBEAT.min(pause).saturating_sub(ticked.elapsed())),

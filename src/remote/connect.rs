@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::backend::{Backend, HEARTBEAT_MS, Settings, Shared};
+use super::backend::{Backend, HEARTBEAT_MS, OnDataLoss, Settings, Shared};
 use super::deployment::{Config, Deployment, Seeds};
 use super::engine::Servers;
 use super::fleet::Fleet;
@@ -51,6 +51,8 @@ pub struct Options {
     pub clock: Option<ManualClock>,
     /// The near cache's settings. `None` disables it.
     pub near: Option<near::Settings>,
+    /// What to do when a server may have lost writes.
+    pub on_data_loss: OnDataLoss,
 }
 
 impl Default for Options {
@@ -68,6 +70,7 @@ impl Default for Options {
             only_local: false,
             clock: None,
             near: Some(near::Settings::default()),
+            on_data_loss: OnDataLoss::Replay,
         }
     }
 }
@@ -117,6 +120,7 @@ fn backends(targets: &[Target], replicas: u8, options: &Options) -> Result<Selec
         read_only: options.only_looks,
         clock: options.clock.clone(),
         near: options.near.filter(|_| !options.only_looks),
+        on_data_loss: options.on_data_loss,
     });
     let timeout_ms = u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX / 2000);
     let config = Config { seeds, keyspace: Keyspace::new(&options.prefix), tombstone_ms, timeout_ms };
@@ -175,11 +179,13 @@ impl Servers {
         let servers = Arc::new(Self::new(backends(&targets, replicas, &options)?, options.default_ttl));
         let (read_only, began) = (options.only_looks, Instant::now());
         block_on(servers.backend().heartbeat());
+        block_on(servers.client.recover());
         if let Some(patience) = options.connect_timeout {
             servers.wait_for_a_server((began, patience), should_continue)?;
         }
         // No invalidations arrive yet, so near-cache entries expire quickly.
         servers.backend().trust_near(|_| None);
+        block_on(servers.audit());
         if !read_only {
             if let Some(fleet) = servers.backend().fleet().filter(|_| servers.backend().is_fleet()) {
                 warn_if_unused(&fleet.unused_addresses(), fleet.replicas(), replicas);
@@ -217,6 +223,7 @@ impl Servers {
             }
             std::thread::sleep(Duration::from_millis(50));
             block_on(self.backend().heartbeat());
+            block_on(self.client.recover());
         }
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+use super::audit::Audit;
 use super::backend::{Backend, Lookup, ServerState, WriteOutcome};
 use super::client::Client;
 use super::client::check::Checked;
@@ -27,9 +28,10 @@ use crate::model::key::Key;
 use crate::model::known::{Known, Read};
 use crate::model::value::Value;
 use crate::model::write::Write;
-use crate::near::Here;
+use crate::near::{Here, Usage};
 use crate::observe::recent::Recent;
 use crate::observe::services::Services;
+use crate::store::tags::is_function_marker;
 use crate::store::{Found, Outcome, ShouldContinue, Visit, WarnOnce, throttled};
 use crate::system::block_on::{block_on, block_on_while};
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
@@ -48,6 +50,7 @@ pub struct Servers {
     pub(super) recent: Recent,
     pub(super) services: Services,
     pub(super) trackers: Trackers,
+    pub(super) audits: ArcSwap<Vec<Audit>>,
     /// The compression dictionaries of a snapshot that is being restored.
     pub(super) snapshot_dictionaries: ArcSwap<Vec<Dictionary>>,
     /// The server states that were last reported as events. A forked child continues from them.
@@ -65,6 +68,7 @@ impl Servers {
             recent: Recent::default(),
             services: Services::default(),
             trackers: Trackers::default(),
+            audits: ArcSwap::default(),
             snapshot_dictionaries: ArcSwap::default(),
             reported: Mutex::new(None),
         }
@@ -79,10 +83,11 @@ impl Servers {
     /// `promote` counts the read as a use. Without `waits`, a locked near cache gives `None`.
     #[inline]
     pub fn read_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Option<Found> {
-        match self.client.read_near(key, promote, waits, visit) {
+        let usage = usage(key, promote);
+        match self.client.read_near(key, usage, waits, visit) {
             Here::Value(timestamp) => Some(Ok(Some(timestamp))),
             Here::Nothing(why) => {
-                if promote {
+                if usage == Usage::Counted {
                     self.counters.miss(self.backend().first_owner(key), why);
                 }
                 Some(Ok(None))
@@ -91,17 +96,30 @@ impl Servers {
         }
     }
 
+    /// Whether the clients replicate the entries, over independent servers.
+    pub fn is_fleet(&self) -> bool {
+        self.backend().is_fleet()
+    }
+
+    /// The TTL of values that are put without one.
+    pub const fn default_ttl(&self) -> Option<Duration> {
+        self.default_ttl
+    }
+
     /// Each server's state, as this process last saw it. Sends nothing.
     pub fn status(&self) -> Vec<ServerStatus> {
-        let roster = self.backend().roster();
+        let (roster, history) = (self.backend().roster(), &self.backend().shared().history);
         let status = |server: &ServerState| {
             let mut earlier = roster.up().take_while(|other| other.id() < server.id());
             let same = earlier.find(|other| server.run != 0 && other.run == server.run);
+            let is_quarantined = history.is_suspect(server.id(), None, self.backend().now_us());
             ServerStatus {
+                is_quarantined,
                 id: server.id(),
                 address: server.member.address.clone(),
                 same_as: same.map(|same| same.member.address.clone()),
-                state: server.state,
+                state: if is_quarantined { server.state.min(State::Unheard) } else { server.state },
+                findings: self.findings(server),
                 problem: server.problem.clone(),
                 health: self.backend().transport().health(server.id()),
                 memory: server.memory.clone(),
@@ -176,6 +194,9 @@ impl Servers {
     pub fn cut_off(&self, is_cut_off: bool) -> bool {
         let was_cut_off = self.backend().cut_off(is_cut_off);
         block_on(self.backend().heartbeat());
+        // Users' tests expect their entries back at once.
+        block_on(self.client.recover());
+        self.backend().shared().history.end_quarantines();
         self.backend().shared().flush_near();
         was_cut_off
     }
@@ -191,12 +212,17 @@ impl Servers {
         self.events.locks(each);
         each(raw(&self.backend().shared().background));
         each(raw(&self.reported));
+        let shared = self.backend().shared();
+        [shared.journal.lock(), shared.history.lock(), shared.leases.lock()].into_iter().for_each(each);
     }
 
     /// Drops what refers to the parent's threads, in a forked child.
     pub fn in_child(&self, alone: &OnlyThread) {
         self.backend().in_child();
         self.trackers.in_child();
+        self.backend().shared().leases.in_child();
+        // The parent's request would keep this process from waking its own thread.
+        self.backend().shared().take_heartbeat_request();
         self.client.near().inspect(|near| near.in_child());
         self.services.in_child();
         self.recent.in_child(alone);
@@ -212,10 +238,10 @@ impl Servers {
         read: Result<Lookup, Error>,
         visit: Visit<'_>,
     ) -> Found {
-        let first = self.backend().first_owner(key);
+        let (first, is_counted) = (self.backend().first_owner(key), usage(key, promote) == Usage::Counted);
         match read.inspect_err(|_| self.counters.unanswered(first))? {
             Lookup::Hit(record) => {
-                if promote {
+                if is_counted {
                     self.counters.hit(first);
                 }
                 let (version, value) = (record.header.version, Value::stored(&record.value, record.header.form));
@@ -223,7 +249,7 @@ impl Servers {
                 Ok(Some(version.timestamp))
             }
             Lookup::Miss(why) => {
-                if promote {
+                if is_counted {
                     self.counters.miss(first, why);
                 }
                 Ok(None)
@@ -239,8 +265,20 @@ impl Servers {
     ) -> Result<Outcome, Error> {
         let first = self.backend().first_owner(write.key);
         let outcome = written.inspect_err(|_| self.counters.unanswered(first))?;
-        self.counters.wrote(first, write.value.is_some(), outcome.newest);
+        if !is_function_marker(write.key.bytes()) {
+            self.counters.wrote(first, write.value.is_some(), outcome.newest);
+        }
         Ok(outcome.into())
+    }
+}
+
+/// What a read counts as. Every memoized hit also reads its function's marker, which must not count as a second hit.
+#[inline]
+fn usage(key: Key<'_>, promote: bool) -> Usage {
+    match promote {
+        false => Usage::Peek,
+        true if is_function_marker(key.bytes()) => Usage::Uncounted,
+        true => Usage::Counted,
     }
 }
 

@@ -8,6 +8,7 @@ use super::protocol::member::State;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::age;
 use crate::model::key::Key;
+use crate::near::Usage;
 use crate::near::{Here, Near};
 use crate::observe::explained::{Explanation, OwnerReport};
 use crate::system::block_on::block_on;
@@ -41,7 +42,7 @@ impl Servers {
     fn explain_near(&self, near: &Near, key: Key<'_>) -> String {
         let (now_us, now_ms) = (self.backend().now_us(), || self.backend().now_ms());
         let as_of = format!("as it was {:.1} s ago at the earliest", near.age_max(now_us).as_secs_f64());
-        match near.read(key, (false, true), now_us, now_ms, &mut |_, _| {}) {
+        match near.read(key, (Usage::Peek, true), now_us, now_ms, &mut |_, _| {}) {
             Here::Value(_) => format!("its value, {as_of}, which is the answer of a get"),
             Here::Nothing(_) => format!("that there is none, {as_of}, which is the answer of a get"),
             Here::Unknown | Here::Busy if near.is_trusted(now_us) => "nothing: a get asks the servers".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   engine.rs, store.rs, asynchronous.rs    `Servers`: counters, events, background threads; sync and async methods
-//!   client/                                 the near cache, and the operations that are the same on every backend
+//!   client/                                 the near cache, guarded fills, recovery: the same on every backend
 //!   backend/                                the `Backend` trait: where a key lives and how it is replicated
 //!     deployment/                           a single server, Sentinel or a Cluster; the servers replicate
 //!     fleet/                                independent servers; the clients replicate
@@ -16,6 +16,7 @@
 //! a clock, opens a socket or starts a thread.
 
 pub mod asynchronous;
+mod audit;
 pub mod backend;
 pub(crate) mod background;
 pub mod client;
@@ -25,6 +26,7 @@ pub mod engine;
 mod events;
 pub mod executor;
 mod explain;
+pub mod fill;
 pub mod fleet;
 mod invalidation;
 mod observe;

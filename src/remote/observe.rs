@@ -66,7 +66,7 @@ impl Observe for Servers {
         let mut report = Statistics {
             epoch: self.backend().roster().epoch.into(),
             latency: Call::ALL.map(|call| self.counters.latency(call)),
-            fleet: Some(self.backend().shared().counts.report()),
+            fleet: Some(self.backend().shared().counts.report(self.backend().shared().journal.report())),
             ..Statistics::default()
         };
         for node in &nodes {

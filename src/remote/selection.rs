@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
 use super::deployment::Deployment;
 use super::fleet::Fleet;
@@ -199,8 +200,8 @@ impl Backend for Selection {
         chosen!(self, backend => backend.touch(key, held, renewed).await)
     }
 
-    async fn lease(&self, key: Key<'_>, holder: u64, ms: u64) -> (bool, Option<Header>) {
-        chosen!(self, backend => backend.lease(key, holder, ms).await)
+    async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<Leased> {
+        chosen!(self, backend => backend.lease(requests).await)
     }
 
     async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {

@@ -5,8 +5,17 @@ use super::protocol::member::State;
 use super::protocol::request::{AHEAD_MAX_MS, Memory};
 use crate::model::ids::NodeId;
 use crate::model::shown::Shown;
-use crate::system::warn_once::warn_once;
+use crate::system::warn_once::log_once;
 use crate::wire::{ConnectionError, Health, ServerError, ServerErrorKind, Trouble};
+
+pub(super) const VOLATILE: &str = "its maxmemory-policy evicts only keys with a TTL, and some entries have none, so it will refuse writes \
+                        once they fill it: set maxmemory-policy to allkeys-lru, or give every entry a TTL (default_ttl=)";
+
+pub(super) const NO_CLIENT_LIMIT: &str = "invalidations for a stopped process can pile up until they evict every entry: set \
+                               maxmemory-clients, for example to 60%, which still allows the largest value";
+
+const QUARANTINED: &str =
+    "it has just come back, and older entries are misses until all clients have repeated their invalidations";
 
 /// A server's state, as this process last saw it.
 #[derive(Clone, Debug)]
@@ -29,6 +38,10 @@ pub struct ServerStatus {
     pub missed: Option<u64>,
     /// How far its clock is ahead of the other servers', in microseconds.
     pub ahead_us: i64,
+    /// It has just come back, and its older entries are not served yet. Its state is at best `Unheard` meanwhile.
+    pub is_quarantined: bool,
+    /// Advice about settings that will cause trouble later.
+    pub findings: Vec<&'static str>,
 }
 
 impl ServerStatus {
@@ -53,6 +66,7 @@ impl ServerStatus {
         let errors = self.errors().filter(|error| needs_operator(error.kind)).map(ServerError::advice);
         let (problem, same) = (self.problem.as_ref().map(Problem::to_string), self.same_as.as_deref().map(same_as));
         let found = self.memory.as_ref().and_then(of_memory).into_iter().chain(of_clock(self.ahead_us));
+        let found = found.chain(self.findings.iter().copied());
         errors.chain(problem).chain(same).chain(found.map(str::to_owned)).collect()
     }
 
@@ -65,6 +79,7 @@ impl ServerStatus {
     pub fn trouble(&self) -> String {
         match self.health.as_ref().and_then(|health| health.down.as_ref()) {
             Some((_, why)) => why.to_string(),
+            None if self.is_quarantined && self.is_up() => QUARANTINED.to_owned(),
             None if self.state <= State::Unheard => {
                 let error = self.errors().next().map(ServerError::to_string);
                 let why = error.or_else(|| self.problem.as_ref().map(Problem::to_string));
@@ -125,7 +140,9 @@ pub(super) fn log_advice(servers: &[ServerStatus]) {
     let is_connected = |server: &&ServerStatus| server.health.as_ref().is_some_and(|health| health.down.is_none());
     for server in servers.iter().filter(is_connected) {
         for advice in server.advice() {
-            warn_once(&format!("{}: {advice}", Shown(&server.address)));
+            // Almost every server lacks a client limit, and few ever suffer from that.
+            let level = if advice == NO_CLIENT_LIMIT { log::Level::Info } else { log::Level::Warn };
+            log_once(level, &format!("{}: {advice}", Shown(&server.address)));
         }
     }
 }

@@ -192,6 +192,12 @@ impl Store for Servers {
     }
 
     fn close(&self) {
+        let pending = self.backend().shared().journal.report().pending;
+        if pending > 0 && !self.is_closed() {
+            log::warn!(
+                "the cache was closed with {pending} invalidations that no server has acknowledged; their old values may still be served"
+            );
+        }
         self.backend().shared().close();
         self.events.close();
         drop(self.backend().shared().background.lock().take());

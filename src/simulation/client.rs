@@ -7,7 +7,7 @@ use crate::model::key::Key;
 use crate::model::known::Read;
 use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
-use crate::near::Here;
+use crate::near::{Here, Usage};
 use crate::remote::backend::{Backend, Lookup, WriteOptions, WriteOutcome};
 use crate::remote::client::Client;
 use crate::remote::protocol::record::{Header, Record};
@@ -22,7 +22,7 @@ pub(super) fn read_near(client: &Client<impl Backend>, key: Key<'_>) -> Option<L
         let header = Header::new(version, 0, value.value().form());
         found = Some(Record { header, value: value.value().bytes().to_vec().into() });
     };
-    match client.read_near(key, true, true, take) {
+    match client.read_near(key, Usage::Counted, true, take) {
         Here::Value(_) => found.map(Lookup::Hit),
         Here::Nothing(why) => Some(Lookup::Miss(why)),
         Here::Unknown | Here::Busy => None,

@@ -3,10 +3,10 @@
 //!
 //! Invariant: a call has the same result, errors and effect on every engine.
 
+pub mod fill;
 pub mod retry;
 pub mod tags;
 
-use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
@@ -21,7 +21,6 @@ use crate::model::lifetime::{Lifetime, Ttl};
 use crate::model::value::Value;
 use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
-use crate::system::block_on::block_on;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::events::{Events, What};
 use crate::telemetry::stats::SyncReport;
@@ -65,7 +64,7 @@ pub trait Store: Library + Send + Sync {
         let is_current = self.is_current(stored);
         if !is_current {
             // An unreachable replica keeps the value, but its tags are invalid there too.
-            let _ = self.write(Write::remove(key, seen), None);
+            let _ = self.write(tags::stale_value_removal(key, seen), None);
         }
         is_current
     }
@@ -73,7 +72,7 @@ pub trait Store: Library + Send + Sync {
     /// Whether no tag of a value was invalidated since its computation began.
     fn is_current(&self, stored: Value<'_>) -> bool {
         let read = |marker: &[u8]| self.read(Key::new(marker).ok()?, true, None, &mut |_, _| {}).ok().flatten();
-        block_on(tags::tags_are_current(stored, |marker| ready(read(&marker))))
+        tags::all_markers_match(stored, read)
     }
 
     /// Writes a key, unless a newer version is known.
@@ -242,6 +241,8 @@ pub const TRIES_MAX: u32 = 8;
 pub enum RejectReason {
     /// A newer version is known. This is normal.
     Older,
+    /// A put lost to a different value with the same timestamp, which the user chose. The timestamp may have been meant as a TTL.
+    Tied,
     /// It lost to a clock that is this far ahead. The local clock has caught up, so a retry will be newer.
     ByClockAhead(Duration),
     /// A clock-stamped write lost to a timestamp that is above any clock reading.
@@ -277,6 +278,7 @@ impl WarnOnce {
             RejectReason::ByOtherUnit(_) => 2,
             RejectReason::ByClock(_) => 4,
             RejectReason::ByLater(..) => 8,
+            RejectReason::Tied => 16,
         }
     }
 }

@@ -1,8 +1,31 @@
 //! The check of a value's tags. Used by every read of a tagged value, sync and async, on every engine.
 
+use crate::model::key::Key;
 use crate::model::value::Value;
 use crate::model::version::Timestamp;
+use crate::model::write::{Condition, Write};
 use crate::values::{layout, tags};
+
+/// How the marker key of a memoized function starts. On servers, each result has its function as a tag.
+const FUNCTION_MARKER: &[u8] = b"dcc:tag:dcc:function:";
+
+/// Whether a key is the marker of a memoized function. Those are left out of iteration, counts and statistics.
+#[inline]
+pub fn is_function_marker(key: &[u8]) -> bool {
+    key.starts_with(FUNCTION_MARKER)
+}
+
+/// The remove for a value whose tag was invalidated. It is a copy of that invalidation, and so cancels no fill.
+pub fn stale_value_removal(key: Key<'_>, seen: Timestamp) -> Write<'_> {
+    Write::remove(key, seen).only(Condition::Copy)
+}
+
+/// The synchronous form of [`tags_are_current`].
+#[inline]
+pub fn all_markers_match(stored: Value<'_>, mut marker_timestamp: impl FnMut(&[u8]) -> Option<Timestamp>) -> bool {
+    let tags = tags::read(layout::tags_of(stored));
+    tags.is_some_and(|tags| tags.iter().all(|(marker, expected)| marker_timestamp(marker) == Some(*expected)))
+}
 
 /// Whether none of a value's tags has been invalidated since the value was computed.
 ///

@@ -7,6 +7,11 @@ use arc_swap::ArcSwapOption;
 
 /// Logs `line` as a warning, unless this process has logged the same text before. Takes no lock, so it is safe across `fork`.
 pub fn warn_once(line: &str) {
+    log_once(log::Level::Warn, line);
+}
+
+/// Logs `line` at this level, unless this process has logged the same text before.
+pub fn log_once(level: log::Level, line: &str) {
     static LOGGED: ArcSwapOption<BTreeSet<String>> = ArcSwapOption::const_empty();
     let before = LOGGED.rcu(|logged| {
         let mut logged = logged.as_deref().cloned().unwrap_or_default();
@@ -14,6 +19,6 @@ pub fn warn_once(line: &str) {
         Some(Arc::new(logged))
     });
     if before.is_none_or(|before| !before.contains(line)) {
-        log::warn!("{line}");
+        log::log!(level, "{line}");
     }
 }

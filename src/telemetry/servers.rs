@@ -32,4 +32,26 @@ pub struct FleetReport {
     pub mended: u64,
     /// How much of all keys the repair that is under way in this process has compared, 0 to 1; 1 when there is none.
     pub progress: f64,
+    /// The invalidation journal.
+    pub journal: JournalReport,
+}
+
+/// The size and the counters of this process's invalidation journal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+pub struct JournalReport {
+    /// Writes and removes that it holds.
+    pub entries: u64,
+    /// The memory that they take.
+    pub bytes: u64,
+    /// Keys with an invalidation that the servers may lack.
+    pub pending: u64,
+    /// Failed invalidations that a retry has delivered.
+    pub retries: u64,
+    /// Invalidations that were replayed after a restart or a failover.
+    pub replays: u64,
+    /// Entries that were dropped for room.
+    pub overflows: u64,
+    /// Clears of the cache because dropped entries were needed, or because a clear had failed.
+    pub clears: u64,
 }

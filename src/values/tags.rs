@@ -1,11 +1,6 @@
-//! ```text
-//!   a value with tags   [ length | name | timestamp of its entry when the value was begun ] ..
-//!   the entry of a tag  "dcc:tag:products", written anew by each clear of the tag
-//! ```
-//! Tags: names by which many values are cleared at once. A value counts as long as the entries of its tags are those that it names:
-//! one that is gone clears it, too.
-//!
-//! They are versions by another name (generations, as memcached's users keep them), so that a clear is one write.
+//! The stored form of a value's tags: for each, its length, its name, and the timestamp that its marker had before the value was
+//! computed. The marker of "products" is the entry "dcc:tag:products", which each `clear_tag` overwrites. A value is valid only
+//! while all its markers have those timestamps, so a missing marker invalidates it too.
 
 use crate::model::version::Timestamp;
 
@@ -15,7 +10,7 @@ const KEY: &[u8] = b"dcc:tag:";
 /// A name is no longer than this, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// The tags of a value, as they are stored with it. Longer names are cut, and then never match.
+/// The tags of a value, as they are stored with it. The caller shortens longer names by hashing; here they are cut, and never match.
 pub fn write<'a>(tags: impl IntoIterator<Item = (&'a str, Timestamp)>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (name, stamp) in tags {

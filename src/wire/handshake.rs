@@ -1,7 +1,7 @@
 //! The first round trip of a connection. It authenticates, selects the database, loads the scripts and learns what the server
 //! is. A server that cannot hold a cache is refused here, with advice.
 //!
-//! `CLIENT SETNAME`, `INFO` and `CONFIG GET` may fail: managed services and ACL rules often forbid them.
+//! `CLIENT`, `INFO` and `CONFIG GET` may fail: managed services and ACL rules often forbid them.
 
 use std::io::ErrorKind;
 use std::time::Instant;
@@ -38,6 +38,8 @@ enum Step {
     Select,
     Info,
     SizeLimit,
+    NoTouch,
+    Persistence,
     Script,
     Ping,
 }
@@ -91,6 +93,8 @@ fn pipeline(login: Option<&Credentials>, database: u32, settings: &Settings) -> 
         for name in SIZE_LIMITS {
             add(Step::SizeLimit, b"CONFIG", &[b"GET", name]);
         }
+        add(Step::NoTouch, b"CLIENT", &[b"NO-TOUCH", b"OFF"]);
+        add(Step::Persistence, b"INFO", &[b"persistence"]);
         for script in &settings.scripts {
             add(Step::Script, b"SCRIPT", &[b"LOAD", script.as_bytes()]);
         }
@@ -121,6 +125,11 @@ fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -
         Step::Hello => hello(reply, accepts, info)?,
         Step::Info => info.run_id = reply.bytes().and_then(run_id),
         Step::SizeLimit => info.value_bytes_max = info.value_bytes_max.into_iter().chain(size_limit(reply)).min(),
+        Step::NoTouch => info.has_no_touch = true,
+        Step::Persistence => {
+            let (text, empty) = (text(reply), ["loading:0", "aof_enabled:0", "rdb_last_load_keys_loaded:0"]);
+            info.started_empty = empty.iter().all(|field| text.lines().any(|line| line == *field));
+        }
         Step::Script => info.scripts.push(text(reply)),
         Step::Name | Step::Select | Step::Ping => {}
     }

@@ -24,8 +24,9 @@ use super::size_limit::SizeLimit;
 use super::suspension;
 use crate::system::lock::{Condvar, Mutex};
 
-/// The longest pause between probes of a server that may recover by itself.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The longest pause between probes of a server that may recover by itself. All clients must be back at about the same
+/// time, because each waits only briefly for the others to replay their invalidations.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The longest pause between probes of a misconfigured server, where each one may add a line to its log.
 const PAUSE_MAX_MISCONFIGURED: Duration = Duration::from_secs(10);

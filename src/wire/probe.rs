@@ -1,10 +1,6 @@
-//! ```text
-//!   down:  knock   50 ms   knock   100 ms   knock  ..  every second, or every ten when somebody must change something
-//! ```
-//! A thread that knocks at a server that is down, so that no call has to. It lives until somebody opens.
+//! A thread that reconnects to a server that is down, with exponential backoff, so that no call has to.
 //!
-//! Promise: it asks for nothing of Python's, so that it may be there when the interpreter ends; and it ends when nobody waits
-//! for the server any more.
+//! Invariant: it never calls into Python, so it may outlive the interpreter. It ends when the server is back or no longer used.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;

@@ -96,6 +96,10 @@ pub struct ServerInfo {
     pub mode: Mode,
     /// The smaller of `proto-max-bulk-len` and `client-query-buffer-limit`. `None` if `CONFIG GET` is refused.
     pub value_bytes_max: Option<u64>,
+    /// It accepts `CLIENT NO-TOUCH`, which came with Redis 7.2.
+    pub has_no_touch: bool,
+    /// It is known to have loaded no data when it started.
+    pub started_empty: bool,
 }
 
 /// A server's state as this process knows it.

@@ -18,6 +18,7 @@ impl<R: Runtime> Cluster<R> {
         each(raw(&self.changes));
         each(raw(&self.background));
         each(raw(&self.unclaimed));
+        each(self.fills.lock());
         self.services.locks(each);
         self.recent.locks(each);
         self.counters.locks(each);

@@ -21,6 +21,7 @@ mod clear_older;
 mod dictionaries;
 mod expiry;
 pub mod explain;
+pub mod fills;
 mod forked;
 mod gauges;
 pub mod get;
@@ -126,6 +127,7 @@ pub struct Cluster<R: Runtime> {
     sample: Sample,
     events: Arc<Events>,
     told: crate::store::WarnOnce,
+    fills: fills::Fills,
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -166,6 +168,7 @@ impl<R: Runtime> Cluster<R> {
             sample: Sample::default(),
             events: Arc::default(),
             told: crate::store::WarnOnce::default(),
+            fills: fills::Fills::new(),
         };
         cluster.introduce(None, &cluster.view());
         cluster

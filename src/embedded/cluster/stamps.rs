@@ -20,7 +20,7 @@ use crate::model::hybrid_clock;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::known::Known;
-use crate::model::version::{Timestamp, Version};
+use crate::model::version::{Kind, Timestamp, Version};
 use crate::model::write::Write;
 use crate::store::Outcome;
 use crate::store::{RejectReason, TRIES_MAX, WarnOnce};
@@ -34,6 +34,9 @@ impl<R: Runtime> Cluster<R> {
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
         let Some(known) = self.newest_known(key) else { return RejectReason::Older };
+        if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
+            return RejectReason::Tied;
+        }
         let [is_tried, is_known] = [tried, known.timestamp].map(hybrid_clock::is_of_clock);
         match [is_tried || by_clock, is_known] {
             [true, true] if known.timestamp >= tried => {

@@ -93,6 +93,7 @@ impl<R: Runtime> Cluster<R> {
             return Err(error);
         }
         self.tell_time_of(&write);
+        self.fills.note(&write);
         let mut put = Put::new(write, quorum.unwrap_or(self.config.writes()), &self.routes);
         if let Some(node) = via {
             self.check_live(&self.view(), node)?;

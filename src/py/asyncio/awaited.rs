@@ -29,6 +29,7 @@ use crate::py::compared::{of_put, of_remove};
 use crate::py::convert;
 use crate::py::engine::Engine;
 use crate::py::errors::{not_for_nodes, raise};
+use crate::py::fill::{Fill, keys_of, results_of, take_server_fills};
 use crate::py::handle::Cache;
 use crate::py::pickle::decode::FetchedValue;
 use crate::py::pickle::objects::LARGE_BYTES;
@@ -271,20 +272,32 @@ impl LoopExecutor {
         Ok(begin(&self.0, None, remove, true, |py, was| Ok(py_bool(py, was.map_err(raise)?))))
     }
 
-    /// See `Cache._lease_fill`.
-    fn lease_fill(
-        &self,
-        cache: &Bound<'_, Cache>,
-        key: &Bound<'_, PyAny>,
-        holder: u64,
-        ms: u64,
-    ) -> PyResult<PendingCall> {
-        let (servers, key) = servers_and_key(cache, key)?;
-        let lease = async move { servers.lease_fill(Key::new(&key)?, holder, ms).await };
-        Ok(begin(&self.0, None, lease, true, |py, result| {
-            let (may, left) = result.map_err(raise)?;
-            Ok((may, seconds_left(left)).into_pyobject(py)?.into_any().unbind())
+    /// See `Cache._begin_fills`.
+    fn begin_fills(&self, cache: &Bound<'_, Cache>, keys: Vec<Bound<'_, PyAny>>) -> PyResult<PendingCall> {
+        let fills = Arc::clone(cache.get().on_servers()?).begin_fills(keys_of(&keys)?);
+        Ok(begin(&self.0, None, fills, true, |py, fills| {
+            let fills: Vec<_> = fills.map_err(raise)?.into_iter().map(Fill::on_servers).collect();
+            Ok(fills.into_pyobject(py)?.unbind())
         }))
+    }
+
+    /// See `Cache._end_fills`.
+    fn end_fills(
+        &self,
+        py: Python<'_>,
+        cache: &Bound<'_, Cache>,
+        fills: Vec<Bound<'_, Fill>>,
+    ) -> PyResult<PendingCall> {
+        let fills = take_server_fills(&fills)?;
+        let is_long =
+            fills.iter().filter_map(|(_, of)| of.as_ref()).map(|of| of.value.0.len()).sum::<usize>() >= LARGE_BYTES;
+        let results = Arc::clone(cache.get().on_servers()?).end_fills(Arc::clone(&cache.get().codec), fills);
+        let finish = |py: Python<'_>, results: Result<_, Error>| {
+            Ok(results_of(py, results.map_err(raise)?)?.into_any().unbind())
+        };
+        // The values are packed in the first poll, so release the GIL if that is slow.
+        let end = || begin(&self.0, None, results, true, finish);
+        Ok(if is_long { py.detach(end) } else { end() })
     }
 }
 

@@ -122,6 +122,10 @@ impl Cache {
     /// least 0.1. near_ttl: the longest that an entry stays in the near cache,
     /// in seconds; None for no limit. A read with a read_quorum bypasses it.
     ///
+    /// on_data_loss: what to do after a failover or a restart from a snapshot.
+    /// With "replay", each process repeats its own recent invalidations.
+    /// "clear" also clears the cache, which covers processes that have ended.
+    ///
     /// write_quorum, read_quorum, default_ttl, serializer, decode, compression,
     /// signing_key, clock: see the class; "zstd-dict" means "zstd" here.
     ///
@@ -134,9 +138,9 @@ impl Cache {
     /// Unless connect_timeout is None, it also raises what `credentials`
     /// raises. In all these cases nothing was written.
     #[staticmethod]
-    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None))]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None))]
     #[pyo3(
-        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None)"
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\")"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn connect(
@@ -160,6 +164,7 @@ impl Cache {
         unsigned: Option<&Bound<'_, PyAny>>,
         clock: Option<&Bound<'_, PyAny>>,
         credentials: Option<&Bound<'_, PyAny>>,
+        on_data_loss: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         let arguments = Arguments {
             replicas,
@@ -180,6 +185,7 @@ impl Cache {
             unsigned,
             clock,
             credentials,
+            on_data_loss,
             read_only: false,
         };
         connect(py, urls, arguments)

@@ -16,6 +16,7 @@ use crate::py::errors::raise;
 use crate::py::handle::{Cache, miss};
 use crate::py::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::py::timestamps::seconds_left;
+use crate::remote::engine::Servers;
 use crate::store::Store;
 use crate::telemetry::counters::Call;
 use crate::values::lent::BorrowedValue;
@@ -61,17 +62,27 @@ impl Cache {
         match engine {
             Engine::Nodes(cluster) => self.read(py, cluster, key, default, quorum).map(Some),
             Engine::Servers(_) if quorum.is_some() => Ok(None),
-            Engine::Servers(servers) => {
-                let mut fetched = FetchedValue::Nothing;
-                let take = &mut |read, lent: BorrowedValue<'_>| fetched = self.format.take(py, &self.codec, read, lent);
-                let Some(Ok(found)) = servers.read_near(key, true, false, take) else { return Ok(None) };
-                if fetched.tagged().is_some() {
-                    // Checking the tags may need the servers.
-                    return Ok(None);
-                }
-                self.answer(py, &**servers, key, (found, fetched), default).map(Some)
-            }
+            Engine::Servers(servers) => self.read_near(py, servers, key, default, false),
         }
+    }
+
+    /// `get` from the near cache. Returns `None` if the servers must be asked, and with `needs_tags` for a value that has none.
+    #[inline(always)]
+    pub(in crate::py) fn read_near<'py>(
+        &self,
+        py: Python<'py>,
+        servers: &Servers,
+        key: Key<'_>,
+        default: Option<&Bound<'py, PyAny>>,
+        needs_tags: bool,
+    ) -> PyResult<Option<Bound<'py, PyTuple>>> {
+        let mut fetched = FetchedValue::Nothing;
+        let take = &mut |read, lent: BorrowedValue<'_>| fetched = self.format.take(py, &self.codec, read, lent);
+        let Some(Ok(found)) = servers.read_near(key, true, false, take) else { return Ok(None) };
+        if fetched.tagged().map_or(needs_tags && found.is_some(), |value| !servers.is_current_near(value)) {
+            return Ok(None);
+        }
+        self.answer_current(py, servers, key, (found, fetched), default).map(Some)
     }
 
     /// `get` on any engine, with the GIL released.

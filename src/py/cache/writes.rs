@@ -1,5 +1,6 @@
 //! The methods of `Cache` that write one key.
 
+use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 
 use crate::py::calls::{By, put, put_tagged, remove};
@@ -38,11 +39,17 @@ impl Cache {
     /// Raises SerializationError, ValueTooLargeError, KeyTooLargeError,
     /// NoLiveNodeError, MemoryError, ValueError, TypeError or
     /// OverflowError, and nothing was written. Raises QuorumError if too
-    /// few owners have the write.
+    /// few owners have the write. If servers fail a put or a remove, the key's
+    /// old value is a miss in this process, and is removed as soon as possible.
     ///
     /// >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
     /// True
-    #[pyo3(signature = (key, value, timestamp=None, *, ttl=None, write_quorum=None))]
+    #[pyo3(signature = (key, value, timestamp=None, *, ttl=None, write_quorum=None, timeout=None, ex=None, expire=None))]
+    #[pyo3(text_signature = "($self, key, value, timestamp=None, *, ttl=None, write_quorum=None)")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the last three are other caches' names for ttl; `**kwargs` would slow every call"
+    )]
     fn put(
         &self,
         py: Python<'_>,
@@ -51,7 +58,13 @@ impl Cache {
         timestamp: Option<&Bound<'_, PyAny>>,
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
+        timeout: Option<&Bound<'_, PyAny>>,
+        ex: Option<&Bound<'_, PyAny>>,
+        expire: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<bool> {
+        if timeout.or(ex).or(expire).is_some() {
+            return Err(PyTypeError::new_err("put() takes an expiry time as ttl=, in seconds; nothing was done"));
+        }
         let quorum = self.quorum("write_quorum", write_quorum)?;
         let (cache, by) = (self.handle()?, By { quorum, via: None });
         if cache.engine.counters().is_timed(Call::Put) {

@@ -57,7 +57,10 @@ fn calls(report: &Statistics) -> Vec<Vec<String>> {
         Some(fleet) => vec![
             row("asked again", number(fleet.retries)),
             row("keys compared", number(fleet.compared)),
-            row("copies mended", number(fleet.mended)),
+            row("replicas repaired", number(fleet.mended)),
+            row("invalidations retried", number(fleet.journal.retries)),
+            row("invalidations replayed", number(fleet.journal.replays)),
+            row("invalidations pending", number(fleet.journal.pending)),
         ],
     });
     rows

@@ -4,6 +4,7 @@
 //! What the cache has done, as Python objects. Plain numbers inside: they can be kept, compared and sent away.
 
 use pyo3::prelude::*;
+use pyo3::types::IntoPyDict;
 use pyo3::types::PyDict;
 
 use super::as_dict::to_dict;
@@ -12,6 +13,7 @@ use super::overview::overview;
 use super::reports::ValueStats;
 use crate::telemetry::counters::declared::each_counter;
 use crate::telemetry::counters::{Call, Miss};
+use crate::telemetry::servers::{FleetReport, JournalReport};
 use crate::telemetry::stats::{self, Activity, Gauges, KINDS, NodeReport, Statistics, figures};
 
 /// How long calls of one kind took: a sample of one call in about 64,
@@ -225,7 +227,7 @@ pub(crate) struct Stats {
 }
 
 /// What a cache has beside what its nodes have.
-const OF_ALL: [&str; 14] = [
+const OF_ALL: [&str; 15] = [
     "values",
     "nodes",
     "bytes_to_free",
@@ -238,6 +240,7 @@ const OF_ALL: [&str; 14] = [
     "oldest_unseen",
     "latency",
     "near",
+    "journal",
     "staleness",
     "fleet",
 ];
@@ -355,6 +358,20 @@ each_counter! { methods! { Stats {
         }
         dict.set_item("progress", fleet.progress)?;
         Ok(Some(dict))
+    }
+
+    /// This process's invalidation journal, or None for nodes. Its size:
+    /// "entries", "bytes", and "pending" keys whose invalidation the servers
+    /// may lack. Its counters: "retries" of failed invalidations, "replays"
+    /// after a restart or a failover, "overflows" (entries dropped for room),
+    /// and "clears" because dropped entries were needed.
+    #[getter]
+    fn journal<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
+        let Some(FleetReport { journal, .. }) = &self.report.fleet else { return Ok(None) };
+        let size = [("entries", journal.entries), ("bytes", journal.bytes), ("pending", journal.pending)];
+        let JournalReport { retries, replays, overflows, clears, .. } = *journal;
+        let counters = [("retries", retries), ("replays", replays), ("overflows", overflows), ("clears", clears)];
+        size.into_iter().chain(counters).into_py_dict(py).map(Some)
     }
 
     /// The same as a dict of plain types, as deep as it goes: ready for

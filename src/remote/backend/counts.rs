@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::telemetry::servers::FleetReport;
+use crate::telemetry::servers::{FleetReport, JournalReport};
 
 /// Counters since the client connected.
 #[derive(Debug, Default)]
@@ -39,9 +39,9 @@ impl Counts {
     }
 
     /// The current values.
-    pub fn report(&self) -> FleetReport {
+    pub fn report(&self, journal: JournalReport) -> FleetReport {
         let [retries, compared, mended] =
             [&self.retries, &self.compared, &self.repaired].map(|count| count.load(Ordering::Relaxed));
-        FleetReport { retries, compared, mended, progress: self.progress() }
+        FleetReport { retries, compared, mended, progress: self.progress(), journal }
     }
 }

@@ -7,6 +7,9 @@
 
 mod clock;
 pub mod counts;
+pub mod history;
+pub mod journal;
+pub mod leases;
 mod outcome;
 mod problem;
 mod roster;
@@ -17,7 +20,7 @@ pub mod writes;
 
 use super::protocol::member::MemberId;
 use super::protocol::record::{Header, Record};
-use super::protocol::request::AHEAD_MAX_MS;
+use super::protocol::request::{AHEAD_MAX_MS, Request};
 use super::protocol::transport::Transport;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
@@ -25,10 +28,11 @@ use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
-pub use outcome::{Fetch, Lookup, ReadOutcome, Repaired, Replica, WriteOptions, WriteOutcome, foreign_key};
+use leases::{LeaseRequest, Leased};
+pub use outcome::{Fetch, Lookup, Other, ReadOutcome, Repaired, Replica, WriteOptions, WriteOutcome, foreign_key};
 pub use problem::Problem;
 pub use roster::{Roster, ServerState};
-pub use shared::{Settings, Shared};
+pub use shared::{OnDataLoss, Settings, Shared};
 
 /// The interval between two heartbeats of a client.
 pub const HEARTBEAT_MS: u64 = 1_000;
@@ -89,7 +93,7 @@ pub trait Backend {
     /// The newest trusted record of each key, including tombstones and expired values. For snapshots.
     fn newest_records(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Option<Record<'static>>>>;
 
-    /// What every replica of each key holds. Changes nothing.
+    /// What every replica of each key holds. Changes nothing. Inspecting several keys does not count as their use.
     fn inspect(&self, keys: &[Key<'_>]) -> impl Future<Output = Vec<Vec<Replica>>>;
 
     /// Applies puts and removes, each independently, with one message per server.
@@ -106,9 +110,8 @@ pub trait Backend {
     /// Replaces the header `held` with `renewed` without sending the value. True if every replica did so.
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool>;
 
-    /// Takes the stampede-protection lease of a key for `ms` milliseconds; 0 releases it. Returns whether `holder` may compute
-    /// the value, which it also may if no server answers, and the key's header, read after the lease.
-    fn lease(&self, key: Key<'_>, holder: u64, ms: u64) -> impl Future<Output = (bool, Option<Header>)>;
+    /// Takes or releases stampede-protection leases, and reads the keys' headers after that.
+    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>>;
 
     /// One page of a server's keys and the next cursor, which is 0 after the last page. `None` if the server does not answer.
     fn scan(&self, server: NodeId, cursor: u64) -> impl Future<Output = Option<(Vec<Vec<u8>>, u64)>>;
@@ -165,6 +168,13 @@ pub trait Backend {
     /// Whether a timestamp is further ahead of the servers' time than a correct clock can be.
     fn is_ahead(&self, timestamp: Timestamp) -> bool {
         timestamp.get() > self.time_us() + AHEAD_MAX_MS * 1000
+    }
+
+    /// The request that reads a key's header for a lease. With `guards`, it stores a placeholder if the key has no record.
+    fn header_request<'a>(&self, key: Key<'a>, guards: bool, token: u64) -> Request<'a> {
+        let (key, cleared) = (key.bytes().into(), self.last_clear());
+        let written_ms = writes::written_ms(self.now_ms(), cleared, &WriteOptions::default());
+        if guards { Request::Guard(key, Header::placeholder(token, written_ms), cleared) } else { Request::Head(key) }
     }
 
     /// The marker for a `clear` that starts now.

@@ -1,5 +1,6 @@
 //! The arguments and results of a backend's operations.
 
+use super::leases::Guard;
 use crate::model::config::Quorum;
 use crate::model::error::{Error, short};
 use crate::model::ids::NodeId;
@@ -8,6 +9,7 @@ use crate::model::node_set::NodeSet;
 use crate::model::version::Version;
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, NotOurs, Record};
+use crate::remote::protocol::request::Response;
 use crate::store::Outcome;
 use crate::telemetry::counters::Miss;
 
@@ -47,10 +49,36 @@ pub struct Replica {
     pub state: State,
     /// `None` if the server did not answer, `Some(None)` if it has no record.
     pub held: Option<Option<Header>>,
+    /// What it holds instead of a record.
+    pub other: Option<Other>,
+}
+
+/// Something under a key that is not a value or a tombstone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Other {
+    /// The placeholder of a fill.
+    Placeholder,
+    /// Another program's data.
+    Foreign,
+}
+
+impl Replica {
+    /// A replica from its response to [`Request::Head`](crate::remote::protocol::request::Request::Head), if it gave one.
+    pub fn new(server: NodeId, state: State, response: Option<&Response>, cleared: Option<Header>) -> Self {
+        let (held, other) = match response {
+            Some(Response::Head(Some(header))) if header.is_placeholder() => (Some(None), Some(Other::Placeholder)),
+            Some(Response::Head(header)) => {
+                (Some(header.filter(|of| !cleared.is_some_and(|clear| clear.clears(of)))), None)
+            }
+            Some(Response::NotOurs) => (None, Some(Other::Foreign)),
+            _ => (None, None),
+        };
+        Self { server, state, held, other }
+    }
 }
 
 /// Options of a write.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct WriteOptions {
     /// How many replicas must acknowledge it. `None` uses the configured write quorum.
     pub quorum: Option<Quorum>,
@@ -58,6 +86,8 @@ pub struct WriteOptions {
     pub as_copy: bool,
     /// When the value was first written, in milliseconds since 1970. A clear after that time also removes this write.
     pub since_ms: Option<u64>,
+    /// For fills, the guard of each write. Otherwise empty.
+    pub guards: Vec<Guard>,
 }
 
 /// The result of a write.
@@ -90,6 +120,8 @@ pub struct Repaired {
     pub scanned: NodeSet,
     /// Servers that could not be given a record that they need.
     pub lacking: NodeSet,
+    /// Servers that refused a record that they need.
+    pub refusing: NodeSet,
     /// All replicas of all keys agree, as far as they have memory.
     pub complete: bool,
 }

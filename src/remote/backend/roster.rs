@@ -5,7 +5,7 @@ use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 use crate::remote::protocol::member::{Member, Part, State};
-use crate::remote::protocol::request::Memory;
+use crate::remote::protocol::request::{Memory, MetadataKey};
 
 /// The servers of a cache at one moment.
 #[derive(Clone, Debug)]
@@ -35,6 +35,8 @@ pub struct ServerState {
     pub run: u64,
     /// Its memory, if it reports that.
     pub memory: Option<Memory>,
+    /// Its metadata key. `None` if it owns the slot of none.
+    pub metadata: Option<MetadataKey>,
     /// Writes that it missed and that other servers hold hints for. `None` if the number is unknown.
     pub missed: Option<u64>,
     /// How far its clock is ahead of the other servers', in microseconds.

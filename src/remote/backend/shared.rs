@@ -6,11 +6,24 @@ use std::sync::mpsc::Sender;
 
 use super::clock::Clock;
 use super::counts::Counts;
+use super::history::{History, Observation};
+use super::journal::Journal;
+use super::leases::Leases;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::ManualClock;
 use crate::near::{self, Near};
 use crate::system::lock::Mutex;
+
+/// What a client does when a server may have lost writes, by a failover or a restart from a snapshot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnDataLoss {
+    /// It replays its own recent invalidations.
+    #[default]
+    Replay,
+    /// It also clears the cache, which covers the invalidations of processes that have ended.
+    Clear,
+}
 
 /// The settings that each client chooses for itself.
 #[derive(Clone, Debug)]
@@ -25,11 +38,20 @@ pub struct Settings {
     pub clock: Option<ManualClock>,
     /// The near cache's settings. `None` disables it.
     pub near: Option<near::Settings>,
+    /// What to do when a server may have lost writes.
+    pub on_data_loss: OnDataLoss,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { write_quorum: Quorum::One, read_quorum: Quorum::One, read_only: false, clock: None, near: None }
+        Self {
+            write_quorum: Quorum::One,
+            read_quorum: Quorum::One,
+            read_only: false,
+            clock: None,
+            near: None,
+            on_data_loss: OnDataLoss::Replay,
+        }
     }
 }
 
@@ -41,6 +63,13 @@ pub struct Shared {
     pub counts: Counts,
     /// The near cache, if it is enabled.
     pub near: Option<Arc<Near>>,
+    /// This client's recent and pending invalidations.
+    pub journal: Journal,
+    /// Which servers may hold stale records.
+    pub history: History,
+    /// The leases of running computations.
+    pub leases: Leases,
+    has_written_without_ttl: AtomicBool,
     pub(in crate::remote) clock: Clock,
     is_closed: AtomicBool,
     /// Wakes the background thread. Dropping it stops the thread.
@@ -55,11 +84,50 @@ impl Shared {
             counts: Counts::default(),
             near: settings.near.map(|near| Arc::new(Near::new(near))),
             clock: Clock::new(settings.clock.clone()),
+            journal: Journal::default(),
+            history: History::default(),
+            leases: Leases::default(),
+            has_written_without_ttl: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             background: Mutex::new(None),
             wants_heartbeat: AtomicBool::new(false),
             settings,
         })
+    }
+
+    /// Takes note of a primary's heartbeat. Call it before the server is read. Returns whether it may have lost writes.
+    pub fn observe(&self, observation: &Observation, now_us: u64) -> bool {
+        let verifies = self.settings.on_data_loss == OnDataLoss::Clear && !self.settings.read_only;
+        let loss = self.history.observe(observation, (now_us, self.clock.time_us(now_us)), verifies);
+        if let Some(loss) = loss {
+            self.journal.replay(loss.replay_from_us);
+            if loss.intact_until_us.is_some_and(|until_us| self.journal.has_dropped_since(until_us)) {
+                log::warn!(
+                    "a server has restarted or failed over, and may have lost more writes than the invalidation journal \
+                     holds; the cache is being cleared, so that no stale value is served"
+                );
+                self.journal.request_clear(now_us);
+            }
+            self.flush_near();
+        }
+        if self.journal.has_work() || self.history.has_suspects(now_us) {
+            self.request_heartbeat();
+        }
+        loss.is_some()
+    }
+
+    /// Records that this client has stored a value without a TTL.
+    #[inline]
+    pub fn note_write_without_ttl(&self) {
+        if !self.has_written_without_ttl() {
+            self.has_written_without_ttl.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether this client has stored a value without a TTL.
+    #[inline]
+    pub fn has_written_without_ttl(&self) -> bool {
+        self.has_written_without_ttl.load(Ordering::Relaxed)
     }
 
     /// Invalidates the whole near cache.

@@ -1,28 +1,23 @@
-//! Estimates how far the servers' clocks are ahead of this process's, from the times in heartbeat replies (Cristian, 1989).
+//! Estimates how far the servers' clocks are ahead of this process's, from the times in heartbeat replies (Marzullo, 1984).
 
 use crate::remote::protocol::request::AHEAD_MAX_MS;
-
-/// A reply within this time always gives a good enough estimate.
-const PROMPT_US: u64 = 1_000;
 
 /// One server's clock, compared with this process's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockOffset {
     /// How far the server's clock is ahead. `None` before its first heartbeat.
     pub ahead_us: Option<i64>,
-    /// A moving average of the heartbeats' round-trip times.
-    round_trip_us: u64,
 }
 
 impl ClockOffset {
-    /// Adds a sample: the server reported `time_us` for a request that was sent at `sent_us` and took `took_us`.
-    pub fn update(&mut self, time_us: u64, sent_us: u64, took_us: u64) {
-        let is_first = self.ahead_us.is_none();
-        // A slow reply, perhaps delayed by another server, says little about the time.
-        if is_first || took_us <= 4 * self.round_trip_us.max(PROMPT_US) {
-            self.ahead_us = Some(time_us.cast_signed().wrapping_sub((sent_us + took_us / 2).cast_signed()));
-        }
-        self.round_trip_us = if is_first { took_us } else { (3 * self.round_trip_us + took_us) / 4 };
+    /// Adds a sample: the server read `time_us` between `sent_us` and `received_us` by this process's clock.
+    ///
+    /// The estimate moves only as far as the sample proves it wrong. A slow reply therefore never makes it worse, and its error
+    /// stays below the fastest round trip.
+    pub fn update(&mut self, time_us: u64, sent_us: u64, received_us: u64) {
+        let [least_us, most_us] =
+            [received_us, sent_us].map(|own_us| time_us.cast_signed().wrapping_sub(own_us.cast_signed()));
+        self.ahead_us = Some(self.ahead_us.unwrap_or(0).max(least_us).min(most_us));
     }
 
     /// How far the server's clock is ahead of the common offset of all servers. 0 if unknown.
@@ -44,4 +39,20 @@ pub fn common_offset_us(offsets: impl Iterator<Item = ClockOffset>) -> i64 {
 /// Whether a server's clock is so far behind the others that it would reject correct timestamps as too far ahead.
 pub const fn is_slow(skew_us: i64) -> bool {
     skew_us < -(AHEAD_MAX_MS * 1000 / 2).cast_signed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_replies_of_a_busy_server_do_not_move_the_estimate() {
+        let mut offset = ClockOffset::default();
+        for sent_us in (0..20).map(|second| second * 1_000_000) {
+            offset.update(sent_us + 199_900, sent_us, sent_us + 200_000);
+        }
+        assert_eq!(offset.ahead_us, Some(0));
+        offset.update(37_000_050, 30_000_000, 30_000_100);
+        assert_eq!(offset.ahead_us, Some(6_999_950), "a clock that was set is followed");
+    }
 }

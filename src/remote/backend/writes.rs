@@ -29,7 +29,7 @@ pub fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) 
 
 /// Whether a write depends on an earlier read. A clear since that read then cancels the write.
 pub fn follows_read(write: &Write<'_>, options: &WriteOptions) -> bool {
-    options.since_ms.is_some() || write.only.seen().is_some()
+    options.since_ms.is_some() || !options.guards.is_empty() || write.only.seen().is_some()
 }
 
 /// Raises a write's version above `stored` if they differ only in their TTL, so that the later TTL decision wins. Returns

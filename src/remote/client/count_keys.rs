@@ -11,6 +11,7 @@ use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::remote::backend::scan::cursor_progress;
 use crate::remote::backend::{Backend, ServerState};
+use crate::store::tags::is_function_marker;
 
 /// The number of keys that have a value, and of their up-to-date replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -49,7 +50,7 @@ impl<B: Backend> Client<B> {
                 }
                 let Some((mut names, next)) = self.backend.scan(server, cursor).await else { break };
                 // SCAN may return a key twice.
-                names.retain(|name| seen.insert(KeyPrint::of(name)));
+                names.retain(|name| !is_function_marker(name) && seen.insert(KeyPrint::of(name)));
                 count.add(self.count_page(server, &names).await, 1.0);
                 cursor = next;
                 if cursor == 0 {

@@ -5,7 +5,10 @@
 
 pub mod check;
 pub mod count_keys;
+pub mod fill;
 mod operations;
+mod recovery;
+mod touch;
 
 use std::sync::Arc;
 
@@ -16,7 +19,7 @@ use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::value::Value;
 use crate::model::write::Write;
-use crate::near::{Here, Near};
+use crate::near::{Here, Near, Usage};
 use crate::store::Visit;
 
 /// One process's client of a cache on servers.
@@ -32,14 +35,14 @@ impl<B: Backend> Client<B> {
         self.backend.shared().near.as_ref()
     }
 
-    /// Looks a key up in the near cache and lends a hit to `visit`. `promote` makes it count for the LRU order. Without
+    /// Looks a key up in the near cache and lends a hit to `visit`. Without
     /// `waits`, a locked near cache gives [`Here::Busy`].
     #[inline]
-    pub fn read_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Here {
+    pub fn read_near(&self, key: Key<'_>, usage: Usage, waits: bool, visit: Visit<'_>) -> Here {
         let shared = self.backend.shared();
         match &shared.near {
             Some(near) if !shared.is_closed() && shared.settings.read_quorum == Quorum::One => {
-                near.read(key, (promote, waits), self.backend.now_us(), || self.backend.now_ms(), visit)
+                near.read(key, (usage, waits), self.backend.now_us(), || self.backend.now_ms(), visit)
             }
             _ => Here::Unknown,
         }
@@ -62,20 +65,38 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
         let near = self.near();
         let tokens: Vec<_> = near.iter().flat_map(|near| keys.iter().map(|key| near.begin(*key))).collect();
-        let outcomes = self.backend.read_many(keys, Fetch::Value, quorum).await;
+        self.send_due_touches();
+        let mut outcomes = self.backend.read_many(keys, Fetch::Value, quorum).await;
+        self.hide_doubtful(keys, &mut outcomes);
         if let Some(near) = near {
-            let now_ms = self.backend.now_ms();
+            let (now_ms, now_us) = (self.backend.now_ms(), self.backend.now_us());
             for ((&key, token), outcome) in keys.iter().zip(tokens).zip(&outcomes) {
                 let Ok(ReadOutcome { lookup, is_cacheable: true }) = outcome else { continue };
                 match lookup {
                     Lookup::Hit(Record { header, value }) => {
                         near.insert(token, key, header.version, Value::stored(value, header.form), now_ms);
+                        near.recency().note_read(key, now_us);
                     }
                     Lookup::Miss(why) => near.insert_miss(token, key, *why, now_ms),
                 }
             }
         }
         Ok(outcomes.into_iter().map(|outcome| outcome.map(|outcome| outcome.lookup)).collect())
+    }
+
+    /// Turns hits that may be stale into misses.
+    #[inline]
+    fn hide_doubtful(&self, keys: &[Key<'_>], outcomes: &mut [Result<ReadOutcome, Error>]) {
+        if !self.has_doubts() {
+            return;
+        }
+        for (&key, outcome) in keys.iter().zip(outcomes) {
+            if let Ok(ReadOutcome { lookup: Lookup::Hit(record), .. }) = outcome
+                && let Some(why) = self.doubt(key, record.header)
+            {
+                *outcome = Ok(ReadOutcome { lookup: Lookup::Miss(why), is_cacheable: false });
+            }
+        }
     }
 
     /// Reads one key from the servers and fills the near cache.
@@ -92,7 +113,9 @@ impl<B: Backend> Client<B> {
     /// Those of [`Client::read_many`].
     pub async fn peek(&self, key: Key<'_>) -> Result<Lookup, Error> {
         self.backend.ready().await?;
-        single(self.backend.read_many(&[key], Fetch::Header, None).await).map(|outcome| outcome.lookup)
+        let mut outcomes = self.backend.read_many(&[key], Fetch::Header, None).await;
+        self.hide_doubtful(&[key], &mut outcomes);
+        single(outcomes).map(|outcome| outcome.lookup)
     }
 
     /// The header of a key's value on the servers, or `None` for a miss.
@@ -106,7 +129,7 @@ impl<B: Backend> Client<B> {
         })
     }
 
-    /// Applies puts and removes, and invalidates their keys in the near cache.
+    /// Applies puts and removes, records them in the journal, and invalidates their keys in the near cache.
     ///
     /// # Errors
     /// [`Error::Closed`]. Per write, those of [`Backend::write_many`].
@@ -116,7 +139,32 @@ impl<B: Backend> Client<B> {
         options: &WriteOptions,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
-        let outcomes = self.backend.write_many(writes, options).await;
+        self.send_due_touches();
+        let shared = self.backend.shared();
+        for write in writes.iter().filter(|write| write.only.is_condition() && shared.journal.has_work()) {
+            // The condition must not meet a record that this process has invalidated.
+            Box::pin(self.repeat(shared.journal.pending(Some(write.key.bytes())))).await;
+        }
+        let epoch = shared.journal.epoch();
+        let mut outcomes = self.backend.write_many(writes, options).await;
+        for (write, outcome) in writes.iter().zip(&mut outcomes) {
+            if write.only.is_condition()
+                && self.has_doubts()
+                && matches!(outcome, Ok(WriteOutcome { newest: false, .. }))
+            {
+                // Reads hide a doubtful record, so the caller would try again in vain.
+                let replicas = Box::pin(self.backend.inspect(&[write.key])).await.concat();
+                let mut values =
+                    replicas.iter().filter_map(|replica| replica.held.flatten().filter(|held| !held.is_remove()));
+                if values.any(|held| self.doubt(write.key, held).is_some()) {
+                    *outcome = Err(Error::NoLiveNode);
+                }
+            }
+            self.record(write, outcome, options, epoch);
+            if write.value.is_some() && !write.version.lifetime.expires() {
+                shared.note_write_without_ttl();
+            }
+        }
         // Also after an error: the write may have been applied.
         self.near().inspect(|near| writes.iter().for_each(|write| near.invalidate(write.key)));
         Ok(outcomes)

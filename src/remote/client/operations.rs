@@ -1,4 +1,4 @@
-//! Operations that are built from a backend's reads and writes: touch, remove without a timestamp, leases, iteration.
+//! Operations that are built from a backend's reads and writes: touch, remove without a timestamp, iteration, clear.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::model::hybrid_clock;
 use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
 use crate::model::value::Value;
-use crate::model::version::{Timestamp, Version};
+use crate::model::version::{Kind, Timestamp, Version};
 use crate::model::write::{Condition, Write};
 use crate::near::Sample;
 use crate::remote::backend::scan::Scan;
@@ -19,6 +19,7 @@ use crate::remote::backend::{Backend, Fetch, Lookup, Repaired, Replica, WriteOpt
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, Record};
 use crate::store::retry::{Attempt, Written, retry_after_skew};
+use crate::store::tags::is_function_marker;
 use crate::store::{Outcome, RejectReason};
 
 impl<B: Backend> Client<B> {
@@ -122,6 +123,9 @@ impl<B: Backend> Client<B> {
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
         let Some(known) = self.newest_version(key).await else { return RejectReason::Older };
+        if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
+            return RejectReason::Tied;
+        }
         let [is_tried, is_known] = [tried, known.timestamp].map(hybrid_clock::is_of_clock);
         match [is_tried || by_clock, is_known] {
             [true, true] if by_clock && known.timestamp >= tried => {
@@ -135,31 +139,6 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// Takes a key's stampede-protection lease for `ms` milliseconds; 0 releases it. Returns whether `holder` may compute the
-    /// value, and the current value's TTL in the form of [`Store::time_left`](crate::store::Store::time_left).
-    ///
-    /// The lease saves work and is not a lock: after a partition or an eviction two holders compute, and the newer value wins.
-    ///
-    /// # Errors
-    /// [`Error::Closed`].
-    pub async fn lease_fill(
-        &self,
-        key: Key<'_>,
-        holder: u64,
-        ms: u64,
-    ) -> Result<(bool, Option<Option<Duration>>), Error> {
-        self.backend.ready().await?;
-        let (is_granted, held) = self.backend.lease(key, holder, ms).await;
-        let now_ms = self.backend.now_ms();
-        let held = held.filter(|held| !held.is_over(now_ms));
-        if ms > 0 && held.is_some() {
-            // The previous holder has stored a value, and its invalidation may still be on the way. The caller reads again
-            // now, and must not get a cached miss.
-            self.invalidate(key);
-        }
-        Ok((is_granted, held.map(|held| held.version.lifetime.left(now_ms))))
-    }
-
     /// Calls `each` with pages of the keys that have a value. A key written or removed meanwhile may or may not appear.
     ///
     /// # Errors
@@ -171,10 +150,11 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
         let (mut scan, mut seen) = (Scan::new(&self.backend.roster()), HashSet::new());
         while let Some((_, names)) = scan.scan_next(&self.backend).await {
-            let is_new = |name: &&Vec<u8>| seen.insert(KeyPrint::of(name));
+            let is_new = |name: &&Vec<u8>| !is_function_marker(name) && seen.insert(KeyPrint::of(name));
             let keys: Vec<_> = names.iter().filter(is_new).filter_map(|name| Key::new(name).ok()).collect();
             self.backend.ready().await?;
-            let outcomes = self.backend.read_many(&keys, Fetch::Header, None).await;
+            let mut outcomes = self.backend.read_many(&keys, Fetch::Header, None).await;
+            self.hide_doubtful(&keys, &mut outcomes);
             let live = keys.into_iter().zip(outcomes).filter_map(|(key, outcome)| match outcome.ok()?.lookup {
                 Lookup::Hit(record) => Some((key, record.header)),
                 Lookup::Miss(_) => None,
@@ -185,13 +165,23 @@ impl<B: Backend> Client<B> {
         self.backend.roster().check_covered(scan.scanned, why)
     }
 
-    /// Invalidates everything written so far.
+    /// Invalidates everything written so far. If no server stores the marker, the clear is retried in the background.
     ///
     /// # Errors
     /// [`Error::Closed`], and those of [`Backend::clear`].
     pub async fn clear(&self) -> Result<(), Error> {
         self.backend.ready().await?;
-        self.backend.clear().await
+        let (journal, began_us, before) =
+            (&self.backend.shared().journal, self.backend.now_us(), self.backend.last_clear());
+        let result = self.backend.clear().await;
+        // A marker that one server has stored is spread to the others.
+        if result.is_ok() || self.backend.last_clear() != before {
+            journal.cleared(began_us);
+        } else {
+            journal.request_clear(began_us);
+            self.backend.shared().flush_near();
+        }
+        result
     }
 
     /// Brings all reachable replicas in sync now.

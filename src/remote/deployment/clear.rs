@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use super::Deployment;
+use super::route::Mode;
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::remote::backend::{Backend, writes};
@@ -30,8 +31,9 @@ impl<T: Transport> Deployment<T> {
         for _ in 0..writes::CLEAR_TRIES {
             let clear = self.next_clear();
             let numbers: Vec<_> = self.layout.load().primaries.iter().filter_map(|primary| primary.metadata).collect();
-            let replies =
-                self.route(numbers.into_iter().map(|number| Request::Clear(number, clear)).collect(), false).await;
+            let replies = self
+                .route(numbers.into_iter().map(|number| Request::Clear(number, clear)).collect(), Mode::Plain)
+                .await;
             let mut stored = Err(Error::NoLiveNode);
             for reply in replies {
                 stored = match (stored, reply.response) {
@@ -85,7 +87,7 @@ impl<T: Transport> Deployment<T> {
         if requests.is_empty() || self.shared.is_closed() {
             return;
         }
-        let replies = self.route(requests, false).await;
+        let replies = self.route(requests, Mode::Plain).await;
         let has_lease = replies.last().is_some_and(|reply| matches!(reply.response, Ok(Response::Lease(true))));
         let Some(cleared) = layout.cleared.filter(|_| has_lease) else { return };
         let share_us = SWEEP_US / sweeps.len() as u64;
@@ -99,7 +101,12 @@ impl<T: Transport> Deployment<T> {
         for _ in 0..SWEEP_PAGES {
             let Some((keys, next)) = self.scan(server, cursor).await else { return };
             let purges = keys.into_iter().map(|key| Request::Purge(Cow::Owned(key), cleared)).collect();
-            if !self.route(purges, false).await.iter().all(|reply| matches!(reply.response, Ok(Response::Done))) {
+            if !self
+                .route(purges, Mode::Background)
+                .await
+                .iter()
+                .all(|reply| matches!(reply.response, Ok(Response::Done)))
+            {
                 return;
             }
             cursor = next;
@@ -107,6 +114,7 @@ impl<T: Transport> Deployment<T> {
                 break;
             }
         }
-        self.route(vec![Request::SetSweep(number, Sweep { cleared_ms: cleared.written_ms, cursor })], false).await;
+        self.route(vec![Request::SetSweep(number, Sweep { cleared_ms: cleared.written_ms, cursor })], Mode::Plain)
+            .await;
     }
 }

@@ -11,7 +11,9 @@ use super::layout::{Layout, Primary};
 use super::{Deployment, Seeds};
 use crate::model::hash::point;
 use crate::model::ids::{NODES_MAX, NodeId};
+use crate::remote::backend::history::Observation;
 use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Problem};
+use crate::remote::protocol::durability::{Persistence, Replication};
 use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::request::{ClearState, Hello, Memory, Request, Response, SlotReport};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
@@ -26,7 +28,8 @@ const ROUNDS_MAX: usize = 4;
 pub(super) struct Report {
     pub(super) address: Arc<str>,
     link: u64,
-    took_us: u64,
+    replication: Option<Replication>,
+    persistence: Option<Persistence>,
     /// `None` if it did not answer.
     hello: Option<Hello>,
     time_us: Option<u64>,
@@ -42,12 +45,14 @@ impl Report {
     pub(super) fn new(address: &Arc<str>, batch: ServerBatch<'_>) -> Self {
         let mut report = Self { address: Arc::clone(address), ..Self::default() };
         let Ok(reply) = batch.reply else { return report };
-        (report.link, report.took_us) = (reply.link, reply.took_us);
+        report.link = reply.link;
         for response in reply.responses {
             match response {
                 Response::Hello(hello) => report.hello = Some(hello),
                 Response::Time(time_us) => report.time_us = Some(time_us),
                 Response::Memory(memory) => report.memory = memory,
+                Response::Replication(replication) => report.replication = replication,
+                Response::Persistence(persistence) => report.persistence = persistence,
                 Response::ClearState(state) => report.clear_state = Some(state),
                 // Two lines of settings, then one line per member.
                 Response::Topology(text) => report.listed_members = text.map_or(0, |text| text.lines().skip(2).count()),
@@ -97,8 +102,11 @@ impl<T: Transport> Deployment<T> {
         let asked: Vec<&Primary> = before.primaries.iter().filter(|primary| ids.contains(&primary.id())).collect();
         // Memory changes slowly, and an idle client should cost the server little.
         let wants_memory = self.heartbeats.fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
+        // The age of the snapshot matters only if the journal does not reach back further.
+        let wants_persistence = self.shared.journal.has_dropped_since(0);
         let batch = |primary: &&Primary| {
-            let mut requests = vec![Request::Hello, Request::Time];
+            let mut requests = vec![Request::Hello, Request::Time, Request::Replication];
+            requests.extend(wants_persistence.then_some(Request::Persistence));
             requests.extend(primary.metadata.map(Request::ReadClear));
             requests.extend((wants_memory || primary.state != State::Live).then_some(Request::Memory));
             requests.extend(before.is_cluster.then_some(Request::Slots));
@@ -106,6 +114,7 @@ impl<T: Transport> Deployment<T> {
             ServerBatch::new(primary.id(), requests)
         };
         let batches = self.transport.execute(asked.iter().map(batch).collect()).await;
+        let received_us = self.now_us();
         let mut reports: Vec<_> =
             asked.iter().zip(batches).map(|(of, batch)| Report::new(&of.address, batch)).collect();
         if before.is_cluster && asked.len() == before.primaries.len() && !reports.iter().any(Report::is_healthy) {
@@ -113,6 +122,7 @@ impl<T: Transport> Deployment<T> {
         }
         // Before the layout changes, which may give these numbers to other servers.
         for (primary, report) in asked.iter().zip(&reports) {
+            self.observe(primary, report, (sent_us, before.is_cluster));
             if report.hello.is_some_and(|hello| !hello.is_primary) {
                 // It was demoted, and its address may already lead to the new primary.
                 self.transport.reconnect(primary.id());
@@ -121,7 +131,7 @@ impl<T: Transport> Deployment<T> {
         }
         let has_new_link = self.update(|layout| {
             let generation = layout.primaries.iter().map(|primary| primary.member_id).collect::<Vec<_>>();
-            reports.iter().take(asked.len()).for_each(|report| apply(layout, report, sent_us));
+            reports.iter().take(asked.len()).for_each(|report| apply(layout, report, (sent_us, received_us)));
             let has_new_link = !layout.primaries.iter().map(|primary| primary.member_id).eq(generation);
             self.update_cluster(layout, &reports);
             has_new_link
@@ -137,6 +147,33 @@ impl<T: Transport> Deployment<T> {
         if has_new_link {
             // Another server may be behind the same address, with older data.
             self.shared.flush_near();
+        }
+    }
+
+    /// Tells the client's history about a primary's report.
+    fn observe(&self, primary: &Primary, report: &Report, (sent_us, is_cluster): (u64, bool)) {
+        // Outside a cluster, every primary succeeds the one before.
+        let name = if is_cluster { Arc::clone(&primary.address) } else { "".into() };
+        match report.hello.filter(|_| report.is_healthy()) {
+            // A seed has turned out to be a cluster node, and is asked again.
+            Some(hello) if hello.is_cluster && !is_cluster => {}
+            Some(Hello { run, .. }) => {
+                let Report { link, replication, persistence, .. } = *report;
+                let (server, may_be_successor) = (primary.id(), is_cluster);
+                let seen = Observation {
+                    name,
+                    server,
+                    run,
+                    link,
+                    sent_us,
+                    replication,
+                    persistence,
+                    may_be_successor,
+                    is_covered: false,
+                };
+                self.shared.observe(&seen, self.now_us());
+            }
+            None => self.shared.history.note_failure(&name),
         }
     }
 
@@ -165,7 +202,7 @@ impl<T: Transport> Deployment<T> {
 }
 
 /// Updates a primary from its report.
-fn apply(layout: &mut Layout, report: &Report, sent_us: u64) {
+fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64)) {
     if let Some(cleared) = report.clear_state.and_then(|state| state.cleared) {
         layout.note_clear(cleared);
     }
@@ -184,16 +221,17 @@ fn apply(layout: &mut Layout, report: &Report, sent_us: u64) {
         (primary.asked_us, primary.state, primary.metadata, layout.is_cluster) = (0, State::Unheard, None, true);
         return;
     }
-    if report.link != primary.link {
+    let is_new_link = report.link != primary.link;
+    if is_new_link {
         (primary.link, primary.run, primary.member_id.since) = (report.link, hello.run, generation);
     }
-    report.time_us.inspect(|&time_us| primary.clock.update(time_us, sent_us, report.took_us));
+    report.time_us.inspect(|&time_us| primary.clock.update(time_us, sent_us, received_us));
     primary.memory = report.memory.clone().or(primary.memory.take());
     primary.clear_state = report.clear_state;
     primary.problem = report.unavailable.clone().or_else(|| report.time_us.is_none().then_some(Problem::NoTime));
     if report.is_healthy() {
         (primary.state, primary.confirmed_us) = (State::Live, sent_us);
-    } else if !hello.is_primary || primary.state != State::Live {
+    } else if !hello.is_primary || is_new_link || primary.state != State::Live {
         // A live primary stays so through a short `CLUSTERDOWN`, and calls wait for it.
         primary.state = State::Down;
     }

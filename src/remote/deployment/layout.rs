@@ -175,6 +175,7 @@ impl Layout {
             problem: primary.problem.clone(),
             run: primary.run,
             memory: primary.memory.clone(),
+            metadata: primary.metadata,
             missed: Some(0),
             skew_us: primary.clock.skew_us(common_us),
         };

@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 
+use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{MemberId, State};
@@ -232,8 +233,8 @@ impl<T: Transport> Backend for Deployment<T> {
         self.touch_key(key, held, renewed)
     }
 
-    fn lease(&self, key: Key<'_>, holder: u64, ms: u64) -> impl Future<Output = (bool, Option<Header>)> {
-        self.lease_key(key, holder, ms)
+    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>> {
+        self.lease_keys(requests)
     }
 
     async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {

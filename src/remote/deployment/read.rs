@@ -3,10 +3,11 @@
 use std::borrow::Cow;
 
 use super::Deployment;
-use super::route::Reply;
+use super::route::{Mode, Reply};
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::key::Key;
+use crate::remote::backend::leases::{LeaseRequest, Leased};
 use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, foreign_key};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, Record};
@@ -32,7 +33,9 @@ impl Held {
             Ok(Response::NotOurs) => return Self::Foreign,
             _ => return Self::Unknown,
         };
-        Self::Record(record.filter(|record| cleared.is_none_or(|cleared| !cleared.clears(&record.header))))
+        let counts =
+            |header: &Header| !header.is_placeholder() && cleared.is_none_or(|cleared| !cleared.clears(header));
+        Self::Record(record.filter(|record| counts(&record.header)))
     }
 
     /// `None` unless the primary answered with a record or a miss.
@@ -42,13 +45,15 @@ impl Held {
 }
 
 impl<T: Transport> Deployment<T> {
-    fn fetch<'a>(&'a self, keys: &'a [Key<'_>], fetch: Fetch) -> impl Future<Output = Vec<Reply>> {
+    fn fetch<'a>(&'a self, keys: &'a [Key<'_>], fetch: Fetch, is_scan: bool) -> impl Future<Output = Vec<Reply>> {
         let request = if fetch == Fetch::Value { Request::Read } else { Request::Head };
-        self.route(keys.iter().map(|key| request(Cow::Borrowed(key.bytes()))).collect(), false)
+        // Only scans read the headers of many keys.
+        let mode = if is_scan || fetch == Fetch::Header && keys.len() > 1 { Mode::Background } else { Mode::Plain };
+        self.route(keys.iter().map(|key| request(Cow::Borrowed(key.bytes()))).collect(), mode)
     }
 
     pub(super) async fn read_keys(&self, keys: &[Key<'_>], fetch: Fetch) -> Vec<Result<ReadOutcome, Error>> {
-        let replies = self.fetch(keys, fetch).await;
+        let replies = self.fetch(keys, fetch, false).await;
         let (now_ms, cleared) = (self.now_ms(), self.last_clear());
         let outcome = |(key, reply): (&Key<'_>, Reply)| {
             // No listener may be connected yet to a node that is still importing the slot.
@@ -69,33 +74,43 @@ impl<T: Transport> Deployment<T> {
     }
 
     pub(super) async fn read_records(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
-        let replies = self.fetch(keys, Fetch::Value).await;
+        let replies = self.fetch(keys, Fetch::Value, true).await;
         let cleared = self.last_clear();
         replies.into_iter().map(|reply| Held::of(reply, cleared).record().flatten()).collect()
     }
 
     pub(super) async fn inspect_keys(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
-        let replies = self.fetch(keys, Fetch::Header).await;
+        let replies = self.fetch(keys, Fetch::Header, false).await;
         let cleared = self.last_clear();
         let replica = |reply: Reply| {
             let (server, state) = (reply.server, if reply.response.is_ok() { State::Live } else { State::Down });
-            let held = Held::of(reply, cleared).record().map(|record| record.map(|record| record.header));
-            vec![Replica { server, state, held }]
+            vec![Replica::new(server, state, reply.response.as_ref().ok(), cleared)]
         };
         replies.into_iter().map(replica).collect()
     }
 
-    pub(super) async fn lease_key(&self, key: Key<'_>, holder: u64, ms: u64) -> (bool, Option<Header>) {
-        let print = KeyPrint::of(key.bytes());
-        let kind = match self.layout.load().is_cluster {
-            true => LeaseKind::FillInSlot(print, self.partition_of(key)),
-            false => LeaseKind::Fill(print),
+    pub(super) async fn lease_keys(&self, leases: &[LeaseRequest<'_>]) -> Vec<Leased> {
+        let is_cluster = self.layout.load().is_cluster;
+        let requests = leases.iter().flat_map(|&LeaseRequest { key, holder, ms, guards }| {
+            let print = KeyPrint::of(key.bytes());
+            let kind =
+                if is_cluster { LeaseKind::FillInSlot(print, self.partition_of(key)) } else { LeaseKind::Fill(print) };
+            // In this order: the previous holder stores its value before it releases the lease.
+            [Request::Lease { kind, holder, ms }, self.header_request(key, guards, self.transport.ticket())]
+        });
+        let mode = if leases.iter().any(|lease| lease.guards) { Mode::ReadsClear } else { Mode::Plain };
+        let replies = self.route(requests.collect(), mode).await;
+        let leased = |(lease, replies): (&LeaseRequest<'_>, &[Reply])| {
+            let guard = match replies[1].response {
+                Ok(Response::Head(Some(header))) if lease.guards => Some((replies[1].server, header)),
+                _ => None,
+            };
+            Leased {
+                is_taken: matches!(replies[0].response, Ok(Response::Lease(false))),
+                held: Held::of(replies[1].clone(), self.last_clear()).record().flatten().map(|record| record.header),
+                guard: guard.into_iter().collect(),
+            }
         };
-        // In this order: the previous holder stores its value before it releases the lease.
-        let requests = vec![Request::Lease { kind, holder, ms }, Request::Head(Cow::Borrowed(key.bytes()))];
-        let mut replies = self.route(requests, false).await;
-        let held = replies.pop().and_then(|reply| Held::of(reply, self.last_clear()).record().flatten());
-        let is_taken = replies.iter().any(|reply| matches!(reply.response, Ok(Response::Lease(false))));
-        (!is_taken, held.map(|record| record.header))
+        leases.iter().zip(replies.chunks_exact(2)).map(leased).collect()
     }
 }

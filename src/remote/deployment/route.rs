@@ -26,6 +26,16 @@ const BACKOFF_MAX_MS: u64 = 50;
 /// How long the target of a redirect stays in the layout if it owns no slot.
 const WANTED_US: u64 = 10_000_000;
 
+/// What a call adds to its requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    Plain,
+    /// Each primary's clear marker is read after its requests, so that the layout knows every clear that came before them.
+    ReadsClear,
+    /// The requests do not count as use of their keys.
+    Background,
+}
+
 /// The result of one routed request.
 #[derive(Clone, Debug)]
 pub(super) struct Reply {
@@ -56,16 +66,18 @@ struct Routing<'a> {
     pending: Vec<Pending<'a>>,
     /// The primaries that answered with a temporary error in the last round.
     busy: Vec<NodeId>,
+    /// The primaries that were read over a connection that no heartbeat has used.
+    reconnected: Vec<NodeId>,
 }
 
 impl<T: Transport> Deployment<T> {
-    /// Executes requests that each name one key. With `reads_clear`, each primary's clear marker is read after its requests, so
-    /// that the layout afterwards knows every clear that came before them.
-    pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, reads_clear: bool) -> Vec<Reply> {
+    /// Executes requests that each name one key.
+    pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, mode: Mode) -> Vec<Reply> {
         let pending = requests.into_iter().enumerate().map(|(index, request)| Pending { index, request, asking: None });
         let pending: Vec<_> = pending.collect();
         let unsent = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false, marker: None };
-        let mut routing = Routing { replies: vec![unsent; pending.len()], pending, busy: Vec::new() };
+        let mut routing =
+            Routing { replies: vec![unsent; pending.len()], pending, busy: Vec::new(), reconnected: Vec::new() };
         let (mut deadline_us, mut backoff_ms, mut busy_before) = (None, BACKOFF_MS, Vec::new());
         for round in 1.. {
             let mut layout = self.layout.load_full();
@@ -73,7 +85,7 @@ impl<T: Transport> Deployment<T> {
                 Box::pin(self.heartbeat_targets(&routing.pending)).await;
                 layout = self.layout.load_full();
             }
-            let (batches, indexes) = self.group(&layout, &mut routing, reads_clear);
+            let (batches, indexes) = self.group(&layout, &mut routing, mode);
             for (batch, indexes) in self.transport.execute(batches).await.into_iter().zip(&indexes) {
                 self.take_replies(&layout, batch, indexes, &mut routing);
             }
@@ -96,6 +108,15 @@ impl<T: Transport> Deployment<T> {
             busy_before = std::mem::take(&mut routing.busy);
             self.transport.sleep(backoff_ms).await;
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MAX_MS);
+        }
+        if !routing.reconnected.is_empty() {
+            // The server may have been replaced. The client must know before it trusts these replies.
+            Box::pin(self.heartbeat_primaries(&routing.reconnected)).await;
+            let layout = self.layout.load();
+            let is_live = |server| layout.primary(server).is_some_and(|primary| primary.state == State::Live);
+            for reply in routing.replies.iter_mut().filter(|reply| !is_live(reply.server)) {
+                reply.response = Err(TransportError::Silent);
+            }
         }
         routing.replies
     }
@@ -132,12 +153,7 @@ impl<T: Transport> Deployment<T> {
 
     /// Moves the pending requests into batches, and returns each batch's request indexes. Requests for a primary that is down
     /// fail at once.
-    fn group<'a>(
-        &self,
-        layout: &Layout,
-        routing: &mut Routing<'a>,
-        reads_clear: bool,
-    ) -> (Vec<ServerBatch<'a>>, Indexes) {
+    fn group<'a>(&self, layout: &Layout, routing: &mut Routing<'a>, mode: Mode) -> (Vec<ServerBatch<'a>>, Indexes) {
         let (mut batches, mut indexes) = (Vec::<ServerBatch<'a>>::new(), Indexes::new());
         for pending in routing.pending.drain(..) {
             let (target, is_asking) = (self.target(layout, &pending), pending.asking.is_some());
@@ -148,14 +164,18 @@ impl<T: Transport> Deployment<T> {
             };
             let at = batches.iter().position(|batch| (batch.server, batch.is_asking) == (server, is_asking));
             let at = at.unwrap_or_else(|| {
-                batches.push(ServerBatch { is_asking, ..ServerBatch::new(server, Vec::new()) });
+                batches.push(ServerBatch {
+                    is_asking,
+                    is_background: mode == Mode::Background,
+                    ..ServerBatch::new(server, Vec::new())
+                });
                 indexes.push(SmallVec::new());
                 batches.len() - 1
             });
             batches[at].requests.push(pending.request);
             indexes[at].push(pending.index);
         }
-        for batch in batches.iter_mut().filter(|batch| reads_clear && !batch.is_asking) {
+        for batch in batches.iter_mut().filter(|batch| mode == Mode::ReadsClear && !batch.is_asking) {
             batch.requests.extend(layout.primary(batch.server).and_then(|of| of.metadata).map(Request::ReadMarker));
         }
         (batches, indexes)
@@ -163,9 +183,17 @@ impl<T: Transport> Deployment<T> {
 
     /// Stores a batch's responses, and makes its redirected requests pending again.
     fn take_replies<'a>(&self, layout: &Layout, batch: ServerBatch<'a>, indexes: &[usize], routing: &mut Routing<'a>) {
-        let ServerBatch { server, requests, is_asking, reply } = batch;
+        let ServerBatch { server, requests, is_asking, reply, .. } = batch;
         let responses = match reply {
-            Ok(reply) => reply.responses,
+            Ok(reply) => {
+                // Writes have a connection of their own.
+                if layout.primary(server).is_some_and(|of| of.link != reply.link)
+                    && !requests.iter().any(Request::is_write)
+                {
+                    routing.reconnected.push(server);
+                }
+                reply.responses
+            }
             Err(error) => {
                 // A server that only blocks writes is still read, so a failed write leaves the verdict to the heartbeat.
                 if requests.iter().any(Request::is_write) {

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::Deployment;
 use super::layout::Layout;
-use super::route::Reply;
+use super::route::{Mode, Reply};
 use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::write::{Condition, Write};
@@ -24,6 +24,7 @@ struct Writing<'a> {
     write: Write<'a>,
     /// The header of the last try.
     header: Header,
+    guard: Option<Header>,
     tries: u32,
     result: Option<Result<WriteOutcome, Error>>,
 }
@@ -84,17 +85,25 @@ impl<T: Transport> Deployment<T> {
     ) -> Vec<Result<WriteOutcome, Error>> {
         let now_ms = self.now_ms();
         let mut all = SmallVec::<[Writing<'_>; 1]>::with_capacity(writes.len());
-        for &write in writes {
-            let mut writing = Writing { write, header: writes::header_of(&write, now_ms), tries: 0, result: None };
+        for (index, &write) in writes.iter().enumerate() {
+            let guard = options.guards.get(index).map(|guard| guard.first().map(|&(_, header)| header));
+            let mut writing = Writing {
+                write,
+                header: writes::header_of(&write, now_ms),
+                guard: guard.flatten(),
+                tries: 0,
+                result: None,
+            };
             // The timestamp is from before a heartbeat corrected the clock. The caller retries with a new one.
-            if write.by_clock && self.is_ahead(write.version.timestamp) {
+            // Or this is a fill that could not be guarded.
+            if write.by_clock && self.is_ahead(write.version.timestamp) || guard == Some(None) {
                 writing.result = Some(Ok(writing.rejected(false)));
             }
             all.push(writing);
         }
         while all.iter().any(|writing| writing.result.is_none()) {
             let requests = self.put_requests(&mut all, now_ms, options);
-            let replies = self.route(requests, true).await;
+            let replies = self.route(requests, Mode::ReadsClear).await;
             let layout = self.layout.load();
             for (writing, reply) in all.iter_mut().filter(|writing| writing.result.is_none()).zip(replies) {
                 writing.result = writing.judge(reply, &layout, now_ms, options);
@@ -121,6 +130,7 @@ impl<T: Transport> Deployment<T> {
                 record: Record { header, value: Cow::Borrowed(write.value.map_or(&[], |value| value.bytes())) },
                 keep_ms: header.keep_ms(now_ms, self.config.tombstone_ms).map(|ms| ms.max(1)),
                 only: if is_copy { Condition::Copy } else { write.only },
+                guard: writing.guard,
                 by_clock: write.by_clock && !is_slow(write.key),
                 cleared: layout.cleared,
                 uses_metadata: false,
@@ -133,6 +143,7 @@ impl<T: Transport> Deployment<T> {
     pub(super) async fn touch_key(&self, key: Key<'_>, held: Header, header: Header) -> bool {
         let keep_ms = header.keep_ms(self.now_ms(), self.config.tombstone_ms);
         let renew = Request::Renew { key: Cow::Borrowed(key.bytes()), held, header, keep_ms };
-        keep_ms != Some(0) && matches!(self.route(vec![renew], false).await[0].response, Ok(Response::Renewed(true)))
+        keep_ms != Some(0)
+            && matches!(self.route(vec![renew], Mode::Plain).await[0].response, Ok(Response::Renewed(true)))
     }
 }

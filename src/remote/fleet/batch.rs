@@ -19,6 +19,7 @@ pub(super) struct FanOut<'a> {
     batches: Vec<ServerBatch<'a>>,
     /// The caller's index for each request of each batch.
     indexes: Vec<Vec<usize>>,
+    is_background: bool,
 }
 
 /// One server's response to one request.
@@ -33,6 +34,11 @@ pub(super) struct ReplicaReply {
 }
 
 impl<'a> FanOut<'a> {
+    /// An empty one. With `is_background`, its requests do not count as use of their keys.
+    pub(super) fn new(is_background: bool) -> Self {
+        Self { is_background, ..Self::default() }
+    }
+
     /// Queues a request. `index` comes back in its [`ReplicaReply`].
     pub(super) fn add(&mut self, server: NodeId, index: usize, request: Request<'a>) {
         let position = self.batches.iter().position(|batch| batch.server == server);
@@ -40,7 +46,8 @@ impl<'a> FanOut<'a> {
             self.batches[position].requests.push(request);
             self.indexes[position].push(index);
         } else {
-            self.batches.push(ServerBatch::new(server, vec![request]));
+            self.batches
+                .push(ServerBatch { is_background: self.is_background, ..ServerBatch::new(server, vec![request]) });
             self.indexes.push(vec![index]);
         }
     }
@@ -54,7 +61,7 @@ impl<'a> FanOut<'a> {
 impl<T: Transport> Fleet<T> {
     /// Sends all batches and returns one reply per request. Marks servers that did not respond as down.
     pub(super) async fn execute<'a>(&'a self, fan_out: FanOut<'a>) -> Vec<ReplicaReply> {
-        let FanOut { batches, indexes } = fan_out;
+        let FanOut { batches, indexes, .. } = fan_out;
         let batches = self.transport.execute(batches).await;
         let mut replies = Vec::with_capacity(batches.len());
         for (ServerBatch { server: from, requests, reply, .. }, indexes) in batches.into_iter().zip(indexes) {

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::Fleet;
-use super::heartbeat::HeartbeatReply;
+use super::history::HeartbeatReply;
 use super::topology::Topology;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;

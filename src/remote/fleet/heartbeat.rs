@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use super::Fleet;
+use super::history::{HeartbeatReply, TimedHeartbeat};
 use super::topology::Topology;
 use super::view::View;
 use crate::model::error::Error;
@@ -48,10 +49,14 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn heartbeat_members(&self) {
         let (view, sent_us) = (self.view(), self.transport.now_us());
         let member_ids: Arc<[MemberId]> = view.members().iter().map(|member| member.member_id).collect();
-        let batch_for =
-            |member_id: &MemberId| ServerBatch::new(member_id.id, vec![Request::Heartbeat(Arc::clone(&member_ids))]);
-        let batches = self.transport.execute(member_ids.iter().map(batch_for).collect()).await;
-        let mut replies: Vec<_> = batches.into_iter().map(|batch| (batch.server, heartbeat_of(batch))).collect();
+        let mut requests = vec![Request::Heartbeat(Arc::clone(&member_ids)), Request::Replication];
+        requests.extend(self.shared.journal.has_dropped_since(0).then_some(Request::Persistence));
+        let batches = member_ids.iter().map(|member_id| ServerBatch::new(member_id.id, requests.clone())).collect();
+        let batches = self.transport.execute(batches).await;
+        let received_us = self.transport.now_us();
+        let mut replies: Vec<_> =
+            batches.iter().map(|batch| (batch.server, heartbeat_of(batch, received_us))).collect();
+        self.observe_members(&view, &batches, &mut replies, sent_us);
         let newer = self.newer_topology(&mut replies).await;
         self.view.rcu(|view| {
             let mut view = View::clone(view);
@@ -59,8 +64,8 @@ impl<T: Transport> Fleet<T> {
                 match reply {
                     // The membership changed meanwhile, and this id now belongs to another server.
                     _ if !view.member(*from).is_some_and(|member| member_ids.contains(&member.member_id)) => {}
-                    Some((heartbeat, link, took_us)) => {
-                        view.record_heartbeat(*from, heartbeat.clone(), sent_us, *link, *took_us)
+                    Some((heartbeat, link, received_us)) => {
+                        view.record_heartbeat(*from, heartbeat.clone(), sent_us, *link, *received_us)
                     }
                     None => view = view.with_lost_link(*from, false),
                 }
@@ -184,16 +189,10 @@ impl<T: Transport> Fleet<T> {
     }
 }
 
-/// A heartbeat response, the id of its connection, and the round-trip time in microseconds.
-type TimedHeartbeat = (Heartbeat, u64, u64);
-
-/// A server, and its heartbeat response if it gave one.
-pub(super) type HeartbeatReply = (NodeId, Option<TimedHeartbeat>);
-
-fn heartbeat_of(batch: ServerBatch<'_>) -> Option<TimedHeartbeat> {
-    let reply = batch.reply.ok()?;
-    match reply.responses.into_iter().next()? {
-        Response::Heartbeat(heartbeat) => Some((*heartbeat, reply.link, reply.took_us)),
+fn heartbeat_of(batch: &ServerBatch<'_>, received_us: u64) -> Option<TimedHeartbeat> {
+    let reply = batch.reply.as_ref().ok()?;
+    match reply.responses.first()? {
+        Response::Heartbeat(heartbeat) => Some((Heartbeat::clone(heartbeat), reply.link, received_us)),
         _ => None,
     }
 }

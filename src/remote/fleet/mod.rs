@@ -10,6 +10,7 @@
 mod batch;
 mod discovery;
 mod heartbeat;
+mod history;
 mod membership;
 mod operations;
 mod read;
@@ -24,6 +25,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
+use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{
     Backend, Fetch, Problem, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome,
 };
@@ -175,8 +177,8 @@ impl<T: Transport> Backend for Fleet<T> {
         self.touch_replicas(key, held, renewed)
     }
 
-    fn lease(&self, key: Key<'_>, holder: u64, ms: u64) -> impl Future<Output = (bool, Option<Header>)> {
-        self.lease_at_first_owner(key, holder, ms)
+    fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>> {
+        self.lease_keys(requests)
     }
 
     async fn scan(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64)> {

@@ -5,23 +5,25 @@ use std::borrow::Cow;
 use super::Fleet;
 use super::batch::FanOut;
 use super::view::View;
+use super::write::newest;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::key::Key;
+use crate::model::node_set::NodeSet;
+use crate::remote::backend::leases::{LeaseRequest, Leased};
 use crate::remote::backend::{Backend, Replica, writes};
 use crate::remote::protocol::member::{Part, State};
 use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{LeaseKind, Request, Response};
+use crate::remote::protocol::request::{ClearState, LeaseKind, Request, Response};
 use crate::remote::protocol::transport::Transport;
 
 impl<T: Transport> Fleet<T> {
     /// Asks every owner that is up for the header of each key.
     pub(super) async fn inspect_replicas(&self, keys: &[Key<'_>]) -> Vec<Vec<Replica>> {
-        let (view, mut fan_out) = (self.view(), FanOut::default());
+        let (view, mut fan_out) = (self.view(), FanOut::new(keys.len() > 1));
         let mut all: Vec<Vec<Replica>> = Vec::with_capacity(keys.len());
         for (index, key) in keys.iter().enumerate() {
-            let owners =
-                view.owners(key.hash()).map(|server| Replica { server, state: view.state(server), held: None });
+            let owners = view.owners(key.hash()).map(|server| Replica::new(server, view.state(server), None, None));
             all.push(owners.collect());
             for replica in all[index].iter().filter(|replica| replica.state > State::Down) {
                 fan_out.add(replica.server, index, Request::Head(Cow::Borrowed(key.bytes())));
@@ -29,8 +31,8 @@ impl<T: Transport> Fleet<T> {
         }
         for reply in self.execute(fan_out).await {
             let replica = all[reply.index].iter_mut().find(|replica| replica.server == reply.from);
-            if let (Some(replica), Some(Response::Head(held))) = (replica, reply.response) {
-                replica.held = Some(held);
+            if let Some(replica) = replica {
+                *replica = Replica::new(replica.server, replica.state, reply.response.as_ref(), None);
             }
         }
         all
@@ -49,22 +51,44 @@ impl<T: Transport> Fleet<T> {
         self.execute(fan_out).await.iter().all(|reply| matches!(reply.response, Some(Response::Renewed(true))))
     }
 
-    /// Takes or releases a key's lease on its first owner that is up.
-    pub(super) async fn lease_at_first_owner(&self, key: Key<'_>, holder: u64, ms: u64) -> (bool, Option<Header>) {
-        let (view, mut fan_out) = (self.view(), FanOut::default());
-        let Some(first) = view.owners(key.hash()).find(|&id| view.state(id) > State::Down) else { return (true, None) };
-        // In this order: the previous holder stores its value before it releases the lease.
-        fan_out.add(first, 0, Request::Lease { kind: LeaseKind::Fill(KeyPrint::of(key.bytes())), holder, ms });
-        fan_out.add(first, 0, Request::Head(Cow::Borrowed(key.bytes())));
-        let (mut is_granted, mut held) = (true, None);
+    /// Takes or releases each key's lease on its first owner that is up. A guard covers every owner that is up, because a remove
+    /// may reach only one of them.
+    pub(super) async fn lease_keys(&self, leases: &[LeaseRequest<'_>]) -> Vec<Leased> {
+        let (view, mut fan_out, mut guarded) = (self.view(), FanOut::default(), NodeSet::new());
+        for (index, &LeaseRequest { key, holder, ms, guards }) in leases.iter().enumerate() {
+            let (up, token) =
+                (view.owners(key.hash()).filter(|&id| view.state(id) > State::Down), self.transport.ticket());
+            for (place, server) in up.enumerate().take(if guards { usize::MAX } else { 1 }) {
+                // In this order: the previous holder stores its value before it releases the lease.
+                if place == 0 {
+                    fan_out.add(
+                        server,
+                        index,
+                        Request::Lease { kind: LeaseKind::Fill(KeyPrint::of(key.bytes())), holder, ms },
+                    );
+                }
+                fan_out.add(server, index, self.header_request(key, guards, token));
+                if guards && guarded.insert(server) {
+                    fan_out.add(server, index, Request::ReadMarker(0));
+                }
+            }
+        }
+        let mut all = vec![Leased::default(); leases.len()];
         for reply in self.execute(fan_out).await {
+            let leased = &mut all[reply.index];
             match reply.response {
-                Some(Response::Lease(has)) => is_granted = has,
-                Some(Response::Head(header)) => held = header,
+                Some(Response::Lease(has)) => leased.is_taken = !has,
+                Some(Response::Head(Some(header))) => {
+                    leased.held = if header.is_placeholder() { leased.held } else { newest(leased.held, header) };
+                    leased.guard.extend(leases[reply.index].guards.then_some((reply.from, header)));
+                }
+                Some(Response::ClearState(ClearState { cleared: Some(cleared), .. })) if !view.is_cleared(&cleared) => {
+                    self.note_clear(cleared);
+                }
                 _ => {}
             }
         }
-        (is_granted, held)
+        all
     }
 
     /// Stores a clear marker on every server that is up. A server that is down gets it later from any client's heartbeat.

@@ -112,7 +112,7 @@ impl<'k> PendingRead<'k> {
         let is_live = reply.state == State::Live && self.present.contains(reply.from);
         let responders = if is_live { &mut self.live } else { &mut self.others };
         responders.insert(reply.from);
-        let Some(record) = record else { return };
+        let Some(record) = record.filter(|record| !record.header.is_placeholder()) else { return };
         if is_live {
             self.live_with_record.insert(reply.from);
         }
@@ -171,7 +171,9 @@ impl<T: Transport> Fleet<T> {
         let (view, is_head) = (self.view(), fetch == Fetch::Header);
         // `None` stands for all owners that can be reached.
         let quorum = quorum.unwrap_or(self.shared.settings.read_quorum).required(view.topology.copies).map(usize::from);
-        let reads = self.query_owners(keys, is_head, quorum.unwrap_or(usize::MAX), &view).await;
+        // Only scans read the headers of many keys.
+        let reads =
+            self.query_owners(keys, (is_head, is_head && keys.len() > 1), quorum.unwrap_or(usize::MAX), &view).await;
         if !is_head {
             self.read_repair(&reads, &view);
         }
@@ -194,20 +196,20 @@ impl<T: Transport> Fleet<T> {
 
     /// The newest trusted record of each key, including tombstones.
     pub(super) async fn read_newest(&self, keys: &[Key<'_>]) -> Vec<Option<Record<'static>>> {
-        self.query_owners(keys, false, 1, &self.view()).await.into_iter().map(PendingRead::newest).collect()
+        self.query_owners(keys, (false, true), 1, &self.view()).await.into_iter().map(PendingRead::newest).collect()
     }
 
     /// Reads all keys in at most two rounds, until `required` in-sync owners have responded.
     async fn query_owners<'k>(
         &self,
         keys: &[Key<'k>],
-        is_head: bool,
+        (is_head, is_scan): (bool, bool),
         required: usize,
         view: &View,
     ) -> Vec<PendingRead<'k>> {
         let mut reads: Vec<_> = keys.iter().map(|key| PendingRead::new(*key, is_head, view)).collect();
         for _ in 0..2 {
-            let mut fan_out = FanOut::default();
+            let mut fan_out = FanOut::new(is_scan);
             reads
                 .iter_mut()
                 .enumerate()

@@ -43,6 +43,8 @@ pub(super) struct Reconciled {
     pub(super) has: NodeSet,
     /// Owners for which this could not be confirmed.
     pub(super) lacks: NodeSet,
+    /// Owners that answered, and refused the record.
+    pub(super) refuses: NodeSet,
 }
 
 /// The state of one key's reconciliation.
@@ -64,6 +66,7 @@ impl Reconciliation {
     fn on_head_reply(&mut self, reply: &ReplicaReply) {
         match reply.response {
             Some(Response::Head(header)) => {
+                let header = header.filter(|header| !header.is_placeholder());
                 self.headers.push((reply.from, header));
                 self.newest = header.map_or(self.newest, |header| newest(self.newest, header));
             }
@@ -86,16 +89,26 @@ impl Reconciliation {
         self.record.is_some() || self.found_on.map_or(self.done.lacks.is_empty(), has_answered)
     }
 
-    /// Whether the record was probably deleted and its tombstone has expired: an in-sync owner has no record, every
-    /// holder may have old data, and the record is older than the tombstone TTL.
-    fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
-        let is_old = self.newest.is_some_and(|newest| newest.written_ms + view.topology.remember_ms <= now_ms);
+    /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner has no
+    /// record, and every holder may have old data.
+    fn is_deleted(&self, view: &View) -> bool {
+        let is_present_owner = |id| view.present_owners(KeyHash::of(&self.key)).any(|owner| owner == id);
         let is_trusted_miss =
-            |&(id, held): &(NodeId, Option<Header>)| held.is_none() && self.owners.contains(id) && !view.may_be_old(id);
-        is_old
+            |&(id, held): &(NodeId, Option<Header>)| held.is_none() && is_present_owner(id) && !view.may_be_old(id);
+        self.newest.is_some_and(|newest| !newest.is_remove())
             && !self.was_missed
             && self.headers.iter().any(is_trusted_miss)
             && self.holders().all(|id| view.may_be_old(id))
+    }
+
+    /// Whether a server that holds `held` is to be sent the newest record.
+    fn wants_copy(&self, (id, held): (NodeId, Option<Header>), newest: Header, view: &View) -> bool {
+        // A missing record may have been evicted, so it is not pushed back into a server that is nearly full. Eviction
+        // is not the cause if the owner missed the write, if a rebalance is running, or if no holder is an owner.
+        let is_moved = view.topology.is_moving() || !self.holders().any(|id| self.owners.contains(id));
+        let has_room = view.member(id).is_some_and(|member| member.heartbeat.has_room);
+        let may_add = self.was_missed || is_moved || newest.is_remove() || has_room;
+        self.owners.contains(id) && held.map_or(may_add, |held| held.version < newest.version)
     }
 
     /// Queues a put or a delete for each server that needs one, and marks the others as done.
@@ -105,21 +118,15 @@ impl Reconciliation {
             return;
         };
         let keep_ms = newest.keep_ms(now_ms, view.topology.remember_ms);
-        let (is_deleted, is_settled) = (self.is_deleted(view, now_ms), self.is_settled());
-        // A missing record may have been evicted, so it is not pushed back into a server that is nearly full. Eviction
-        // is not the cause if the owner missed the write, if a rebalance is running, or if no holder is an owner.
-        let is_moved = view.topology.is_moving() || !self.holders().any(|id| self.owners.contains(id));
-        let must_copy = self.was_missed || is_moved || newest.is_remove();
+        let (is_deleted, is_settled) = (self.is_deleted(view), self.is_settled());
         let record = self.record.take().filter(|_| keep_ms != Some(0) && !is_deleted);
         for &(id, held) in &self.headers {
-            let is_owner = self.owners.contains(id);
             let is_older = held.is_some_and(|held| held.version < newest.version);
             let is_newest = held.is_some_and(|held| held.version >= newest.version);
-            let has_room = || must_copy || view.member(id).is_some_and(|member| member.heartbeat.has_room);
             let key = Cow::Owned(self.key.clone());
             match &record {
                 _ if is_deleted && held.is_some() => fan_out.add(id, index, Request::Forget(key, newest)),
-                Some(record) if is_owner && (is_older || held.is_none() && has_room()) => {
+                Some(record) if self.wants_copy((id, held), newest, view) => {
                     fan_out.add(id, index, Request::Put(PutRequest::copy(key, record.clone(), keep_ms, view.cleared)));
                 }
                 _ if !is_settled && !is_newest => drop(self.done.lacks.insert(id)),
@@ -136,6 +143,7 @@ impl Reconciliation {
             Some(Response::Put(PutResult::Before(_) | PutResult::Cleared(_)) | Response::Done) => {
                 self.done.has.insert(reply.from);
             }
+            Some(Response::Put(PutResult::NoRoom) | Response::Failed(_)) => drop(self.done.refuses.insert(reply.from)),
             _ => drop(self.done.lacks.insert(reply.from)),
         }
     }
@@ -160,7 +168,7 @@ impl<T: Transport> Fleet<T> {
     /// Reconciles one batch. Also returns the number of value bytes read.
     async fn reconcile_batch(&self, candidates: Vec<Candidate>, found_on: Option<NodeId>) -> (Vec<Reconciled>, usize) {
         let view = self.view();
-        let (mut items, mut fan_out) = (Vec::with_capacity(candidates.len()), FanOut::default());
+        let (mut items, mut fan_out) = (Vec::with_capacity(candidates.len()), FanOut::new(true));
         for (index, (key, known)) in candidates.into_iter().enumerate() {
             let owners: NodeSet = view.owners(KeyHash::of(&key)).collect();
             let mut done = Reconciled::default();
@@ -185,10 +193,10 @@ impl<T: Transport> Fleet<T> {
             });
         }
         self.execute(fan_out).await.iter().for_each(|reply| items[reply.index].on_head_reply(reply));
-        self.fetch(&mut items).await;
+        self.fetch(&mut items, &view).await;
         let bytes = items.iter().filter_map(|item| item.record.as_ref()).map(|record| record.value.len()).sum();
 
-        let (now_ms, mut fan_out) = (self.now_ms(), FanOut::default());
+        let (now_ms, mut fan_out) = (self.now_ms(), FanOut::new(true));
         items.iter_mut().enumerate().for_each(|(index, item)| item.queue_repairs(index, &view, now_ms, &mut fan_out));
         let done = self.execute(fan_out).await;
         self.shared.counts.repaired(items.len(), done.len());
@@ -197,15 +205,18 @@ impl<T: Transport> Fleet<T> {
         (items.into_iter().map(|item| Reconciled { newest: item.newest, ..item.done }).collect(), bytes)
     }
 
-    /// Reads the newest record of each key that some server lacks. A tombstone is rebuilt from its header.
-    async fn fetch(&self, items: &mut [Reconciliation]) {
-        let mut fan_out = FanOut::default();
+    /// Reads the newest record of each key that is to be sent to a server. A tombstone is rebuilt from its header.
+    async fn fetch(&self, items: &mut [Reconciliation], view: &View) {
+        let now_ms = self.now_ms();
+        let mut fan_out = FanOut::new(true);
         for (index, item) in items.iter_mut().enumerate() {
             let Some(newest) = item.newest else { continue };
-            let needs = |&(_, held): &(NodeId, Option<Header>)| held.is_none_or(|held| held.version < newest.version);
+            let is_wanted = item.headers.iter().any(|&replica| item.wants_copy(replica, newest, view))
+                && newest.keep_ms(now_ms, view.topology.remember_ms) != Some(0)
+                && !item.is_deleted(view);
             if newest.is_remove() {
                 item.record = Some(Record::without_value(newest));
-            } else if let Some(holder) = item.holders().next().filter(|_| item.headers.iter().any(needs)) {
+            } else if let Some(holder) = item.holders().next().filter(|_| is_wanted) {
                 fan_out.add(holder, index, Request::Read(Cow::Owned(item.key.clone())));
             }
         }
@@ -213,12 +224,12 @@ impl<T: Transport> Fleet<T> {
             let item = &mut items[reply.index];
             match reply.response {
                 // The key may have been overwritten since its header was read.
-                Some(Response::Record(Some(record))) => {
+                Some(Response::Record(Some(record))) if !record.header.is_placeholder() => {
                     item.newest = newest(item.newest, record.header);
                     item.record = Some(record);
                 }
                 // It was evicted, so older versions are deleted too.
-                Some(Response::Record(None)) => {}
+                Some(Response::Record(_)) => {}
                 // The holder did not respond. The state is unknown, so no replica is changed.
                 _ => item.done.lacks = item.headers.drain(..).map(|(id, _)| id).chain(item.done.lacks).collect(),
             }
@@ -227,8 +238,9 @@ impl<T: Transport> Fleet<T> {
 
     /// Deletes keys from `found_on` if it does not own them and all their owners are up to date.
     async fn delete_strays(&self, items: &[Reconciliation], found_on: Option<NodeId>, view: &View) {
-        let is_stray =
-            |item: &&Reconciliation| found_on.is_some_and(|id| !item.owners.contains(id)) && item.done.lacks.is_empty();
+        let is_stray = |item: &&Reconciliation| {
+            found_on.is_some_and(|id| !item.owners.contains(id)) && item.done.lacks.union(item.done.refuses).is_empty()
+        };
         let strays: Vec<&Reconciliation> = items.iter().filter(is_stray).collect();
         let Some(found_on) = found_on.filter(|_| !strays.is_empty()) else { return };
         // The ring may just have changed and made this server an owner.
@@ -236,7 +248,7 @@ impl<T: Transport> Fleet<T> {
         if self.view().topology.rank() != view.topology.rank() {
             return;
         }
-        let mut fan_out = FanOut::default();
+        let mut fan_out = FanOut::new(true);
         for item in strays {
             if let Some(newest) = item.newest {
                 fan_out.add(found_on, 0, Request::Forget(Cow::Owned(item.key.clone()), newest));

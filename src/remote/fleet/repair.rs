@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use super::Fleet;
+use super::batch::FanOut;
 use super::topology::Topology;
 use super::view::{MemberState, View};
 use crate::model::hash::{KeyHash, point};
@@ -92,7 +93,8 @@ impl<T: Transport> Fleet<T> {
             let (repaired, view, now_us) = (self.repair(false).await, self.view(), self.transport.now_us());
             let is_blocked = |id| !view.member(id).is_some_and(|member| is_up(member) && member.heartbeat.has_room);
             // If the situation changed meanwhile, the next try may succeed.
-            if !repaired.complete && repaired.lacking.iter().any(is_blocked) && situation(&view) == before {
+            let is_stuck = repaired.lacking.iter().any(is_blocked) || !repaired.refusing.is_empty();
+            if !repaired.complete && is_stuck && situation(&view) == before {
                 self.repair.set_stuck(before, now_us + BACKOFF_FACTOR * now_us.saturating_sub(began_us));
             }
         } else {
@@ -120,6 +122,10 @@ impl<T: Transport> Fleet<T> {
     /// this finds the differences left by a client that died between two messages.
     async fn scrub(&self) {
         let (view, (index, from)) = (self.view(), self.repair.scrubbed());
+        // Before Redis 7.2 every read counts as use, so the scrub would make a full server evict the wrong keys.
+        if view.members().iter().any(|of| is_up(of) && !of.heartbeat.has_room && !of.heartbeat.has_no_touch) {
+            return;
+        }
         let Some(member) = view.members().get(index).filter(|member| is_up(member)) else {
             return self.repair.set_scrubbed(if index < view.members().len() { index + 1 } else { 0 }, 0);
         };
@@ -127,7 +133,9 @@ impl<T: Transport> Fleet<T> {
             return;
         };
         if view.cleared.is_some() {
-            self.request(member.member_id.id, Request::Sweep(keys.clone())).await;
+            let mut fan_out = FanOut::new(true);
+            fan_out.add(member.member_id.id, 0, Request::Sweep(keys.clone()));
+            self.execute(fan_out).await;
         }
         self.reconcile(keys.into_iter().map(|key| (key, None)).collect(), Some(member.member_id.id)).await;
         self.repair.set_scrubbed(index + usize::from(next == 0), next);
@@ -171,7 +179,9 @@ impl<T: Transport> Fleet<T> {
             (false, is_scanned) => is_scanned || current.state(id) == State::Down,
         };
         repaired.complete = is_same && view.members().iter().all(|member| is_compared(member.member_id.id));
+        // A server that refuses writes could still be read, so it does not keep the others from being in sync.
         self.end_resyncs(resyncs, &repaired, is_same).await;
+        repaired.complete &= !repaired.refusing.iter().any(stays);
         if repaired.complete && view.topology.is_moving() {
             // If another client changed the membership meanwhile, more keys may have to move.
             let is_over = |current: &Topology| current.rank() != view.topology.rank();
@@ -209,11 +219,12 @@ impl<T: Transport> Fleet<T> {
     /// After a scan, marks as in sync the servers that received all their keys.
     async fn end_resyncs(&self, resyncs: Vec<Resync>, repaired: &Repaired, is_same: bool) {
         let is_complete = |&(id, subject, _): &Resync| match subject {
-            Subject::Own(..) => repaired.complete,
+            Subject::Own(..) => repaired.complete && !repaired.refusing.contains(id),
             // The server that recorded the loss must also have responded for every key.
             Subject::Other(member_id) => {
                 is_same
                     && repaired.scanned.contains(id)
+                    && !repaired.refusing.contains(member_id.id)
                     && ![id, member_id.id].iter().any(|&id| repaired.lacking.contains(id))
             }
         };
@@ -234,6 +245,7 @@ impl<T: Transport> Fleet<T> {
             }
             for reconciled in self.reconcile(keys.into_iter().map(|key| (key, None)).collect(), Some(id)).await {
                 repaired.lacking = repaired.lacking.union(reconciled.lacks);
+                repaired.refusing = repaired.refusing.union(reconciled.refuses);
             }
             self.shared.counts.set_progress(scan.progress());
         }
@@ -292,14 +304,16 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Takes or renews the repair lease on the first server that is up. Returns whether this client holds it.
+    /// Takes or renews the repair lease on the first server that accepts writes. Returns whether this client holds it.
     async fn take_repair_lease(&self) -> bool {
-        let view = self.view();
-        let Some(first) = view.members().iter().find(|member| is_up(member)) else { return false };
-        let (now_us, request) =
-            (self.transport.now_us(), Request::Lease { kind: LeaseKind::Repair, holder: self.ticket(), ms: LEASE_MS });
-        self.repair.leased_us.store(now_us, Relaxed);
-        matches!(self.request(first.member_id.id, request).await, Some(Response::Lease(true)))
+        self.repair.leased_us.store(self.transport.now_us(), Relaxed);
+        for member in self.view().members().iter().filter(|member| is_up(member)) {
+            let request = Request::Lease { kind: LeaseKind::Repair, holder: self.ticket(), ms: LEASE_MS };
+            if let Some(Response::Lease(has_lease)) = self.request(member.member_id.id, request).await {
+                return has_lease;
+            }
+        }
+        false
     }
 
     /// Sends one request to one server. Returns `None` if it does not respond.

@@ -139,10 +139,17 @@ impl View {
     }
 
     /// The owner that evaluates the condition of a conditional write. All clients must choose the same one, so it is
-    /// the one that has been in sync longest: other clients may not know yet about a server that just caught up.
+    /// the one that has been in sync longest: other clients may not know yet about a server that just caught up. The role
+    /// therefore stays with a replica that took over during a pause.
     pub fn decider(&self, owners: impl Iterator<Item = NodeId>) -> Option<NodeId> {
-        let since_s = |id| self.member(id).map_or(u64::MAX, |member| member.heartbeat.whole_since_s);
-        owners.filter(|&id| self.state(id) > State::Down).max_by_key(|&id| (self.state(id), Reverse(since_s(id)), id))
+        let since_ms = |member: &MemberState| {
+            let reports =
+                self.members.iter().flat_map(|by| &by.heartbeat.caught_up).filter(|of| of.0 == member.member_id);
+            reports.fold(member.heartbeat.whole_since_s.saturating_mul(1000), |latest, of| latest.max(of.1))
+        };
+        owners
+            .filter(|&id| self.state(id) > State::Down)
+            .max_by_key(|&id| (self.state(id), Reverse(self.member(id).map(since_ms)), id))
     }
 
     /// The state of a server for a response that arrived on this connection.
@@ -167,6 +174,7 @@ impl View {
             problem: None,
             run: known.heartbeat.run,
             memory: known.heartbeat.memory.clone(),
+            metadata: Some(0),
             missed: self.missed(member.member_id.id).try_fold(0, |most: u64, (_, keys)| Some(most.max(keys?))),
             skew_us: known.skew_us,
         };
@@ -212,14 +220,14 @@ impl View {
         view
     }
 
-    /// Records a heartbeat response. `sent_us` and `took_us` are by this process's clock.
-    pub fn record_heartbeat(&mut self, id: NodeId, heartbeat: Heartbeat, sent_us: u64, link: u64, took_us: u64) {
+    /// Records a heartbeat response. `sent_us` and `received_us` are by this process's clock.
+    pub fn record_heartbeat(&mut self, id: NodeId, heartbeat: Heartbeat, sent_us: u64, link: u64, received_us: u64) {
         let Some(member) = self.members.iter_mut().find(|member| member.member_id.id == id) else { return };
         // Ignore a response that a later one has overtaken.
         if sent_us < member.heartbeat_sent_us {
             return;
         }
-        member.clock.update(heartbeat.time_us, sent_us, took_us);
+        member.clock.update(heartbeat.time_us, sent_us, received_us);
         (member.heartbeat_sent_us, member.link, member.is_up) = (sent_us, link, true);
         let cleared = heartbeat.cleared;
         member.heartbeat = Arc::new(heartbeat);

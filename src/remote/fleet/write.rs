@@ -21,6 +21,7 @@ use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 use crate::model::write::{Condition, Write};
+use crate::remote::backend::leases::Guard;
 use crate::remote::backend::writes::{self, RETRIES_MAX};
 use crate::remote::backend::{Backend, WriteOptions, WriteOutcome, foreign_key};
 use crate::remote::protocol::member::{MemberId, State};
@@ -31,7 +32,7 @@ use crate::remote::protocol::transport::Transport;
 /// Where a write is sent next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// To one owner, which evaluates the condition.
+    /// To one owner, which evaluates the condition. A fill goes to all owners that it has a guard for.
     Decide,
     /// To all owners that do not have it.
     Spread,
@@ -42,13 +43,15 @@ enum Stage {
 /// The state of one write.
 struct PendingWrite<'a> {
     write: Write<'a>,
+    /// The guard, if the write is a fill.
+    guard: Option<Guard>,
     now_ms: u64,
     /// The time that the write is dated with, which is after the latest clear.
     written_ms: u64,
     /// A server reported a clear that this client did not know about.
     missed_clear: bool,
-    /// A clear is newer than the write's clock timestamp.
-    is_cleared: bool,
+    /// A clear is newer than the write, or a guard failed. Owners that accepted the write must delete it.
+    is_cancelled: bool,
     stage: Stage,
     accepted: NodeSet,
     missed: NodeSet,
@@ -68,14 +71,15 @@ struct PendingWrite<'a> {
 }
 
 impl<'a> PendingWrite<'a> {
-    fn new(write: Write<'a>, now_ms: u64) -> Self {
+    fn new(write: Write<'a>, guard: Option<Guard>, now_ms: u64) -> Self {
         Self {
             write,
             now_ms,
             written_ms: now_ms,
             missed_clear: false,
-            is_cleared: false,
-            stage: if write.only.is_condition() { Stage::Decide } else { Stage::Spread },
+            is_cancelled: false,
+            stage: if write.only.is_condition() || guard.is_some() { Stage::Decide } else { Stage::Spread },
+            guard,
             accepted: NodeSet::new(),
             missed: NodeSet::new(),
             hinted: NodeSet::new(),
@@ -87,6 +91,10 @@ impl<'a> PendingWrite<'a> {
             ahead: None,
             result: None,
         }
+    }
+
+    fn guard_of(&self, server: NodeId) -> Option<Header> {
+        self.guard.iter().flatten().find(|(of, _)| *of == server).map(|&(_, header)| header)
     }
 
     fn header(&self) -> Header {
@@ -101,6 +109,9 @@ impl<'a> PendingWrite<'a> {
         let owners: SmallVec<[NodeId; 8]> = view.owners(self.write.key.hash()).collect();
         let is_up = |id: &NodeId| view.state(*id) > State::Down;
         let targets: SmallVec<[NodeId; 8]> = match self.stage {
+            Stage::Decide if self.guard.is_some() => {
+                owners.iter().copied().filter(|id| is_up(id) && self.guard_of(*id).is_some()).collect()
+            }
             Stage::Decide => view.decider(owners.iter().copied()).into_iter().collect(),
             Stage::Spread => owners.iter().copied().filter(|id| is_up(id) && !self.accepted.contains(*id)).collect(),
             Stage::Hint => self.accepted.iter().collect(),
@@ -121,7 +132,7 @@ impl<'a> PendingWrite<'a> {
         let header = self.header();
         let only = match self.stage {
             Stage::Decide => self.write.only,
-            _ if options.as_copy || options.since_ms.is_some() => Condition::Copy,
+            _ if options.as_copy || options.since_ms.is_some() || self.write.only == Condition::Copy => Condition::Copy,
             _ => Condition::Always,
         };
         // Once one owner has accepted the write, the others must not reject its timestamp.
@@ -132,6 +143,7 @@ impl<'a> PendingWrite<'a> {
                 record: Record { header, value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())) },
                 keep_ms: header.keep_ms(self.now_ms, view.topology.remember_ms).map(|ms| ms.max(1)),
                 only,
+                guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
                 by_clock: is_checked && !view.is_slow(server),
                 cleared: view.cleared,
                 uses_metadata: true,
@@ -159,14 +171,17 @@ impl<'a> PendingWrite<'a> {
                 self.accepted.insert(reply.from);
                 self.missed.remove(reply.from);
             }
-            Some(Response::Put(PutResult::Unmet(held))) => self.refuse(held.is_some()),
+            Some(Response::Put(PutResult::Unmet(held))) => {
+                self.is_cancelled |= self.guard.is_some();
+                self.refuse(held.is_some());
+            }
             Some(Response::Put(PutResult::Cleared(cleared))) if self.written_ms <= cleared.written_ms => {
                 self.missed_clear = true
             }
             // The write's timestamp is older than the clear.
             Some(Response::Put(PutResult::Cleared(cleared))) => {
                 self.newer = newest(self.newer, cleared);
-                self.is_cleared = true;
+                self.is_cancelled = true;
             }
             // A hint delivers the write when the server has room. Until then the server is not trusted.
             Some(Response::Put(PutResult::NoRoom)) => {
@@ -201,12 +216,12 @@ impl<'a> PendingWrite<'a> {
                 (self.tries, self.accepted) = (self.tries + 1, NodeSet::new());
                 return;
             }
-            self.is_cleared = true;
+            self.is_cancelled = true;
             return self.refuse(false);
         }
         if let Some(newer) = self.newer.take() {
             if self.tries < RETRIES_MAX && self.outrank(newer, options) {
-                (self.tries, self.accepted, self.is_cleared) = (self.tries + 1, NodeSet::new(), false);
+                (self.tries, self.accepted, self.is_cancelled) = (self.tries + 1, NodeSet::new(), false);
                 self.stage = if self.stage == Stage::Decide { Stage::Decide } else { Stage::Spread };
                 return;
             }
@@ -271,10 +286,16 @@ impl<T: Transport> Fleet<T> {
         options: &WriteOptions,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let now_ms = self.now_ms();
-        let mut batch: Vec<_> = writes.iter().map(|write| PendingWrite::new(*write, now_ms)).collect();
+        let pending = |(index, &write)| PendingWrite::new(write, options.guards.get::<usize>(index).cloned(), now_ms);
+        let mut batch: Vec<_> = writes.iter().enumerate().map(pending).collect();
         // These timestamps came from a wrong clock that has since been corrected. The caller detects that and retries.
         let is_ahead = |write: &Write<'_>| write.by_clock && self.is_ahead(write.version.timestamp);
         batch.iter_mut().filter(|pending| is_ahead(&pending.write)).for_each(|pending| pending.refuse(false));
+        // A fill that could not be guarded.
+        batch
+            .iter_mut()
+            .filter(|of| of.guard.as_ref().is_some_and(Guard::is_empty))
+            .for_each(|pending| pending.refuse(false));
         loop {
             let (view, mut fan_out) = (self.view(), FanOut::default());
             batch
@@ -296,9 +317,9 @@ impl<T: Transport> Fleet<T> {
             .counts
             .retried(batch.iter().map(|pending| u64::from(pending.tries) + u64::from(pending.silent)).sum());
         // If one owner accepted a write that another knows to be outdated, bring all of them to the newest version.
-        self.undo_cleared(&batch);
+        self.undo_cancelled(&batch);
         let is_split = |pending: &&PendingWrite<'_>| pending.newer.is_some() && !pending.accepted.is_empty();
-        let split = batch.iter().filter(|pending| is_split(pending) && !pending.is_cleared);
+        let split = batch.iter().filter(|pending| is_split(pending) && !pending.is_cancelled);
         let split: Vec<_> = split.map(|pending| (pending.write.key.bytes().to_vec(), pending.newer)).collect();
         if !split.is_empty() {
             self.reconcile(split, None).await;
@@ -314,10 +335,10 @@ impl<T: Transport> Fleet<T> {
         results.collect()
     }
 
-    /// Deletes cleared writes from the owners that accepted them because they did not know about the clear.
-    fn undo_cleared(&self, batch: &[PendingWrite<'_>]) {
+    /// Deletes cancelled writes from the owners that accepted them because they had missed a clear or an invalidation.
+    fn undo_cancelled(&self, batch: &[PendingWrite<'_>]) {
         let mut fan_out = FanOut::default();
-        for pending in batch.iter().filter(|pending| pending.is_cleared) {
+        for pending in batch.iter().filter(|pending| pending.is_cancelled) {
             for server in pending.accepted.iter() {
                 let key = Cow::Owned(pending.write.key.bytes().to_vec());
                 fan_out.add(server, 0, Request::Forget(key, pending.header()));

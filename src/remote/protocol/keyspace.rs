@@ -102,12 +102,15 @@ impl Keyspace {
             Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
                 Some(self.slot(key))
             }
+            Request::Guard(key, ..) => Some(self.slot(key)),
             Request::Put(put) => Some(self.slot(&put.key)),
             Request::Lease { kind, .. } => Some(slot_of(&[&self.lease(*kind)])),
             Request::Clear(number, _)
             | Request::ReadClear(number)
             | Request::ReadMarker(number)
             | Request::SetSweep(number, _)
+            | Request::ReadHistory(number)
+            | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => Some(slot_of(&[&self.metadata(*number)])),
             _ => None,
         }

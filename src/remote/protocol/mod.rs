@@ -3,6 +3,7 @@
 //!
 //! Invariant: key names and record bytes are a released format (`docs/compatibility.md`).
 
+pub mod durability;
 pub mod keyspace;
 pub mod member;
 pub mod record;

@@ -12,10 +12,11 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::time::Duration;
 
 use crate::model::lifetime::Lifetime;
 use crate::model::value::Form;
-use crate::model::version::{DIGEST_BITS, Kind, Timestamp, Version};
+use crate::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of};
 
 /// The size of a header.
 pub const HEADER_BYTES: usize = 31;
@@ -65,6 +66,18 @@ impl Header {
     /// A clear marker: a tombstone for everything written up to this time, whatever its key and version.
     pub fn clear(at: Timestamp, written_ms: u64) -> Self {
         Self::new(Version::remove(at), written_ms, Form::Raw)
+    }
+
+    /// A placeholder: marks a missing key that is being filled. It is a put with the lowest version that expired in 1970, so every
+    /// write replaces it and every release reads it as a miss. `token` tells it from other placeholders.
+    pub fn placeholder(token: u64, written_ms: u64) -> Self {
+        let version = Version::put(Timestamp::default(), digest_of(token));
+        Self::new(version.with_expiry(Lifetime::new(0, Some(Duration::from_millis(1)))), written_ms, Form::Raw)
+    }
+
+    /// Whether it is a [`Header::placeholder`].
+    pub const fn is_placeholder(&self) -> bool {
+        self.version.timestamp.get() == 0 && self.version.lifetime.expires_at_ms() == 1
     }
 
     /// Whether this clear marker covers the record with header `other`.
@@ -172,7 +185,6 @@ impl<'a> Record<'a> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use std::time::Duration;
 
     /// Nearly equal versions, around the numbers where integer and float arithmetic overflows or rounds.
     fn version() -> impl Strategy<Value = Version> {

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use super::durability::{Persistence, Replication};
 use super::member::{MemberId, Rank};
 use super::record::{Header, Record};
 use super::slot::Slot;
@@ -21,6 +22,12 @@ pub const HINTS_MAX: u64 = 10_000;
 /// A server rejects a clock timestamp further ahead than this, so that one wrong clock cannot block other writers.
 pub const AHEAD_MAX_MS: u64 = 5_000;
 
+/// The duration of a fill's lease. If its holder dies, another process takes over after this time.
+pub const FILL_LEASE_MS: u64 = 10_000;
+
+/// How long a server keeps a placeholder that is not renewed. Under `volatile-ttl`, a shorter TTL would be evicted sooner.
+pub const PLACEHOLDER_MS: u64 = 60_000;
+
 /// The number of a metadata key. Number 0 is the usual one. In a cluster, each primary has one in a slot that it owns.
 pub type MetadataKey = u16;
 
@@ -35,6 +42,8 @@ pub struct PutRequest<'a> {
     pub keep_ms: Option<u64>,
     /// The condition.
     pub only: Condition,
+    /// For a fill: the exact header that the key must have.
+    pub guard: Option<Header>,
     /// The timestamp is a clock's, so the server rejects it if it is more than [`AHEAD_MAX_MS`] ahead.
     pub by_clock: bool,
     /// The latest clear that the client knows of.
@@ -50,7 +59,17 @@ impl<'a> PutRequest<'a> {
     /// A copy of a record that another replica has.
     pub const fn copy(key: Bytes<'a>, record: Record<'a>, keep_ms: Option<u64>, cleared: Option<Header>) -> Self {
         let only = Condition::Copy;
-        Self { key, record, keep_ms, only, by_clock: false, cleared, uses_metadata: true, missed: Vec::new() }
+        Self {
+            key,
+            record,
+            keep_ms,
+            only,
+            guard: None,
+            by_clock: false,
+            cleared,
+            uses_metadata: true,
+            missed: Vec::new(),
+        }
     }
 }
 
@@ -87,12 +106,27 @@ pub enum Request<'a> {
         /// The duration. 0 releases the lease.
         ms: u64,
     },
+    /// Reads a key's header, after storing this placeholder if it has no record: [`Response::Head`]. The last field is the latest
+    /// clear that the client knows of.
+    Guard(Bytes<'a>, Header, Option<Header>),
     /// Stores a clear marker if it is newer: [`Response::Cleared`] with the marker that is stored afterwards.
     Clear(MetadataKey, Header),
     /// One page of keys from this cursor on: [`Response::Keys`].
     Scan(u64),
     /// Reads the membership record: [`Response::Topology`].
     Topology,
+    /// The server's replication state: [`Response::Replication`].
+    Replication,
+    /// What a restart would bring back: [`Response::Persistence`].
+    Persistence,
+    /// Reads the history id that a client has stored: [`Response::History`].
+    ReadHistory(MetadataKey),
+    /// Stores a history id: [`Response::Done`].
+    SetHistory(MetadataKey, u64),
+    /// `maxmemory-clients`: [`Response::Number`].
+    ClientLimit,
+    /// The number of keys without a TTL, of all programs: [`Response::Number`].
+    KeysWithoutTtl,
 
     /// Fleet: deletes a record that is not newer than this header, unless the header predates a clear. [`Response::Done`].
     Forget(Bytes<'a>, Header),
@@ -195,12 +229,16 @@ pub struct Heartbeat {
     pub whole_since_s: u64,
     /// The writes that it took and other members missed.
     pub missed: Vec<Missed>,
+    /// When it last finished delivering missed writes to each member, in milliseconds since 1970.
+    pub caught_up: Vec<(MemberId, u64)>,
     /// Its clear marker.
     pub cleared: Option<Header>,
     /// The rank of its membership record, or zeros if it has none.
     pub topology: Rank,
     /// It can store more without evicting.
     pub has_room: bool,
+    /// It can be read without affecting its eviction order.
+    pub has_no_touch: bool,
     /// Its memory, unless `INFO` is refused.
     pub memory: Option<Memory>,
 }
@@ -290,6 +328,14 @@ pub enum Response {
     Time(u64),
     /// The server's memory, if it reports that.
     Memory(Option<Memory>),
+    /// The server's replication state, if it reports that.
+    Replication(Option<Replication>),
+    /// The server's persistence, if it reports that.
+    Persistence(Option<Persistence>),
+    /// The stored history id, if there is one.
+    History(Option<u64>),
+    /// A setting or a count, if the server reports it.
+    Number(Option<u64>),
     /// A clear marker and its sweep.
     ClearState(ClearState),
     /// A node's slot map.
@@ -317,8 +363,9 @@ impl Request<'_> {
     /// would report the wrong result.
     pub fn may_be_repeated(&self) -> bool {
         match self {
-            Self::Put(put) => !put.only.is_condition() && !put.record.header.is_remove(),
+            Self::Put(put) => !put.only.is_condition() && put.guard.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
+            Self::Guard(..) | Self::SetHistory(..) => true,
             other => !other.is_write(),
         }
     }
@@ -336,6 +383,11 @@ impl Request<'_> {
                 | Self::Hello
                 | Self::Time
                 | Self::Memory
+                | Self::Replication
+                | Self::Persistence
+                | Self::ReadHistory(_)
+                | Self::ClientLimit
+                | Self::KeysWithoutTtl
                 | Self::ReadClear(_)
                 | Self::ReadMarker(_)
                 | Self::Slots
@@ -350,15 +402,22 @@ impl Request<'_> {
         match self {
             Self::Read(key) => Request::Read(own(key)),
             Self::Head(key) => Request::Head(own(key)),
-            Self::Put(PutRequest { key, record, keep_ms, only, by_clock, cleared, uses_metadata, missed }) => {
+            Self::Put(PutRequest { key, record, keep_ms, only, guard, by_clock, cleared, uses_metadata, missed }) => {
                 let (key, record) = (own(key), record.into_owned());
-                Request::Put(PutRequest { key, record, keep_ms, only, by_clock, cleared, uses_metadata, missed })
+                Request::Put(PutRequest { key, record, keep_ms, only, guard, by_clock, cleared, uses_metadata, missed })
             }
             Self::Renew { key, held, header, keep_ms } => Request::Renew { key: own(key), held, header, keep_ms },
             Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
             Self::Clear(metadata, header) => Request::Clear(metadata, header),
             Self::Scan(cursor) => Request::Scan(cursor),
             Self::Topology => Request::Topology,
+            Self::Guard(key, placeholder, cleared) => Request::Guard(own(key), placeholder, cleared),
+            Self::Replication => Request::Replication,
+            Self::Persistence => Request::Persistence,
+            Self::ReadHistory(metadata) => Request::ReadHistory(metadata),
+            Self::SetHistory(metadata, id) => Request::SetHistory(metadata, id),
+            Self::ClientLimit => Request::ClientLimit,
+            Self::KeysWithoutTtl => Request::KeysWithoutTtl,
             Self::Forget(key, upto) => Request::Forget(own(key), upto),
             Self::Sweep(keys) => Request::Sweep(keys),
             Self::Heartbeat(member_ids) => Request::Heartbeat(member_ids),

@@ -29,6 +29,8 @@ pub(in crate::remote) enum Script {
     Sweep,
     /// Deletes one record that a given clear covers.
     Purge,
+    /// Reads a header for a fill, and stores a placeholder if there is none.
+    Guard,
 }
 
 macro_rules! text {
@@ -38,7 +40,7 @@ macro_rules! text {
 }
 
 /// The text of each.
-pub(in crate::remote) const TEXTS: [&str; 11] = [
+pub(in crate::remote) const TEXTS: [&str; 12] = [
     text!("put"),
     text!("forget"),
     text!("heartbeat"),
@@ -50,4 +52,5 @@ pub(in crate::remote) const TEXTS: [&str; 11] = [
     text!("clear"),
     text!("sweep"),
     text!("purge"),
+    text!("guard"),
 ];

@@ -51,6 +51,8 @@ pub struct ServerBatch<'a> {
     pub requests: Vec<Request<'a>>,
     /// The requests follow a cluster's `ASK` redirect, so each is preceded by `ASKING`.
     pub is_asking: bool,
+    /// The requests do not count as use of their keys, where the server has `CLIENT NO-TOUCH`.
+    pub is_background: bool,
     /// The result, once the batch has been executed.
     pub reply: Result<BatchReply, TransportError>,
 }
@@ -58,7 +60,7 @@ pub struct ServerBatch<'a> {
 impl<'a> ServerBatch<'a> {
     /// A batch that has not been executed.
     pub const fn new(server: NodeId, requests: Vec<Request<'a>>) -> Self {
-        Self { server, requests, is_asking: false, reply: Err(TransportError::Down) }
+        Self { server, requests, is_asking: false, is_background: false, reply: Err(TransportError::Down) }
     }
 }
 

@@ -6,6 +6,7 @@ use std::str::{FromStr, from_utf8};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::info;
 use super::peers::NOT_LOCAL;
 use super::{RespTransport, run_of};
 use crate::remote::protocol::keyspace::Keyspace;
@@ -79,14 +80,13 @@ impl Decoder<'_> {
                 Ok(if kind == "MOVED" { Response::Moved(slot, address) } else { Response::Ask(address) })
             }
             (Some("TRYAGAIN" | "CLUSTERDOWN" | "LOADING"), ..) if is_deployment => Ok(Response::Retry(Arc::new(error))),
+            _ if is_optional(request) => Ok(Response::Failed(Arc::new(error))),
             _ if error.kind.trouble() == Trouble::Writes || is_denied && is_deployment && is_about_entries => {
                 let error = Arc::new(error);
                 // Keeps it for the server's advice.
                 self.from.refuse(Arc::clone(&error));
                 Ok(Response::Failed(error))
             }
-            // The client can do without these.
-            _ if matches!(request, Request::Memory | Request::PrimaryEpoch(_)) => Ok(Response::Failed(Arc::new(error))),
             _ if matches!(request, Request::Time) && !is_denied => Ok(Response::Failed(Arc::new(error))),
             _ => Err(error),
         }
@@ -101,7 +101,7 @@ impl Decoder<'_> {
                 Record::parse(bytes).map_or(Response::NotOurs, |record| Response::Record(Some(record.into_owned())))
             }
             (Request::Head(_), Reply::Bytes(b"") | Reply::Null) => Response::Head(None),
-            (Request::Head(_), Reply::Bytes(bytes)) => {
+            (Request::Head(_) | Request::Guard(..), Reply::Bytes(bytes)) => {
                 Header::parse(bytes).map_or(Response::NotOurs, |header| Response::Head(Some(header)))
             }
             (Request::Forget(..), Reply::Bytes(b"foreign")) => Response::NotOurs,
@@ -110,9 +110,11 @@ impl Decoder<'_> {
                 Request::Sweep(_) | Request::Forget(..) | Request::Brought(..) | Request::Begin(..) | Request::End(..),
                 _,
             )
-            | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_), _) => Response::Done,
+            | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_) | Request::SetHistory(..), _) => {
+                Response::Done
+            }
             (Request::Heartbeat(member_ids), Reply::List(fields)) => {
-                Response::Heartbeat(Box::new(heartbeat(member_ids, fields, run_of(self.info))?))
+                Response::Heartbeat(Box::new(heartbeat(member_ids, fields, self.info)?))
             }
             (Request::Scan(_), Reply::List(mut page)) => {
                 let (next, Reply::List(keys)) = (page.next()?, page.next()?) else { return None };
@@ -126,7 +128,16 @@ impl Decoder<'_> {
             (Request::Lease { .. }, Reply::Number(has)) => Response::Lease(has == 1),
             (Request::Hello, reply) => Response::Hello(self.hello(reply)),
             (Request::Time, Reply::List(mut time)) => Response::Time(time_us(&mut time)?),
-            (Request::Memory, reply) => Response::Memory(text(&reply).and_then(memory)),
+            (Request::Memory, reply) => Response::Memory(text(&reply).and_then(info::memory)),
+            (Request::Replication, reply) => {
+                Response::Replication(text(&reply).and_then(|text| info::replication(text, self.info.started_empty)))
+            }
+            (Request::Persistence, reply) => Response::Persistence(text(&reply).and_then(info::persistence)),
+            (Request::KeysWithoutTtl, reply) => Response::Number(text(&reply).map(info::keys_without_ttl)),
+            (Request::ClientLimit, reply) => {
+                Response::Number(field(reply, b"maxmemory-clients").and_then(|of| number(&of)))
+            }
+            (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
             (Request::ReadClear(_) | Request::ReadMarker(_), Reply::List(mut fields)) => {
                 let cleared = fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok());
                 Response::ClearState(ClearState {
@@ -178,6 +189,12 @@ impl Decoder<'_> {
     }
 }
 
+/// Whether the client can do without the answer.
+const fn is_optional(request: &Request<'_>) -> bool {
+    use Request::{ClientLimit, KeysWithoutTtl, Memory, Persistence, PrimaryEpoch, Replication};
+    matches!(request, Memory | Replication | Persistence | ClientLimit | KeysWithoutTtl | PrimaryEpoch(_))
+}
+
 fn unexpected() -> ServerError {
     ServerError::of(b"ERR unexpected reply: is there a proxy or another kind of server at this address?")
 }
@@ -226,13 +243,6 @@ fn time_us<'r>(replies: &mut impl Iterator<Item = Reply<'r>>) -> Option<u64> {
     seconds.checked_mul(1_000_000)?.checked_add(micros)
 }
 
-/// `INFO memory`.
-fn memory(info: &str) -> Option<Memory> {
-    let value = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let (bytes_used, bytes_max) = (value("used_memory")?.parse().ok()?, value("maxmemory")?.parse().ok()?);
-    Some(Memory { bytes_used, bytes_max, policy: value("maxmemory_policy").unwrap_or_default().to_owned() })
-}
-
 fn sweep(text: &str) -> Option<Sweep> {
     let (cleared_ms, cursor) = text.split_once(' ')?;
     Some(Sweep { cleared_ms: cleared_ms.parse().ok()?, cursor: cursor.parse().ok()? })
@@ -252,7 +262,11 @@ fn pairs<'a>(keyspace: &Keyspace, hints: impl Iterator<Item = Reply<'a>>) -> Vec
 }
 
 /// The result of the heartbeat script: see `heartbeat.lua`.
-fn heartbeat<'a>(member_ids: &[MemberId], mut fields: impl Iterator<Item = Reply<'a>>, run: u64) -> Option<Heartbeat> {
+fn heartbeat<'a>(
+    member_ids: &[MemberId],
+    mut fields: impl Iterator<Item = Reply<'a>>,
+    info: &ServerInfo,
+) -> Option<Heartbeat> {
     let time_us = time_us(&mut fields)?;
     let (topology, filled) = (fields.next()?, fields.next()?);
     let mut filled = from_utf8(filled.bytes()?).ok()?.split(' ');
@@ -267,15 +281,17 @@ fn heartbeat<'a>(member_ids: &[MemberId], mut fields: impl Iterator<Item = Reply
         let policy = String::from_utf8_lossy(policy.bytes().unwrap_or_default()).into_owned();
         Memory { bytes_used, bytes_max, policy }
     });
-    let missed = member_ids.iter().zip(fields).filter_map(|(&member_id, count)| match count {
-        Reply::Number(0) => None,
-        Reply::Number(count) => Some(Missed { member_id, keys: u64::try_from(count).ok() }),
-        _ => Some(Missed { member_id, keys: None }),
-    });
-    let missed = missed.collect();
+    let (mut missed, mut caught_up) = (Vec::new(), Vec::new());
+    for &member_id in member_ids {
+        missed
+            .extend(Some(Missed { member_id, keys: number(&fields.next()?) }).filter(|missed| missed.keys != Some(0)));
+        caught_up.extend(number(&fields.next()?).map(|at_ms: u64| (member_id, at_ms)));
+    }
     Some(Heartbeat {
         time_us,
-        run,
+        run: run_of(info),
+        caught_up,
+        has_no_touch: info.has_no_touch,
         filled: synced,
         whole_since_s,
         missed,

@@ -39,6 +39,8 @@ pub(super) struct Encoder<'a> {
     pub(super) is_repeat: bool,
     /// Each put needs a script call of its own.
     pub(super) is_single_key: bool,
+    /// The requests are wrapped in `CLIENT NO-TOUCH`.
+    pub(super) is_no_touch: bool,
     pub(super) into: &'a mut Commands,
 }
 
@@ -46,6 +48,7 @@ impl Encoder<'_> {
     /// Encodes the requests with the indexes `chosen`. For each command, pushes the part of `chosen` that it carries.
     pub(super) fn encode(mut self, batch: &ServerBatch<'_>, chosen: &[usize], commands: &mut Carried) {
         let mut from = 0;
+        self.set_no_touch(b"ON", commands);
         while let Some(&first) = chosen.get(from) {
             if batch.is_asking {
                 self.into.command(b"ASKING", 0);
@@ -70,6 +73,15 @@ impl Encoder<'_> {
             };
             commands.push(from..from + len);
             from += len;
+        }
+        self.set_no_touch(b"OFF", commands);
+    }
+
+    /// The connection is shared with calls, so the mode is on only within one pipeline.
+    fn set_no_touch(&mut self, mode: &[u8], commands: &mut Carried) {
+        if self.is_no_touch {
+            self.into.command(b"CLIENT", 2).argument(b"NO-TOUCH").argument(mode);
+            commands.push(0..0);
         }
     }
 
@@ -116,6 +128,10 @@ impl Encoder<'_> {
                 Some(ms) => self.into.number(ms.clamp(1, KEEP_MS_MAX) as i64),
                 None => self.into.argument(b""),
             };
+            if let Some(guard) = put.guard {
+                self.into.argument_of(&[b"guard ", &guard.to_bytes()]);
+                continue;
+            }
             match if self.is_repeat { put.only.again() } else { put.only } {
                 Condition::Always => self.into.argument(b""),
                 Condition::Copy => self.into.argument(b"copy"),
@@ -161,6 +177,22 @@ impl Encoder<'_> {
                     self.call(Script::Lease, &[&keyspace.lease(*kind)], 2).argument(holder.to_string().as_bytes());
                 command.number(*ms as i64);
             }
+            Request::Guard(key, placeholder, cleared) => {
+                let command =
+                    self.call(Script::Guard, &[&keyspace.of(key).concat()], 2).argument(&placeholder.to_bytes());
+                command.argument(cleared.map(|cleared| cleared.to_bytes()).as_ref().map_or(&[], |bytes| bytes));
+            }
+            Request::ReadHistory(number) => {
+                self.into.command(b"HGET", 2).argument(&keyspace.metadata(*number)).argument(b"history");
+            }
+            Request::SetHistory(number, id) => {
+                let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number));
+                command.argument(b"history").argument(id.to_string().as_bytes());
+            }
+            Request::Replication => _ = self.into.command(b"INFO", 1).argument(b"replication"),
+            Request::Persistence => _ = self.into.command(b"INFO", 1).argument(b"persistence"),
+            Request::KeysWithoutTtl => _ = self.into.command(b"INFO", 1).argument(b"keyspace"),
+            Request::ClientLimit => _ = self.into.command(b"CONFIG", 2).argument(b"GET").argument(b"maxmemory-clients"),
             Request::Hello => _ = self.into.command(b"HELLO", 1).argument(b"3"),
             Request::Time => _ = self.into.command(b"TIME", 0),
             Request::Memory => _ = self.into.command(b"INFO", 1).argument(b"memory"),
@@ -240,7 +272,7 @@ impl Encoder<'_> {
             Request::StoreTopology(text) => {
                 self.call(Script::StoreTopology, &[&keyspace.ring()], 1).argument(text.as_bytes());
             }
-            other => debug_assert!(false, "{other:?} is encoded by `one`"),
+            other => debug_assert!(false, "{other:?} has no encoding"),
         }
     }
 

@@ -124,6 +124,7 @@ impl Exchange {
             scripts,
             is_repeat: self.is_repeat,
             is_single_key: transport.is_single_key.load(Ordering::Relaxed),
+            is_no_touch: batch.is_background && peer.main.facts().is_some_and(|info| info.has_no_touch),
             into: &mut bytes,
         };
         encoder.encode(batch, &self.sent, &mut commands);

@@ -12,6 +12,7 @@ mod decode;
 mod encode;
 mod exchange;
 mod in_flight;
+mod info;
 mod peers;
 
 use std::future::poll_fn;

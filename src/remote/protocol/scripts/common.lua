@@ -47,6 +47,12 @@ local function missed(metadata, member)
   return tonumber(known[1] or 0), known[2]
 end
 
+-- Records when a member last got the writes that it had missed. Clients choose the replica that decides conditions by this.
+local function caught_up(metadata, member)
+  local now = redis.call('TIME')
+  redis.call('HSET', metadata, 'caught up ' .. member, now[1] .. string.format('%03d', math.floor(now[2] / 1000)))
+end
+
 -- Lets the script write to a key without a TTL on a full server that does not evict. A server rejects only a script's first write,
 -- and only if that can take memory. For the few bytes that a clear or a repair needs.
 local function even_if_full(key) redis.call('PERSIST', key) end

@@ -1,5 +1,6 @@
 -- A fleet member's state: its time, the first line of its membership record, its sync state, its clear marker, its memory (used
--- bytes, limit and policy; '' if INFO is refused), and for each member the number of hints, or -1 if hints were lost.
+-- bytes, limit and policy; '' if INFO is refused), and for each member the number of hints, or -1 if hints were lost,
+-- and when it last caught up.
 --
 --   KEYS  the metadata key, the membership record, the hints of each member         ARGV  the member ids
 
@@ -7,13 +8,25 @@ local now = redis.call('TIME')
 local first = redis.call('GETRANGE', KEYS[2], 0, 63)
 local memory = redis.pcall('INFO', 'memory')
 local function said(what) return type(memory) == 'string' and memory:match(what) or '' end
+local known = redis.call('HMGET', KEYS[1], 'filled', 'cleared', 'promoted')
+
+-- A server that was promoted since its last resync may have older data, even under the same run_id.
+local replication = redis.pcall('INFO', 'replication')
+local promoted = type(replication) == 'string' and replication:match('master_replid2:(%x+).-second_repl_offset:%d')
+if promoted then promoted = promoted .. ' ' .. replication:match('second_repl_offset:(%d+)') end
+if promoted and promoted ~= known[3] then
+  known[1] = false
+  if type(redis.pcall('HDEL', KEYS[1], 'filled', 'life')) == 'number' then redis.pcall('HSET', KEYS[1], 'promoted', promoted) end
+end
+
 local answer = {
-  now[1], now[2], first, redis.call('HGET', KEYS[1], 'filled') or '', redis.call('HGET', KEYS[1], 'cleared') or '',
+  now[1], now[2], first, known[1] or '', known[2] or '',
   said('used_memory:(%d+)'), said('maxmemory:(%d+)'), said('maxmemory_policy:([%w-]+)'),
 }
 for place, member in ipairs(ARGV) do
   local count, all = missed(KEYS[1], member)
   local hints = redis.call('HLEN', KEYS[2 + place])
   answer[#answer + 1] = (all or hints ~= count) and -1 or count
+  answer[#answer + 1] = redis.call('HGET', KEYS[1], 'caught up ' .. member) or ''
 end
 return answer

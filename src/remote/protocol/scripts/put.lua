@@ -7,6 +7,7 @@
 --
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'absent', or the start of a header that the stored one must
 -- not exceed. With the prefix 'again ', it also holds if the key has this very write, from an earlier try.
+-- For a fill it is 'guard ' and the exact header that the key must have.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- or 'cleared' and the marker, if the record or its clock timestamp is from before the latest clear.
 
@@ -79,7 +80,10 @@ local function put(key, record, keep_ms, condition)
     if is_late and not is_ahead(cleared) or is_cleared(new, cleared) then return 'cleared' .. cleared end
     if held and is_cleared(held, cleared) then held = nil end
   end
-  if condition ~= '' and condition ~= 'copy' then
+  if condition:byte(1) == 103 then
+    -- 103 is the 'g' of 'guard '.
+    if held ~= condition:sub(7) then return 'unmet' .. (held or '') end
+  elseif condition ~= '' and condition ~= 'copy' then
     local is_met = not held
     if condition:sub(1, 6) == 'again ' then
       condition = condition:sub(7)
@@ -92,8 +96,17 @@ local function put(key, record, keep_ms, condition)
     end
     if not is_met then return 'unmet' .. (held or '') end
   end
-  -- A repeat of the same write takes the later write time.
-  local is_newer = not held or above(new, held) or not above(held, new) and written_ms(new) > written_ms(held)
+  local is_newer = not held or above(new, held)
+  if not is_newer and not above(held, new) then
+    -- A repeat of the same put takes the later write time. A repeat of a remove must change the header, to cancel fills.
+    is_newer = written_ms(new) > written_ms(held)
+    if new:byte(10) % 2 == 1 then
+      is_newer = condition ~= 'copy'
+      local ms = math.max(written_ms(new), written_ms(held) + 1)
+      new = new:sub(1, 24) .. struct.pack('>I2I4', math.floor(ms / 4294967296), ms % 4294967296) .. new:sub(HEADER)
+      record = new
+    end
+  end
   if is_newer then
     -- Without a metadata key, the writer may not know of a clear that the replaced record has survived. With its own write time,
     -- the key would be a miss until the writer has repeated the write.

@@ -21,6 +21,7 @@ elseif redis.call('HGET', metadata, field) == ticket then
     redis.call('HSET', metadata, 'filled', filled .. ' ' .. now[1])
   else
     redis.call('HDEL', metadata, field)
+    caught_up(metadata, member)
   end
 end
 return 0

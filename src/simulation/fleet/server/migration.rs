@@ -13,12 +13,15 @@ impl Server {
             Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
                 memory.records.contains_key(&**key)
             }
+            Request::Guard(key, ..) => memory.records.contains_key(&**key),
             Request::Put(put) => memory.records.contains_key(&*put.key),
             Request::Lease { kind, .. } => memory.leases.contains_key(kind),
             Request::Clear(number, _)
             | Request::ReadClear(number)
             | Request::ReadMarker(number)
             | Request::SetSweep(number, _)
+            | Request::ReadHistory(number)
+            | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => memory.metadata(*number).is_some(),
             _ => false,
         }

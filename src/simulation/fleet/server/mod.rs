@@ -5,22 +5,20 @@
 //! A server as the fleet sees it, without a socket. What it does with an ask is what `fleet/scripts` do, step for step.
 
 mod migration;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::embedded::runtime::simulated::Chance;
 use crate::model::hash::KeyHash;
-use crate::model::hybrid_clock;
-use crate::model::known::Known;
 use crate::model::version::Version;
-use crate::model::write::Condition;
 use crate::remote::fleet::topology::Topology;
+use crate::remote::protocol::durability::{Persistence, Replication};
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{
-    AHEAD_MAX_MS, ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, PutRequest, PutResult, Request,
-    Response, Subject, Sweep,
+    ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
 };
 
 /// Keys in one answer to a walk, and hints in one answer: few, so that much happens between two of them.
@@ -37,6 +35,10 @@ struct Ledger {
     whole_since_s: u64,
     cleared: Option<Header>,
     sweep: Option<Sweep>,
+    history: Option<u64>,
+    /// The promotion that the last heartbeat found.
+    promoted_from: Option<(u64, u64)>,
+    caught_up: BTreeMap<MemberId, u64>,
     /// How many hints there should be, and who mends everything, if everything was missed.
     missed: BTreeMap<MemberId, (u64, Option<u64>)>,
 }
@@ -75,6 +77,10 @@ pub struct Server {
     pub saved: Memory,
     /// Which run of it this is.
     pub run: u64,
+    /// What it reports about its replication.
+    pub replication: Option<Replication>,
+    /// What it reports about its snapshots.
+    pub persistence: Option<Persistence>,
     /// It runs.
     pub is_up: bool,
     /// It refuses what takes more memory.
@@ -153,6 +159,9 @@ impl Server {
             Request::Read(key) => Response::Record(self.held(&key, now_us).cloned()),
             Request::Head(key) => Response::Head(self.held(&key, now_us).map(|record| record.header)),
             Request::Put(put) => Response::Put(self.put(put, now_us)),
+            Request::Guard(key, placeholder, cleared) => {
+                Response::Head(Some(self.guard(&key, placeholder, cleared, now_us)))
+            }
             Request::Renew { key, held, header, keep_ms } => {
                 let has_it = self.held(&key, now_us).is_some_and(|record| record.header == held);
                 if let Some(entry) = self.memory.records.get_mut(&*key).filter(|_| has_it) {
@@ -183,9 +192,9 @@ impl Server {
                 let hints = self.memory.hints.get(&member_id).into_iter().flatten();
                 Response::Hints(hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header)).collect())
             }
-            Request::Brought(member_id, hints) => self.brought(member_id, hints),
+            Request::Brought(member_id, hints) => self.brought(member_id, hints, (now_us + self.ahead_us) / 1000),
             Request::Begin(subject, ticket) => self.begin(subject, ticket),
-            Request::End(subject, ticket) => self.end(subject, ticket, (now_us + self.ahead_us) / 1_000_000),
+            Request::End(subject, ticket) => self.end(subject, ticket, (now_us + self.ahead_us) / 1000),
             Request::Topology => self.topology(),
             Request::StoreTopology(text) => {
                 let rank = Topology::parse(&text).map(|topology| topology.rank());
@@ -206,7 +215,7 @@ impl Server {
         }
     }
 
-    /// The requests that only a deployment sends. Those about roles and slots are for `simulation::deployment` to answer.
+    /// The requests that are not about records or hints. Those about roles and slots are for `simulation::deployment` to answer.
     fn answer_deployment(&mut self, request: Request<'static>, now_us: u64) -> Response {
         match request {
             Request::ReadClear(number) => {
@@ -217,6 +226,13 @@ impl Server {
                 let cleared = self.memory.metadata(number).and_then(|metadata| metadata.cleared);
                 return Response::ClearState(ClearState { cleared, sweep: None });
             }
+            Request::Replication => return Response::Replication(self.replication),
+            Request::Persistence => return Response::Persistence(self.persistence),
+            Request::ClientLimit | Request::KeysWithoutTtl => return Response::Number(None),
+            Request::ReadHistory(number) => {
+                return Response::History(self.memory.metadata(number).and_then(|of| of.history));
+            }
+            Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
             Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
             Request::ProbeWrite(number) => {
@@ -257,78 +273,12 @@ impl Server {
         last
     }
 
-    fn put(&mut self, mut put: PutRequest<'static>, now_us: u64) -> PutResult {
-        if let Some(cleared) = put.cleared.filter(|_| put.uses_metadata) {
-            self.clear(0, cleared);
+    fn heartbeat(&mut self, member_ids: &[MemberId], now_us: u64) -> Heartbeat {
+        let promoted_from = self.replication.and_then(|replication| replication.promoted_from);
+        if promoted_from.is_some() && self.memory.metadata(0).and_then(|of| of.promoted_from) != promoted_from {
+            let metadata = self.memory.metadata_mut(0);
+            (metadata.filled, metadata.life, metadata.promoted_from) = (None, None, promoted_from);
         }
-        let held = self.held(&put.key, now_us).map(|record| record.header);
-        let version = put.record.header.version;
-        let is_ahead = |of: Version| of.timestamp.get() > now_us + self.ahead_us + AHEAD_MAX_MS * 1000;
-        if put.by_clock && is_ahead(version) {
-            return PutResult::Ahead;
-        }
-        let (new, cleared) = (put.record.header, if put.uses_metadata { self.cleared_here() } else { put.cleared });
-        if let Some(cleared) = cleared {
-            let is_late = put.only != Condition::Copy
-                && version <= cleared.version
-                && hybrid_clock::was_of_clock(version.timestamp);
-            if is_late && !is_ahead(cleared.version) || cleared.clears(&new) {
-                return PutResult::Cleared(cleared);
-            }
-        }
-        let held = held.filter(|held| !cleared.is_some_and(|cleared| cleared.clears(held)));
-        let known = match held {
-            None => Known::Nothing,
-            Some(held) if held.is_remove() => Known::Marker(held.version),
-            Some(held) => Known::Live(held.version),
-        };
-        if !put.only.holds(version, known.at((now_us + self.ahead_us) / 1000)) {
-            return PutResult::Unmet(held);
-        }
-        let is_newer = held.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
-        if is_newer && self.is_full {
-            if held.is_some_and(|held| !held.is_remove()) {
-                self.forget(&put.key);
-            }
-            remember(&mut self.refused, &put.key, version);
-            return PutResult::NoRoom;
-        }
-        let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
-        put.missed.iter().for_each(|member_id| self.note(*member_id, &put.key, newest));
-        if is_newer {
-            if let Some(held) = held.filter(|_| !put.uses_metadata && put.by_clock && put.only == Condition::Always) {
-                put.record.header.written_ms = new.written_ms.max(held.written_ms);
-            }
-            let until_us = put.keep_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
-            self.changed.1.push(put.key.to_vec());
-            self.memory.records.insert(put.key.into_owned(), (put.record, until_us));
-        }
-        PutResult::Before(held)
-    }
-
-    /// Another server missed this write.
-    fn note(&mut self, member_id: MemberId, key: &[u8], header: Header) {
-        let cleared = self.cleared_here();
-        let (count, all) = self.memory.metadata.get_or_insert_default().missed.entry(member_id).or_default();
-        let hints = self.memory.hints.entry(member_id).or_default();
-        if *count != hints.len() as u64 {
-            *all = Some(LOST);
-        }
-        if *all != Some(LOST) {
-            let known = hints.entry(key.to_vec()).or_insert(header);
-            let is_cleared = cleared.is_some_and(|cleared| cleared.clears(known));
-            *known = if known.version < header.version || is_cleared { header } else { *known };
-            if hints.len() as u64 > self.hints_max {
-                *all = Some(LOST);
-            }
-        }
-        if *all == Some(LOST) {
-            hints.clear();
-        }
-        *count = hints.len() as u64;
-    }
-
-    fn heartbeat(&self, member_ids: &[MemberId], now_us: u64) -> Heartbeat {
         let metadata = self.memory.metadata.clone().unwrap_or_default();
         let missed = |&member_id: &MemberId| {
             let (count, all) = metadata.missed.get(&member_id).copied().unwrap_or_default();
@@ -343,6 +293,8 @@ impl Server {
             cleared: metadata.cleared,
             missed: member_ids.iter().map(missed).filter(|missed| missed.keys != Some(0)).collect(),
             topology: self.rank().unwrap_or_default(),
+            caught_up: member_ids.iter().filter_map(|id| Some((*id, *metadata.caught_up.get(id)?))).collect(),
+            has_no_touch: true,
             has_room: !self.is_full,
             memory: None,
         }
@@ -356,13 +308,14 @@ impl Server {
         Response::Keys(after.into_iter().take(KEYS_MAX).map(|(_, key)| key.clone()).collect(), next)
     }
 
-    fn brought(&mut self, member_id: MemberId, brought: Vec<Hint>) -> Response {
+    fn brought(&mut self, member_id: MemberId, brought: Vec<Hint>, now_ms: u64) -> Response {
         let last = self.cleared_here();
         let is_cleared = |header: &Header| last.is_some_and(|last| last.clears(header));
         if let Some(hints) = self.memory.hints.get_mut(&member_id)
             && let Some((count, _)) =
                 self.memory.metadata.as_mut().and_then(|metadata| metadata.missed.get_mut(&member_id))
             && *count == hints.len() as u64
+            && *count > 0
         {
             for (key, header) in brought {
                 let is_done = |known: &Header| !is_cleared(&header) && known.version <= header.version;
@@ -371,6 +324,7 @@ impl Server {
                 }
             }
             *count = hints.len() as u64;
+            self.memory.metadata_mut(0).caught_up.insert(member_id, now_ms);
         }
         Response::Done
     }
@@ -387,15 +341,16 @@ impl Server {
         Response::Done
     }
 
-    fn end(&mut self, subject: Subject, ticket: u64, now_s: u64) -> Response {
+    fn end(&mut self, subject: Subject, ticket: u64, now_ms: u64) -> Response {
         let Some(metadata) = &mut self.memory.metadata else { return Response::Done };
         match subject {
             Subject::Own(run, member_id) if metadata.life == Some(ticket) => {
-                (metadata.filled, metadata.whole_since_s) = (Some((run, member_id)), now_s);
+                (metadata.filled, metadata.whole_since_s) = (Some((run, member_id)), now_ms / 1000);
             }
             Subject::Other(member_id) => {
                 if let Some((_, all)) = metadata.missed.get_mut(&member_id).filter(|(_, all)| *all == Some(ticket)) {
                     *all = None;
+                    metadata.caught_up.insert(member_id, now_ms);
                 }
             }
             Subject::Own(..) => {}

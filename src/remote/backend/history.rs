@@ -1,0 +1,320 @@
+//! Detects that a server may hold stale records: after a restart, a failover, or an outage during which invalidations failed.
+//! Backends feed it from their heartbeats, before they use a server.
+//!
+//! Every client then repeats its own invalidations (`journal.rs`). It cannot know when the other clients have done so. It
+//! therefore *quarantines* the server for as long as they need: records from before count as misses.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::model::hash::point;
+use crate::model::hybrid_clock::was_of_clock;
+use crate::model::ids::NodeId;
+use crate::remote::protocol::durability::{Persistence, Replication};
+use crate::remote::protocol::record::Header;
+use crate::system::lock::{Mutex, RawLock, raw};
+
+/// An invalidation that is delayed by less than this still arrives within the staleness bound of two seconds.
+const TOLERATED_US: u64 = 1_500_000;
+
+/// The quarantine after an outage. Clients that saw it reconnect within 250 ms, send a heartbeat within 200 ms, and repeat.
+const AFTER_OUTAGE_US: u64 = 1_000_000;
+
+/// The quarantine without an outage, when an idle client notices the change only with its next heartbeat.
+const WITHOUT_OUTAGE_US: u64 = 1_500_000;
+
+/// An append-only file may lack the writes of this last period.
+const APPEND_DELAY_US: u64 = 3_000_000;
+
+/// Replication offsets are kept for this many heartbeats. A replica that lags more is treated as lacking everything.
+const OFFSETS_MAX: usize = 256;
+
+/// A primary's answers to one heartbeat.
+#[derive(Clone, Debug)]
+pub struct Observation {
+    /// What stays the same when the server is replaced. In a cluster that is only the address.
+    pub name: Arc<str>,
+    /// The server's number.
+    pub server: NodeId,
+    /// A hash of its `run_id`, or 0.
+    pub run: u64,
+    /// The connection that the answers came by.
+    pub link: u64,
+    /// When the heartbeat was sent, by this process's clock.
+    pub sent_us: u64,
+    /// `None` if it does not report that.
+    pub replication: Option<Replication>,
+    /// `None` if it was not asked, or does not report that.
+    pub persistence: Option<Persistence>,
+    /// A new name may replace a known primary, as in a cluster.
+    pub may_be_successor: bool,
+    /// Each of its keys has another replica that is in sync.
+    pub is_covered: bool,
+}
+
+impl Observation {
+    fn promoted_from(&self) -> Option<(u64, u64)> {
+        self.replication?.promoted_from
+    }
+
+    /// Changes with every restart and failover.
+    fn history_id(&self) -> u64 {
+        let (from, offset) = self.promoted_from().unwrap_or_default();
+        point(&[self.run, from, offset])
+    }
+}
+
+/// A server may have lost writes. Times are by this process's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// Writes that were acknowledged from this time on must be replayed.
+    pub replay_from_us: u64,
+    /// Stale records can only stem from writes after this time. `None` if no stale record can be served.
+    pub intact_until_us: Option<u64>,
+}
+
+/// A server whose stored history id must be checked, for `on_data_loss="clear"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Unverified {
+    /// The server.
+    pub server: NodeId,
+    /// The id of its current history.
+    pub history_id: u64,
+    /// This client has seen it lose data.
+    pub has_lost: bool,
+    /// No stale record can be served from it, so the id is only stored.
+    pub is_harmless: bool,
+}
+
+struct Known {
+    last: Observation,
+    /// Heartbeat time, replication id and offset. Oldest first.
+    offsets: VecDeque<(u64, u64, u64)>,
+    /// A restart would bring back the writes up to this time.
+    saved_us: u64,
+    has_failed: bool,
+}
+
+#[derive(Default)]
+struct Servers {
+    known: BTreeMap<Arc<str>, Known>,
+    first_us: Option<u64>,
+    /// By server: the server time before which records are suspect, and the end of that.
+    quarantined: BTreeMap<NodeId, (u64, u64)>,
+    unverified: BTreeMap<NodeId, Unverified>,
+}
+
+impl Servers {
+    /// The last heartbeat whose writes a promoted server has, and whether it was the last one to the old primary.
+    fn inherited_until_us(&self, (id, lacks_from): (u64, u64)) -> Option<(u64, bool)> {
+        let of_known = |known: &Known| {
+            let &(sent_us, ..) = known.offsets.iter().rfind(|&&(_, of, offset)| of == id && offset < lacks_from)?;
+            Some((sent_us, sent_us == known.last.sent_us))
+        };
+        self.known.values().filter_map(of_known).max()
+    }
+
+    /// Whether the server is not the one, or does not have the data, that the client last knew there.
+    fn has_changed(&self, now: &Observation) -> bool {
+        let Some(Known { last, .. }) = self.known.get(&now.name) else {
+            // A primary that is found at the start may have been promoted long ago.
+            let is_late = self.first_us.is_some_and(|first_us| now.sent_us > first_us + TOLERATED_US);
+            let follows_known = |(id, _)| self.known.values().any(|known| known.offsets.iter().any(|at| at.1 == id));
+            return now.may_be_successor && now.promoted_from().is_some_and(|from| is_late || follows_known(from));
+        };
+        // `master_replid` alone also changes when the first replica attaches, which loses nothing.
+        now.run != last.run || now.promoted_from().is_some_and(|from| Some(from) != last.promoted_from())
+    }
+}
+
+/// What one client knows of its servers' histories.
+#[derive(Default)]
+pub struct History {
+    servers: Mutex<Servers>,
+    /// No record is suspect from this time on. Lets reads skip the lock.
+    calm_from_us: AtomicU64,
+}
+
+impl History {
+    fn change<R>(&self, change: impl FnOnce(&mut Servers) -> R) -> R {
+        let mut servers = self.servers.lock();
+        let result = change(&mut servers);
+        let until_us = servers.quarantined.values().map(|&(_, until_us)| until_us).max().unwrap_or(0);
+        self.calm_from_us.store(if servers.unverified.is_empty() { until_us } else { u64::MAX }, Ordering::Release);
+        result
+    }
+
+    /// Records that a heartbeat to this server failed.
+    pub fn note_failure(&self, name: &str) {
+        if let Some(known) = self.servers.lock().known.get_mut(name) {
+            known.has_failed = true;
+        }
+    }
+
+    /// Records a heartbeat, and quarantines the server if necessary. `time_us` is `now_us` in server time. With `verifies`, a
+    /// server that is new or has changed is not read until [`History::verified`] is called.
+    pub fn observe(&self, now: &Observation, (now_us, time_us): (u64, u64), verifies: bool) -> Option<Loss> {
+        self.change(|servers| {
+            let known = servers.known.get(&now.name);
+            if known.is_some_and(|known| known.last.sent_us > now.sent_us) {
+                return None;
+            }
+            let (is_new, has_changed) = (known.is_none(), servers.has_changed(now));
+            let is_empty = now.replication.is_some_and(|of| of.started_empty && of.promoted_from.is_none());
+            let is_harmless = now.is_covered || is_empty && (has_changed || is_new);
+            let inherited = now.promoted_from().and_then(|from| servers.inherited_until_us(from));
+            let is_long = |since_us: u64| now_us.saturating_sub(since_us) > TOLERATED_US;
+            let had_outage = known.is_some_and(|known| known.has_failed && is_long(known.last.sent_us));
+            let quarantine_us = match inherited {
+                Some((until_us, true)) if has_changed && is_long(until_us) => Some(AFTER_OUTAGE_US),
+                _ if had_outage => Some(AFTER_OUTAGE_US),
+                // A planned failover: at most the writes since the last heartbeat are lost.
+                Some((_, true)) => None,
+                _ => has_changed.then_some(WITHOUT_OUTAGE_US),
+            };
+            let saved_us = known.filter(|_| now.promoted_from().is_none()).map_or(0, |known| known.saved_us);
+            let loss = if has_changed {
+                let replay_from_us = inherited.map_or(0, |(until_us, _)| until_us);
+                Some(Loss { replay_from_us, intact_until_us: (!is_harmless).then_some(replay_from_us.max(saved_us)) })
+            } else {
+                // Without INFO, every new connection may lead to another server.
+                let is_blind = now.run == 0 && now.replication.is_none();
+                let is_new_link = known.is_some_and(|known| known.last.link != now.link);
+                (is_blind && is_new_link).then_some(Loss { replay_from_us: 0, intact_until_us: None })
+            };
+            if let Some(quarantine_us) = quarantine_us.filter(|_| !is_harmless) {
+                servers.quarantined.insert(now.server, (time_us, now_us + quarantine_us));
+            }
+            if verifies && (is_new || has_changed) {
+                let (server, history_id) = (now.server, now.history_id());
+                let has_lost =
+                    has_changed && !is_harmless || servers.unverified.get(&server).is_some_and(|of| of.has_lost);
+                servers.unverified.insert(server, Unverified { server, history_id, has_lost, is_harmless });
+            }
+            remember(servers, now, time_us.wrapping_sub(now_us), has_changed);
+            loss
+        })
+    }
+
+    /// Whether any server is quarantined or unverified.
+    #[inline]
+    pub fn has_suspects(&self, now_us: u64) -> bool {
+        now_us < self.calm_from_us.load(Ordering::Acquire)
+    }
+
+    /// Whether a record from this server may be stale. Without a header: whether any may.
+    pub fn is_suspect(&self, server: NodeId, header: Option<Header>, now_us: u64) -> bool {
+        let servers = self.servers.lock();
+        // A clock timestamp is more exact than the write time, which a clear moves ahead.
+        let written_us = header.map_or(0, |header| match header.version.timestamp {
+            timestamp if was_of_clock(timestamp) => {
+                timestamp.get().min(header.written_ms.saturating_add(1).saturating_mul(1000))
+            }
+            _ => header.written_ms.saturating_add(1).saturating_mul(1000),
+        });
+        let is_before = |&(before_us, until_us): &(u64, u64)| now_us < until_us && written_us < before_us;
+        servers.quarantined.get(&server).is_some_and(is_before)
+            || servers.unverified.get(&server).is_some_and(|of| of.has_lost || !of.is_harmless)
+    }
+
+    /// The servers that wait for [`History::verified`].
+    pub fn unverified(&self) -> Vec<Unverified> {
+        self.servers.lock().unverified.values().copied().collect()
+    }
+
+    /// Records that a server holds no record from before a loss of data, or is no longer used.
+    pub fn verified(&self, server: Unverified) {
+        self.change(|servers| servers.unverified.retain(|_, known| *known != server));
+    }
+
+    /// Ends all quarantines.
+    pub fn end_quarantines(&self) {
+        self.change(|servers| servers.quarantined.clear());
+    }
+
+    /// The lock that `fork` must hold.
+    pub fn lock(&self) -> &RawLock {
+        raw(&self.servers)
+    }
+}
+
+/// Stores an observation. `ahead_us` is server time less this process's time, modulo 2^64.
+fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed: bool) {
+    servers.first_us.get_or_insert(now.sent_us);
+    let new = || Known { last: now.clone(), offsets: VecDeque::new(), saved_us: 0, has_failed: false };
+    let known = servers.known.entry(Arc::clone(&now.name)).or_insert_with(new);
+    (known.last, known.has_failed) = (now.clone(), false);
+    known.saved_us = match now.persistence {
+        Some(Persistence::Snapshot(at_s)) => at_s.saturating_mul(1_000_000).wrapping_sub(ahead_us).min(now.sent_us),
+        Some(Persistence::AppendOnly) => now.sent_us.saturating_sub(APPEND_DELAY_US),
+        None if has_changed => 0,
+        None => known.saved_us,
+    };
+    if known.offsets.len() == OFFSETS_MAX {
+        known.offsets.pop_front();
+    }
+    known.offsets.extend(now.replication.map(|of| (now.sent_us, of.id, of.offset)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000;
+
+    fn seen(second: u64, run: u64, (id, offset): (u64, u64), promoted_from: Option<(u64, u64)>) -> Observation {
+        Observation {
+            name: "".into(),
+            server: 0,
+            run,
+            link: run,
+            sent_us: second * SECOND,
+            replication: Some(Replication { id, offset, promoted_from, started_empty: false }),
+            persistence: None,
+            may_be_successor: false,
+            is_covered: false,
+        }
+    }
+
+    /// The loss, and whether the server is quarantined, after a primary was seen at the offsets 10, 20 and 30.
+    fn after(next: &Observation) -> (Option<Loss>, bool) {
+        let history = History::default();
+        for second in 1..=3 {
+            let before =
+                Observation { persistence: Some(Persistence::Snapshot(2)), ..seen(second, 1, (7, 10 * second), None) };
+            assert_eq!(history.observe(&before, (before.sent_us, before.sent_us), false), None);
+        }
+        let loss = history.observe(next, (next.sent_us, next.sent_us), false);
+        assert!(!history.has_suspects(next.sent_us + WITHOUT_OUTAGE_US));
+        (loss, history.is_suspect(0, None, next.sent_us))
+    }
+
+    fn loss(replay_from: u64, intact_until: u64) -> Option<Loss> {
+        Some(Loss { replay_from_us: replay_from * SECOND, intact_until_us: Some(intact_until * SECOND) })
+    }
+
+    #[test]
+    fn failover_replays_from_the_last_heartbeat_that_the_replica_had() {
+        assert_eq!(after(&seen(4, 2, (8, 25), Some((7, 26)))), (loss(2, 2), true));
+        assert_eq!(after(&seen(4, 1, (9, 25), Some((8, 26)))), (loss(0, 0), true), "there and back, under one run_id");
+    }
+
+    #[test]
+    fn planned_failover_is_replayed_without_a_quarantine() {
+        assert_eq!(after(&seen(4, 2, (8, 30), Some((7, 31)))), (loss(3, 3), false));
+    }
+
+    #[test]
+    fn restart_replays_everything_and_is_intact_up_to_the_snapshot() {
+        assert_eq!(after(&seen(4, 2, (8, 0), None)), (loss(0, 2), true));
+    }
+
+    #[test]
+    fn empty_restart_and_a_new_replica_cause_no_quarantine() {
+        let replication = Some(Replication { started_empty: true, ..Replication::default() });
+        let (loss, is_suspect) = after(&Observation { replication, ..seen(4, 2, (8, 0), None) });
+        assert_eq!((loss.map(|loss| loss.intact_until_us), is_suspect), (Some(None), false));
+        assert_eq!(after(&seen(4, 1, (8, 30), None)), (None, false));
+    }
+}

@@ -1,0 +1,356 @@
+//! The invalidation journal: the key and timestamp, never the value, of this client's recent writes and removes.
+//!
+//! ```text
+//!   acknowledged  ->  recent   --- the server may have lost writes --->  pending  ->  repeated  ->  recent
+//!   failed        ---------------------------------------------------->  pending
+//! ```
+//!
+//! `client/recovery.rs` repeats the pending ones. Repeating one only removes what is older, which is always safe.
+//!
+//! Invariant: the journal takes at most [`JOURNAL_BYTES_MAX`]. If an entry that is still needed has to go, the cache is cleared.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::discriminant;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::model::hybrid_clock::was_of_clock;
+use crate::model::version::{Timestamp, Version};
+use crate::remote::protocol::record::Header;
+use crate::system::lock::{Mutex, RawLock, raw};
+use crate::telemetry::servers::JournalReport;
+
+/// The journal's memory limit: about 60,000 keys of 20 bytes.
+pub const JOURNAL_BYTES_MAX: usize = 8 << 20;
+
+/// What an entry takes besides its key, including the spare capacity of the queue or the tree.
+const ENTRY_BYTES: usize = 120;
+
+/// Which records of a key a call has made stale.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Invalidation {
+    /// A put: those with an older timestamp.
+    Put(Timestamp),
+    /// A remove: those up to this timestamp.
+    Remove(Timestamp),
+    /// A remove without a timestamp that could not read the key: those written so far, whatever unit their timestamps have.
+    RemoveCurrent {
+        /// The clock's timestamp at the call.
+        timestamp: Timestamp,
+        /// The write time at the call.
+        written_ms: u64,
+    },
+    /// Those written so far, except the one with the `known` timestamp.
+    RemoveOther {
+        /// The write time at the call.
+        written_ms: u64,
+        /// The timestamp of the record that may stay.
+        known: Option<Timestamp>,
+    },
+}
+
+impl Invalidation {
+    /// The timestamp of the tombstone that applies it to a key with the record `held`. `None` if there is nothing to do.
+    pub fn tombstone(self, held: Option<Header>) -> Option<Timestamp> {
+        let up_to = |timestamp| held.is_none_or(|held| held.version < Version::remove(timestamp)).then_some(timestamp);
+        let record = held.filter(|held| !held.is_placeholder());
+        let written_by = |ms| record.filter(|held| held.written_ms <= ms).map(|held| held.version.timestamp);
+        match self {
+            Self::Put(timestamp) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
+            Self::Remove(timestamp) => up_to(timestamp),
+            Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
+                // The tombstone takes the record's own timestamp, so that the user's next version is not rejected.
+                Some(own) if own > timestamp || !was_of_clock(own) => written_by(written_ms),
+                _ => up_to(timestamp),
+            },
+            Self::RemoveOther { written_ms, known } => written_by(written_ms).filter(|&own| Some(own) != known),
+        }
+    }
+}
+
+/// An invalidation that the servers may lack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pending {
+    /// What it invalidates.
+    pub invalidation: Invalidation,
+    /// It was acknowledged once, and is replayed. Otherwise its call failed, and it is retried.
+    pub is_replay: bool,
+}
+
+struct Recent {
+    key: Box<[u8]>,
+    invalidation: Invalidation,
+    /// When it was acknowledged, by this process's clock.
+    at_us: u64,
+}
+
+#[derive(Default)]
+struct Entries {
+    /// Oldest first.
+    recent: VecDeque<Recent>,
+    /// Per key, at most one of each kind.
+    pending: BTreeMap<Box<[u8]>, Vec<Pending>>,
+    bytes: usize,
+    /// When the newest entry was acknowledged that was dropped for room.
+    dropped_until_us: u64,
+    /// Since when the cache must be cleared.
+    clear_since_us: Option<u64>,
+    counts: JournalReport,
+}
+
+impl Entries {
+    fn push_recent(&mut self, key: Box<[u8]>, invalidation: Invalidation, at_us: u64) {
+        self.bytes += key.len() + ENTRY_BYTES;
+        self.make_room();
+        self.recent.push_back(Recent { key, invalidation, at_us });
+    }
+
+    fn push_pending(&mut self, key: Box<[u8]>, new: Pending) {
+        let (bytes, all) = (key.len() + ENTRY_BYTES, self.pending.entry(key).or_default());
+        match all.iter_mut().find(|known| discriminant(&known.invalidation) == discriminant(&new.invalidation)) {
+            Some(known) => known.invalidation = known.invalidation.max(new.invalidation),
+            None => {
+                all.reserve_exact(1);
+                all.push(new);
+                self.bytes += bytes;
+            }
+        }
+    }
+
+    /// Deletes the pending invalidations of a key that `is_done` selects. Returns whether there were any.
+    fn remove_pending(&mut self, key: &[u8], is_done: impl Fn(&Pending) -> bool) -> bool {
+        let Some(all) = self.pending.get_mut(key) else { return false };
+        let removed = all.extract_if(.., |pending| is_done(pending)).count();
+        if all.is_empty() {
+            self.pending.remove(key);
+        }
+        self.bytes -= removed * (key.len() + ENTRY_BYTES);
+        removed > 0
+    }
+
+    fn make_room(&mut self) {
+        while self.bytes > JOURNAL_BYTES_MAX
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.bytes -= oldest.key.len() + ENTRY_BYTES;
+            self.dropped_until_us = self.dropped_until_us.max(oldest.at_us);
+            self.counts.overflows += 1;
+        }
+    }
+}
+
+/// One client's journal. Times are by this process's clock.
+#[derive(Default)]
+pub struct Journal {
+    entries: Mutex<Entries>,
+    /// Something is pending, or the cache must be cleared. Lets calls skip the lock.
+    has_work: AtomicBool,
+    /// Grows whenever a server may have lost writes.
+    epoch: AtomicU64,
+}
+
+impl Journal {
+    fn change<R>(&self, change: impl FnOnce(&mut Entries) -> R) -> R {
+        let mut entries = self.entries.lock();
+        let result = change(&mut entries);
+        self.has_work.store(!entries.pending.is_empty() || entries.clear_since_us.is_some(), Ordering::Release);
+        result
+    }
+
+    /// Whether an invalidation or a clear is pending.
+    #[inline]
+    pub fn has_work(&self) -> bool {
+        self.has_work.load(Ordering::Acquire)
+    }
+
+    /// Read this before a write is sent, and pass it to [`Journal::acknowledged`].
+    #[inline]
+    pub fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
+    }
+
+    /// Records an acknowledged write. If the epoch has changed, the server that acknowledged it may be the one that was replaced.
+    pub fn acknowledged(&self, key: &[u8], invalidation: Invalidation, epoch: u64, now_us: u64) {
+        self.change(|entries| {
+            // The write has replaced whatever an earlier call of this process wanted to remove.
+            entries.remove_pending(key, |pending| matches!(pending.invalidation, Invalidation::RemoveCurrent { .. }));
+            if epoch == self.epoch() {
+                entries.push_recent(key.into(), invalidation, now_us);
+            } else {
+                entries.push_pending(key.into(), Pending { invalidation, is_replay: true });
+                entries.make_room();
+            }
+        });
+    }
+
+    /// Records an invalidation that no server has acknowledged. Returns true if that overflowed the journal for the first time.
+    pub fn failed(&self, key: &[u8], invalidation: Invalidation, now_us: u64) -> bool {
+        self.change(|entries| {
+            entries.push_pending(key.into(), Pending { invalidation, is_replay: false });
+            entries.make_room();
+            if entries.bytes <= JOURNAL_BYTES_MAX {
+                return false;
+            }
+            entries.counts.overflows += std::mem::take(&mut entries.pending).len() as u64;
+            entries.bytes = 0;
+            entries.clear_since_us.replace(now_us).is_none()
+        })
+    }
+
+    /// Makes every entry pending that was acknowledged from `since_us` on.
+    pub fn replay(&self, since_us: u64) {
+        self.change(|entries| {
+            self.epoch.fetch_add(1, Ordering::AcqRel);
+            while entries.recent.back().is_some_and(|newest| newest.at_us >= since_us)
+                && let Some(Recent { key, invalidation, .. }) = entries.recent.pop_back()
+            {
+                entries.bytes -= key.len() + ENTRY_BYTES;
+                entries.push_pending(key, Pending { invalidation, is_replay: true });
+            }
+        });
+    }
+
+    /// Whether an entry that was acknowledged after `since_us` has been dropped for room.
+    pub fn has_dropped_since(&self, since_us: u64) -> bool {
+        self.entries.lock().dropped_until_us > since_us
+    }
+
+    /// Whether a pending invalidation of this key covers the record.
+    pub fn covers(&self, key: &[u8], header: Header) -> bool {
+        let entries = self.entries.lock();
+        entries
+            .pending
+            .get(key)
+            .into_iter()
+            .flatten()
+            .any(|pending| pending.invalidation.tombstone(Some(header)).is_some())
+    }
+
+    /// The pending invalidations of one key, or of all keys.
+    pub fn pending(&self, key: Option<&[u8]>) -> Vec<(Box<[u8]>, Pending)> {
+        let entries = self.entries.lock();
+        let keys: Vec<_> = match key {
+            Some(key) => entries.pending.get_key_value(key).into_iter().collect(),
+            None => entries.pending.iter().collect(),
+        };
+        keys.into_iter().flat_map(|(key, all)| all.iter().map(|&pending| (key.clone(), pending))).collect()
+    }
+
+    /// Records that the servers have a pending invalidation now. `tombstone` is the remove that it took, if any.
+    pub fn repeated(&self, key: &[u8], pending: Pending, tombstone: Option<Timestamp>, epoch: u64, now_us: u64) {
+        self.change(|entries| {
+            if epoch != self.epoch() || !entries.remove_pending(key, |known| *known == pending) {
+                return;
+            }
+            *if pending.is_replay { &mut entries.counts.replays } else { &mut entries.counts.retries } += 1;
+            // The next failover may lose it again.
+            entries.push_recent(key.into(), tombstone.map_or(pending.invalidation, Invalidation::Remove), now_us);
+        });
+    }
+
+    /// Makes a clear of the whole cache pending.
+    pub fn request_clear(&self, now_us: u64) {
+        self.change(|entries| entries.clear_since_us = Some(now_us));
+    }
+
+    /// Whether a clear is pending.
+    pub fn needs_clear(&self) -> bool {
+        self.has_work() && self.entries.lock().clear_since_us.is_some()
+    }
+
+    /// Records a clear that began at `began_us`.
+    pub fn cleared(&self, began_us: u64) {
+        self.change(|entries| {
+            entries.counts.clears +=
+                u64::from(entries.clear_since_us.take_if(|since_us| *since_us <= began_us).is_some());
+            if entries.dropped_until_us < began_us {
+                entries.dropped_until_us = 0;
+            }
+        });
+    }
+
+    /// Its size and counters.
+    pub fn report(&self) -> JournalReport {
+        let entries = self.entries.lock();
+        let pending = entries.pending.len() as u64;
+        JournalReport {
+            entries: entries.recent.len() as u64 + pending,
+            bytes: entries.bytes as u64,
+            pending,
+            ..entries.counts
+        }
+    }
+
+    /// The lock that `fork` must hold.
+    pub fn lock(&self) -> &RawLock {
+        raw(&self.entries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::value::Form;
+
+    const CLOCK: u64 = 1_800_000_000_000_000;
+
+    fn at(timestamp: u64) -> Timestamp {
+        Timestamp::new(timestamp).expect("in range")
+    }
+
+    fn value(timestamp: u64, written_ms: u64) -> Option<Header> {
+        Some(Header::new(Version::put(at(timestamp), 1), written_ms, Form::Raw))
+    }
+
+    #[test]
+    fn repeated_put_removes_only_older_records_and_cancels_a_fill() {
+        let put = Invalidation::Put(at(8));
+        assert_eq!(
+            [value(7, 0), value(8, 0), value(9, 0), None].map(|held| put.tombstone(held)),
+            [Some(at(7)), None, None, None]
+        );
+        assert_eq!(put.tombstone(Some(Header::placeholder(5, 0))), Some(at(7)));
+    }
+
+    #[test]
+    fn retried_remove_keeps_a_users_version_numbers_usable() {
+        let remove = Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 };
+        assert_eq!(remove.tombstone(value(7, 100)), Some(at(7)));
+        assert_eq!(remove.tombstone(value(8, 101)), None, "written after the remove");
+        assert_eq!(remove.tombstone(value(CLOCK - 1, 999)), Some(at(CLOCK)));
+        assert_eq!(remove.tombstone(value(CLOCK + 1, 101)), None);
+        assert_eq!(remove.tombstone(Some(Header::placeholder(5, 0))), Some(at(CLOCK)));
+    }
+
+    #[test]
+    fn journal_stays_within_its_limit_and_knows_what_it_dropped() {
+        let journal = Journal::default();
+        for number in 1..=100_000_u64 {
+            journal.acknowledged(&number.to_be_bytes(), Invalidation::Put(at(number)), 0, number);
+        }
+        let report = journal.report();
+        assert!(report.bytes <= JOURNAL_BYTES_MAX as u64 && report.entries + report.overflows == 100_000);
+        assert!(journal.has_dropped_since(report.overflows - 1) && !journal.has_dropped_since(report.overflows));
+        journal.replay(99_991);
+        assert_eq!((journal.report().pending, journal.report().bytes), (10, report.bytes));
+    }
+
+    #[test]
+    fn too_many_failed_invalidations_become_one_clear() {
+        let journal = Journal::default();
+        let overflows = (0..100_000_u64).filter(|n| journal.failed(&n.to_be_bytes(), Invalidation::Remove(at(1)), 5));
+        assert_eq!(overflows.count(), 1);
+        journal.cleared(4);
+        assert!(journal.needs_clear(), "that clear began too early");
+        journal.cleared(5);
+        assert!(!journal.needs_clear() && journal.report().bytes <= JOURNAL_BYTES_MAX as u64);
+    }
+
+    #[test]
+    fn write_that_overlaps_a_failover_is_replayed() {
+        let journal = Journal::default();
+        let epoch = journal.epoch();
+        journal.replay(0);
+        journal.acknowledged(b"key", Invalidation::Remove(at(1)), epoch, 1);
+        assert_eq!(journal.report().pending, 1);
+    }
+}

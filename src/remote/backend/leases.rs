@@ -1,0 +1,105 @@
+//! Fill leases: the requests and answers of [`Backend::lease`](super::Backend::lease), and the list of the leases that this
+//! process holds, which its background thread renews.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+use crate::model::ids::NodeId;
+use crate::model::key::Key;
+use crate::remote::protocol::record::Header;
+use crate::remote::protocol::request::FILL_LEASE_MS;
+use crate::system::lock::{Mutex, RawLock, raw};
+
+/// A lease is renewed this often, so that two renewals may fail.
+const RENEW_EVERY_US: u64 = FILL_LEASE_MS * 1000 / 4;
+
+/// A computation that hangs keeps other processes waiting for at most this long. Its guard is still renewed.
+const EXCLUSIVE_US_MAX: u64 = 600_000_000;
+
+/// The header that a key had on each of its servers when a fill began. The fill is stored only if they are unchanged. A put, a
+/// remove and an eviction all change them.
+pub type Guard = SmallVec<[(NodeId, Header); 2]>;
+
+/// Takes, renews or releases the stampede-protection lease of a key.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseRequest<'a> {
+    /// The key.
+    pub key: Key<'a>,
+    /// Identifies the computation.
+    pub holder: u64,
+    /// The lease's duration. 0 releases it.
+    pub ms: u64,
+    /// Also takes a [`Guard`].
+    pub guards: bool,
+}
+
+/// The answer to a [`LeaseRequest`].
+#[derive(Clone, Debug, Default)]
+pub struct Leased {
+    /// Another holder has the lease. False if no server answered.
+    pub is_taken: bool,
+    /// The key's newest header, read after the lease.
+    pub held: Option<Header>,
+    /// Empty if it was not asked for, or if no server answered.
+    pub guard: Guard,
+}
+
+struct Held {
+    key: Box<[u8]>,
+    began_us: u64,
+    renewed_us: u64,
+    is_abandoned: bool,
+}
+
+/// The leases of this process's running computations, by holder.
+#[derive(Default)]
+pub struct Leases(Mutex<BTreeMap<u64, Held>>);
+
+impl Leases {
+    /// Starts renewing a lease.
+    pub fn insert(&self, holder: u64, key: &[u8], now_us: u64) {
+        self.0
+            .lock()
+            .insert(holder, Held { key: key.into(), began_us: now_us, renewed_us: now_us, is_abandoned: false });
+    }
+
+    /// Stops renewing a lease.
+    pub fn remove(&self, holder: u64) {
+        self.0.lock().remove(&holder);
+    }
+
+    /// Whether a lease is being renewed.
+    pub fn contains(&self, holder: u64) -> bool {
+        self.0.lock().contains_key(&holder)
+    }
+
+    /// Leaves the release of a lease to the background thread. Returns whether it was held.
+    pub fn abandon(&self, holder: u64) -> bool {
+        self.0.lock().get_mut(&holder).map(|held| held.is_abandoned = true).is_some()
+    }
+
+    /// The leases to renew or release now: key, holder, duration, and whether the guard is renewed too.
+    pub fn take_due(&self, now_us: u64) -> Vec<(Box<[u8]>, u64, u64, bool)> {
+        let mut due = Vec::new();
+        self.0.lock().retain(|&holder, held| {
+            if held.is_abandoned || now_us >= held.renewed_us + RENEW_EVERY_US {
+                let is_exclusive = !held.is_abandoned && now_us < held.began_us + EXCLUSIVE_US_MAX;
+                due.push((held.key.clone(), holder, if is_exclusive { FILL_LEASE_MS } else { 0 }, !held.is_abandoned));
+                held.renewed_us = now_us;
+            }
+            !held.is_abandoned
+        });
+        due
+    }
+
+    /// Forgets the parent's computations, in a forked child.
+    pub fn in_child(&self) {
+        self.0.lock().clear();
+    }
+
+    /// The lock that `fork` must hold.
+    pub fn lock(&self) -> &RawLock {
+        raw(&self.0)
+    }
+}

@@ -1,0 +1,45 @@
+//! Parses sections of `INFO`. A missing or malformed field gives `None`.
+
+use std::str::FromStr;
+
+use crate::model::hash::digest;
+use crate::remote::protocol::durability::{Persistence, Replication};
+use crate::remote::protocol::request::Memory;
+
+fn text<'i>(info: &'i str, name: &str) -> Option<&'i str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+fn number<T: FromStr>(info: &str, name: &str) -> Option<T> {
+    text(info, name)?.parse().ok()
+}
+
+pub(super) fn memory(info: &str) -> Option<Memory> {
+    let policy = text(info, "maxmemory_policy").unwrap_or_default().to_owned();
+    Some(Memory { bytes_used: number(info, "used_memory")?, bytes_max: number(info, "maxmemory")?, policy })
+}
+
+pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication> {
+    let id = |name| text(info, name).map(|id| digest(id.as_bytes()));
+    // `second_repl_offset` is -1 on a server that was never promoted.
+    let promoted_from = id("master_replid2").zip(number(info, "second_repl_offset"));
+    let offset = number(info, "master_repl_offset").unwrap_or(0);
+    Some(Replication { id: id("master_replid")?, offset, promoted_from, started_empty })
+}
+
+pub(super) fn persistence(info: &str) -> Option<Persistence> {
+    if text(info, "aof_enabled") == Some("1") && text(info, "aof_last_write_status") == Some("ok") {
+        return Some(Persistence::AppendOnly);
+    }
+    // A snapshot holds the data from when it began. Both times are rounded to seconds.
+    let took_s = number(info, "rdb_last_bgsave_time_sec").map_or(0, |took_s: u64| took_s.saturating_add(1));
+    Some(Persistence::Snapshot(number::<u64>(info, "rdb_last_save_time")?.saturating_sub(took_s)))
+}
+
+/// Sums lines such as `db0:keys=12,expires=7,avg_ttl=0`.
+pub(super) fn keys_without_ttl(info: &str) -> u64 {
+    let count = |line: &str, name| line.split([':', ',']).find_map(|part| part.strip_prefix(name)?.parse::<u64>().ok());
+    info.lines()
+        .filter_map(|line| count(line, "keys=")?.checked_sub(count(line, "expires=")?))
+        .fold(0, u64::saturating_add)
+}

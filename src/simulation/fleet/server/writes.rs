@@ -1,0 +1,103 @@
+//! The model of `put.lua` and `guard.lua`.
+
+use super::{LOST, Server, remember};
+use crate::model::hybrid_clock;
+use crate::model::known::Known;
+use crate::model::version::Version;
+use crate::model::write::Condition;
+use crate::remote::protocol::member::MemberId;
+use crate::remote::protocol::record::{Header, Record};
+use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS, PutRequest, PutResult};
+
+impl Server {
+    pub(super) fn guard(&mut self, key: &[u8], placeholder: Header, cleared: Option<Header>, now_us: u64) -> Header {
+        let is_cleared = |header: &Header| cleared.is_some_and(|cleared| cleared.clears(header));
+        if let Some((held, until_us)) = self.memory.records.get_mut(key).filter(|(held, _)| !is_cleared(&held.header)) {
+            *until_us = until_us.map(|until_us| until_us.max(now_us + FILL_LEASE_MS * 1000));
+            return held.header;
+        }
+        let entry = (Record::without_value(placeholder), Some(now_us + PLACEHOLDER_MS * 1000));
+        self.memory.records.insert(key.to_vec(), entry);
+        self.changed.1.push(key.to_vec());
+        placeholder
+    }
+
+    pub(super) fn put(&mut self, mut put: PutRequest<'static>, now_us: u64) -> PutResult {
+        if let Some(cleared) = put.cleared.filter(|_| put.uses_metadata) {
+            self.clear(0, cleared);
+        }
+        let held = self.held(&put.key, now_us).map(|record| record.header);
+        let version = put.record.header.version;
+        let is_ahead = |of: Version| of.timestamp.get() > now_us + self.ahead_us + AHEAD_MAX_MS * 1000;
+        if put.by_clock && is_ahead(version) {
+            return PutResult::Ahead;
+        }
+        let (new, cleared) = (put.record.header, if put.uses_metadata { self.cleared_here() } else { put.cleared });
+        if let Some(cleared) = cleared {
+            let is_late = put.only != Condition::Copy
+                && version <= cleared.version
+                && hybrid_clock::was_of_clock(version.timestamp);
+            if is_late && !is_ahead(cleared.version) || cleared.clears(&new) {
+                return PutResult::Cleared(cleared);
+            }
+        }
+        let held = held.filter(|held| !cleared.is_some_and(|cleared| cleared.clears(held)));
+        let known = match held {
+            None => Known::Nothing,
+            Some(held) if held.is_remove() => Known::Marker(held.version),
+            Some(held) => Known::Live(held.version),
+        };
+        if put.guard.is_some_and(|guard| held != Some(guard))
+            || !put.only.holds(version, known.at((now_us + self.ahead_us) / 1000))
+        {
+            return PutResult::Unmet(held);
+        }
+        let mut is_newer = held.is_none_or(|held| (held.version, held.written_ms) < (version, new.written_ms));
+        if let Some(held) = held.filter(|held| held.version == version && held.is_remove()) {
+            is_newer = put.only != Condition::Copy;
+            put.record.header.written_ms = new.written_ms.max(held.written_ms + 1);
+        }
+        if is_newer && self.is_full {
+            if held.is_some_and(|held| !held.is_remove()) {
+                self.forget(&put.key);
+            }
+            remember(&mut self.refused, &put.key, version);
+            return PutResult::NoRoom;
+        }
+        let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
+        put.missed.iter().for_each(|member_id| self.note(*member_id, &put.key, newest));
+        if is_newer {
+            if let Some(held) = held
+                .filter(|_| !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.guard.is_none())
+            {
+                put.record.header.written_ms = put.record.header.written_ms.max(held.written_ms);
+            }
+            let until_us = put.keep_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
+            self.changed.1.push(put.key.to_vec());
+            self.memory.records.insert(put.key.into_owned(), (put.record, until_us));
+        }
+        PutResult::Before(held)
+    }
+
+    /// Another server missed this write.
+    fn note(&mut self, member_id: MemberId, key: &[u8], header: Header) {
+        let cleared = self.cleared_here();
+        let (count, all) = self.memory.metadata.get_or_insert_default().missed.entry(member_id).or_default();
+        let hints = self.memory.hints.entry(member_id).or_default();
+        if *count != hints.len() as u64 {
+            *all = Some(LOST);
+        }
+        if *all != Some(LOST) {
+            let known = hints.entry(key.to_vec()).or_insert(header);
+            let is_cleared = cleared.is_some_and(|cleared| cleared.clears(known));
+            *known = if known.version < header.version || is_cleared { header } else { *known };
+            if hints.len() as u64 > self.hints_max {
+                *all = Some(LOST);
+            }
+        }
+        if *all == Some(LOST) {
+            hints.clear();
+        }
+        *count = hints.len() as u64;
+    }
+}
