@@ -67,6 +67,7 @@ __all__ = [
     "_Conversations",
     "_CredentialSlot",
     "_Feed",
+    "_Fill",
     "_Memo",
     "__version__",
     "_break_down",
@@ -247,6 +248,31 @@ class _Feed:
         """Who is called, now."""
 
 @final
+class _Fill:
+    """A fill that has begun. Its value is stored only if its key is not
+    written, removed or evicted until then.
+    """
+    @property
+    def is_granted(self) -> bool:
+        """No other process is computing the key."""
+    @property
+    def remaining(self) -> float | None:
+        """What `Cache.ttl` returned when the fill began."""
+    @property
+    def timestamp(self) -> int:
+        """The timestamp for the value."""
+    def set(
+        self, cache: Cache[Any], value: Any, timestamp: int, ttl: float | None, tags: list[tuple[str, int]]
+    ) -> None:
+        """Serializes the value to store. Each tag is a name and the timestamp of
+        its marker. Raises as `Cache.put` does.
+        """
+    def abandon(self) -> None:
+        """Ends the fill without storing a value and without waiting for a server.
+        Does nothing if it has ended.
+        """
+
+@final
 class _Answer(Generic[_Default]):
     """The handle of an awaited call."""
     @property
@@ -331,8 +357,10 @@ class _Conversations:
         self, cache: Cache[Any], key: str, expected: _Int, write_quorum: _Quorum | None
     ) -> _Answer[bool]:
         """See `Cache.compare_and_remove`."""
-    def lease_fill(self, cache: Cache[Any], key: str, holder: int, ms: int) -> _Answer[tuple[bool, float | None]]:
-        """See `Cache._lease_fill`."""
+    def begin_fills(self, cache: Cache[Any], keys: list[str]) -> _Answer[list[_Fill]]:
+        """See `Cache._begin_fills`."""
+    def end_fills(self, cache: Cache[Any], fills: list[_Fill]) -> _Answer[list[bool | Exception]]:
+        """See `Cache._end_fills`."""
     def remove(
         self, cache: Cache[Any], key: str, timestamp: _Int | None, write_quorum: _Quorum | None
     ) -> _Answer[bool]:
@@ -389,8 +417,9 @@ class Cache(Generic[_Value]):
     in `gossip` and `sync`; see `value_stats`). Each value records its own
     compression, so the setting may change.
 
-    signing_key: a secret of 16 to 64 bytes, or a list or tuple of one or
-    two. Values are signed with the first and verified with either. Reading
+    signing_key: a secret of 16 to 64 bytes, a str of at least 16, or a list
+    or tuple of one or two of those.
+    Values are signed with the first and verified with either. Reading
     any other value raises SerializationError before it is decompressed or
     unpickled. It is counted in `value_stats().refused`, and stays until it
     is overwritten. A cache without a key rejects signed values. A signature
@@ -431,7 +460,7 @@ class Cache(Generic[_Value]):
         serializer: Literal["pickle"] | _Serializer = "pickle",
         decode: Literal["pickle", "plain"] = "pickle",
         compression: _Compression | None = "lz4",
-        signing_key: bytes | list[bytes] | tuple[bytes, ...] | None = None,
+        signing_key: bytes | str | list[bytes] | list[str] | tuple[bytes | str, ...] | None = None,
         default_ttl: _Seconds | None = None,
         clock: ManualClock | None = None,
     ) -> Self: ...
@@ -468,7 +497,8 @@ class Cache(Generic[_Value]):
         Raises SerializationError, ValueTooLargeError, KeyTooLargeError,
         NoLiveNodeError, MemoryError, ValueError, TypeError or
         OverflowError, and nothing was written. Raises QuorumError if too
-        few owners have the write.
+        few owners have the write. If servers fail a put or a remove, the key's
+        old value is a miss in this process, and is removed as soon as possible.
 
         >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
         True
@@ -478,7 +508,7 @@ class Cache(Generic[_Value]):
         key: str,
         factory: Callable[[], _Value],
         *,
-        ttl: _Seconds | None,
+        ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
         stale: _Seconds | None = None,
         refresh_ahead: float | None = None,
         on_error: Literal["raise", "stale"] = "raise",
@@ -489,26 +519,31 @@ class Cache(Generic[_Value]):
     ) -> _Value:
         """Return the value of a key. On a miss, store and return `factory()`.
 
-        Stampede protection: when threads or tasks miss a key at once, one
-        computes and the others wait. The timestamp is taken before the factory
-        runs, so a put or remove during the computation wins. On servers, one
-        process computes, using a lease on the key's first replica. If the
-        holder dies, another takes over within 10 seconds. A computation may run
-        twice if it takes longer than that, or during a network partition.
+        Stampede protection: when threads, tasks or processes miss a key at
+        once, one computes and the others wait. If its process dies, another
+        takes over within 10 seconds. The result is not stored if the key is
+        written, removed or cleared during the computation.
 
         ttl: seconds until the value expires, as in `put`; None for the cache's
-        default_ttl. stale: seconds after that in which the old value may still
+        default_ttl. It may be a function of the value, which returns 0 for a
+        value that is not to be stored.
+
+        stale: seconds after the TTL in which the old value may still
         be served: one caller recomputes, and the others get the old value at
         once. timeout: the maximum seconds to wait for another caller's
         computation; with `stale`, how long to wait before using the old value.
 
         refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
-        refresh in a background thread. jitter: the largest fraction by which
+        refresh in the background. If the factory holds a session or a request,
+        or context variables are set, that call refreshes the value itself.
+
+        jitter: the largest fraction by which
         each TTL is randomly shortened. negative_ttl: the TTL when the value is
         None. tags: names for invalidating values together; see `clear_tag`.
 
         on_error: "raise" propagates the factory's exception; "stale" returns
-        the stale value if there is one. A waiting caller then computes itself.
+        the stale value if there is one. After a failure one waiting caller
+        tries again. If it fails alike, the others get its exception.
 
         Returns a copy of the cached value, or the factory's result, even if
         that cannot be stored. Raises the factory's exception, TimeoutError,
@@ -524,7 +559,7 @@ class Cache(Generic[_Value]):
         function: Callable[_Given, Coroutine[Any, Any, _Result]],
         /,
         *,
-        ttl: _Seconds | None = ...,
+        ttl: _Seconds | Callable[[Any], _Seconds | None] | None = ...,
         key: Callable[..., object] | None = None,
         ignore: Iterable[str] = (),
         version: object = None,
@@ -578,7 +613,7 @@ class Cache(Generic[_Value]):
         function: Callable[_Given, _Result],
         /,
         *,
-        ttl: _Seconds | None = ...,
+        ttl: _Seconds | Callable[[Any], _Seconds | None] | None = ...,
         key: Callable[..., object] | None = None,
         ignore: Iterable[str] = (),
         version: object = None,
@@ -596,7 +631,7 @@ class Cache(Generic[_Value]):
         function: None = None,
         /,
         *,
-        ttl: _Seconds | None = ...,
+        ttl: _Seconds | Callable[[Any], _Seconds | None] | None = ...,
         key: Callable[..., object] | None = None,
         ignore: Iterable[str] = (),
         version: object = None,
@@ -804,6 +839,54 @@ class Cache(Generic[_Value]):
         servers.
         """
 
+    def get_or_compute_many(
+        self,
+        keys: Iterable[str],
+        factory: Callable[[list[str]], Mapping[str, _Value]],
+        *,
+        ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
+        tags: Iterable[str] | Callable[[str], Iterable[str]] = (),
+        **options: Any,
+    ) -> dict[str, _Value]:
+        """Return the values of many keys, and compute the missing ones together.
+
+        factory: gets the list of missing keys and returns a mapping. A key that
+        it leaves out is not stored, and is absent from the result. It does not
+        get keys that another caller is computing, so it may be called again if
+        that caller fails.
+
+        tags: names, or a function of a key that returns names. ttl and the
+        other options are those of `get_or_compute`, and apply to each key. With
+        refresh_ahead, the calling thread refreshes.
+
+        Returns a dict in the order of `keys`. Raises as `get_or_compute` does,
+        and TypeError if the factory returns no mapping.
+
+        >>> cache.get_or_compute_many(["a", "b"], lambda keys: {"a": 1}, ttl=60)
+        {'a': 1}
+        """
+    def _begin_fills(self, keys: list[str]) -> list[_Fill]:
+        """Begins to fill keys. On servers this takes their leases, which are
+        renewed until the fills end.
+        """
+    def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
+        """Stores the values that were set, and ends the fills. Returns for each
+        whether a value was stored, or the exception that prevented it.
+        """
+    def _cancel_fills(self, prefix: str) -> None:
+        """Cancels the running fills of the keys that start with `prefix`. For
+        nodes in this process only.
+        """
+    def _remove_later_unless(self, key: str, known: int | None) -> None:
+        """Removes a key as soon as its server can be reached, unless it has the
+        timestamp `known` or is written after this call. Does nothing for nodes.
+        """
+    @property
+    def _is_fleet(self) -> bool:
+        """Whether the cache is on a fleet of independent servers."""
+    @property
+    def _default_ttl(self) -> float | None:
+        """The default TTL in seconds, or None."""
     def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
         """Takes the lease to compute a key's value for `ms` milliseconds; 0
         releases it. Returns whether `holder` has the lease, and the key's
@@ -1273,10 +1356,11 @@ class Cache(Generic[_Value]):
         serializer: _Serializer | Literal["pickle"] = "pickle",
         decode: Literal["pickle", "plain"] = "pickle",
         compression: Literal["lz4", "zstd", "zstd-dict"] | None = "lz4",
-        signing_key: bytes | list[bytes] | tuple[bytes, ...] | None = None,
+        signing_key: bytes | str | list[bytes] | list[str] | tuple[bytes | str, ...] | None = None,
         unsigned: bool = False,
         clock: ManualClock | None = None,
         credentials: Callable[[], str | tuple[str, str]] | None = None,
+        on_data_loss: Literal["replay", "clear"] = "replay",
     ) -> Cache[Any]:
         """Connect to running Valkey or Redis servers. All processes that connect
         with the same prefix share one cache.
@@ -1319,6 +1403,10 @@ class Cache(Generic[_Value]):
         answer is more than this many seconds behind the reachable servers; at
         least 0.1. near_ttl: the longest that an entry stays in the near cache,
         in seconds; None for no limit. A read with a read_quorum bypasses it.
+
+        on_data_loss: what to do after a failover or a restart from a snapshot.
+        With "replay", each process repeats its own recent invalidations.
+        "clear" also clears the cache, which covers processes that have ended.
 
         write_quorum, read_quorum, default_ttl, serializer, decode, compression,
         signing_key, clock: see the class; "zstd-dict" means "zstd" here.
@@ -1853,6 +1941,14 @@ class Stats:
     @property
     def staleness(self) -> Staleness | None:
         """How stale its answers were, or None if there is none."""
+    @property
+    def journal(self) -> dict[str, int] | None:
+        """This process's invalidation journal, or None for nodes. Its size:
+        "entries", "bytes", and "pending" keys whose invalidation the servers
+        may lack. Its counters: "retries" of failed invalidations, "replays"
+        after a restart or a failover, "overflows" (entries dropped for room),
+        and "clears" because dropped entries were needed.
+        """
     @property
     def fleet(self) -> dict[str, float] | None:
         """What this process did for servers beside its calls, or None for

@@ -14,10 +14,13 @@ from itertools import count
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, overload
 
+from ._compute.function_results import FunctionResults
+from ._compute.generations import Path, Purpose, find_path
 from ._compute.get_or_compute import recompute, resolve, unwrap
 from ._compute.policy import Policy, parse_tags
+from ._compute.refresh import Call
 from ._compute.sync_driver import SyncDriver, run_sync
-from ._core import Cache, QuorumError, SerializationError, _Memo
+from ._core import Cache, CacheError, QuorumError, SerializationError, _Memo
 from ._hints import unexpected_keyword
 from ._keys.calls import KeyBuilder, parse_ignore
 from ._keys.text import CHARS_MAX
@@ -26,7 +29,7 @@ from .aio import AsyncCache
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .namespace import Namespace
+    from ._compute.driver import Driver
 
 _Params = ParamSpec("_Params")
 _Result = TypeVar("_Result")
@@ -38,8 +41,8 @@ _Instance = TypeVar("_Instance")
 OMITTED: Any = type("Omitted", (), {"__repr__": lambda _: "..."})()
 _POLICY_OPTIONS = frozenset(inspect.signature(Policy.of).parameters)
 
-# The TTL of the marker that `invalidate_all` writes. A computation that takes longer may store an outdated result.
-_CLEARED_SECONDS = 3600.0
+_ROOT = Path()
+_MISSED = (None, -1)
 
 
 class MemoizeInfo(NamedTuple):
@@ -65,10 +68,10 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         function: Callable[_Params, _Result],
         key_builder: KeyBuilder,
         policy: Policy,
-        namespace: Namespace[Any] | None = None,
+        namespace: tuple[str, ...] = (),
     ) -> Self:
         """See `memoized`."""
-        is_simple = policy.serves_any_hit and namespace is None
+        is_simple = policy.serves_any_hit and not namespace
         suffix = key_builder.suffix_of_one_argument if is_simple else None
         room = CHARS_MAX - 2 - len(suffix or "")
         # The native base class builds the key for the most common call, which has one short str argument.
@@ -80,13 +83,13 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         function: Callable[_Params, _Result],
         key_builder: KeyBuilder,
         policy: Policy,
-        namespace: Namespace[Any] | None = None,
+        namespace: tuple[str, ...] = (),
     ) -> None:
         functools.update_wrapper(self, function)
         _copy_function_attributes(self, function)
         self._cache, self._function, self._key_builder, self._namespace = cache, function, key_builder, namespace
-        self._cleared = f"{key_builder.name}!"
-        self._policy = policy._replace(cleared=self._cleared)
+        self._policy, self._results = policy, FunctionResults(cache, key_builder.prefix, policy)
+        self._driver: Driver = SyncDriver(cache)
         self._calls, self._misses = count(), count()
         # Computes the tags of a result from the arguments of its call.
         self._tags_of: Callable[..., Any] | None = None
@@ -105,42 +108,60 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             scope = function.__qualname__.rpartition(".")[0] if type(function) is FunctionType else ""
             return FunctionType if scope and not scope.endswith(">") else type(self)
 
-    def _path(self) -> str:
-        """Return the key prefix of its namespace, or "" if it has none."""
-        return "" if self._namespace is None else self._namespace.path()
+    def _sync_path(self, purpose: Purpose) -> Path:
+        return run_sync(find_path(SyncDriver(self._cache), self._namespace, purpose)) if self._namespace else _ROOT
 
-    def _key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        text = self._key_builder.text(args, kwargs)
-        return text if self._namespace is None else self._path() + text
-
-    def _policy_of(self, key: str, factory: functools.partial[Any]) -> Policy:
+    def _policy_of(self, path: Path, factory: Call) -> Policy:
         """Return the policy for one call."""
-        policy = self._policy
-        if self._namespace is not None:
-            policy = policy._replace(cleared=key[: key.index(self._key_builder.prefix)] + self._cleared)
-        if self._tags_of is not None:
-            policy = policy._replace(tags=parse_tags(self._tags_of(*factory.args, **factory.keywords)))
-        return policy
+        of_call = self._tags_of
+        tags = self._policy.tags if of_call is None else parse_tags(of_call(*factory.args, **factory.keywords))
+        return self._results.policy_of(path, tags)
 
     def _call(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        key = self._key(args, kwargs)
+        text, path = self._key_builder.text(args, kwargs), self._sync_path(Purpose.FILL)
+        key = path.prefix + text
         try:
             found = self._cache.get(key)
         except (SerializationError, QuorumError):
-            found = None
-        return self._resolve(key, found, functools.partial(self._function, *args, **kwargs))
+            found = _MISSED
+        if found[1] >= 0 and self._policy.serves_any_hit and self._results.is_surely_valid(path, found[1]):
+            next(self._calls)
+            return found[0]
+        return unwrap(run_sync(self._resolve(self._driver, path, key, found, Call(self._function, *args, **kwargs))))
 
     def _missed(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        return self._resolve(self._key(args, kwargs), None, functools.partial(self._function, *args, **kwargs))
+        key, factory = self._key_builder.text(args, kwargs), Call(self._function, *args, **kwargs)
+        return unwrap(run_sync(self._resolve(self._driver, _ROOT, key, _MISSED, factory)))
 
-    def _resolve(self, key: str, found: tuple[Any, int] | None, factory: functools.partial[Any]) -> Any:
+    async def _resolve(self, driver: Driver, path: Path, key: str, found: tuple[Any, int], factory: Call) -> Any:
         next(self._calls)
-        if found is None or found[1] < 0:
+        is_hit, results = found[1] >= 0, self._results
+        if is_hit and not results.is_surely_valid(path, found[1]):
+            is_hit = await results.is_valid(driver, path, key, found[1])
+        if not is_hit:
             next(self._misses)
         elif self._policy.serves_any_hit:
             return found[0]
-        coroutine = resolve(SyncDriver(self._cache), key, factory, self._policy_of(key, factory), found)
-        return unwrap(run_sync(coroutine))
+        return await resolve(driver, key, factory, self._policy_of(path, factory), found if is_hit else None)
+
+    async def _invalidate(self, driver: Driver, text: str) -> bool:
+        was_cached = await driver.remove(
+            (await find_path(driver, self._namespace, Purpose.INVALIDATE)).prefix + text, None
+        )
+        self._results.count -= was_cached
+        return was_cached
+
+    async def _refresh(self, driver: Driver, factory: Call) -> Any:
+        text = self._key_builder.text(factory.args, factory.keywords)
+        try:
+            path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
+        except CacheError:
+            # The namespace will be cleared instead.
+            path = await find_path(driver, self._namespace, Purpose.FILL)
+        return await recompute(driver, path.prefix + text, factory, self._policy_of(path, factory))
+
+    async def _invalidate_all(self, driver: Driver) -> int:
+        return await self._results.invalidate(driver, await find_path(driver, self._namespace, Purpose.INVALIDATE))
 
     # In order: a class method, a method of a class, a method of an instance, a static method.
     @overload
@@ -161,30 +182,25 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
         """Return the cache key of a call. It is the same in every process."""
-        return self._key(args, kwargs)
+        text = self._key_builder.text(args, kwargs)
+        return self._sync_path(Purpose.FILL).prefix + text
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
         """Invalidate the result of a call, including one being computed. Returns whether a result was cached."""
-        return self._cache.remove(self.key_for(*args, **kwargs))
+        return run_sync(self._invalidate(self._driver, self._key_builder.text(args, kwargs)))
 
     def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """Call the function now, then store and return its result."""
-        factory = functools.partial(self._function, *args, **kwargs)
-        key = self.key_for(*args, **kwargs)
-        coroutine = recompute(SyncDriver(self._cache), key, factory, self._policy_of(key, factory))
-        result: _Result = unwrap(run_sync(coroutine))
+        result: _Result = unwrap(run_sync(self._refresh(self._driver, Call(self._function, *args, **kwargs))))
         return result
 
     def invalidate_all(self) -> Any:
-        """Invalidate the results of all calls, in every process that shares the cache. Returns their number.
+        """Invalidate the results of all calls, in every process that shares the cache.
 
-        It scans all keys of the cache.
+        On servers it is one write, and returns how many results this process has stored since it last called this. In
+        the process it scans all keys, and returns the number of results.
         """
-        before, path = self._cache.now(), self._path()
-        # A concurrent computation either sees this marker after its put, or its entry is found by the scan below.
-        self._cache.put(path + self._cleared, True, before, ttl=_CLEARED_SECONDS)
-        prefix = path + self._key_builder.prefix
-        return self._cache.remove_many((key for key in self._cache if key.startswith(prefix)), before)
+        return run_sync(self._invalidate_all(self._driver))
 
     def cache_info(self) -> MemoizeInfo:
         """Return the number of hits and misses in this process."""
@@ -219,57 +235,37 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
         function: Any,
         key_builder: KeyBuilder,
         policy: Policy,
-        namespace: Namespace[Any] | None = None,
+        namespace: tuple[str, ...] = (),
     ) -> None:
         super().__init__(cache, function, key_builder, policy, namespace)
-        self._async_cache = AsyncCache(cache)
-        self._async_namespace = None if namespace is None else namespace.awaited(self._async_cache)
+        self._driver = AsyncCache(cache)._driver()
         _mark_coroutine_function(self)
 
     def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Coroutine[Any, Any, _Result]:
         """Return a coroutine for the result."""
-        return self._await(self._key_builder.text(args, kwargs), functools.partial(self._function, *args, **kwargs))
+        return self._await(self._key_builder.text(args, kwargs), Call(self._function, *args, **kwargs))
 
-    async def _async_path(self) -> str:
-        return "" if self._async_namespace is None else await self._async_namespace.path()
-
-    async def _await(self, text: str, factory: functools.partial[Any]) -> Any:
-        key = await self._async_path() + text
-        next(self._calls)
+    async def _await(self, text: str, factory: Call) -> Any:
+        driver = self._driver
+        path = await find_path(driver, self._namespace, Purpose.FILL) if self._namespace else _ROOT
         try:
-            found = await self._async_cache.get(key)
+            found = await driver.get(path.prefix + text)
         except (SerializationError, QuorumError):
-            found = None
-        if found is None or found[1] < 0:
-            next(self._misses)
-        elif self._policy.serves_any_hit:
-            return found[0]
-        from ._compute.async_driver import AsyncDriver
-
-        return unwrap(await resolve(AsyncDriver(self._async_cache), key, factory, self._policy_of(key, factory), found))
+            found = _MISSED
+        return unwrap(await self._resolve(driver, path, path.prefix + text, found, factory))
 
     async def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
         """See `Memoized.invalidate`."""
-        return await self._async_cache.remove(await self._async_path() + self._key_builder.text(args, kwargs))
+        return await self._invalidate(self._driver, self._key_builder.text(args, kwargs))
 
     async def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """See `Memoized.refresh`."""
-        from ._compute.async_driver import AsyncDriver
-
-        factory = functools.partial(self._function, *args, **kwargs)
-        key = await self._async_path() + self._key_builder.text(args, kwargs)
-        driver = AsyncDriver(self._async_cache)
-        result: _Result = unwrap(await recompute(driver, key, factory, self._policy_of(key, factory)))
+        result: _Result = unwrap(await self._refresh(self._driver, Call(self._function, *args, **kwargs)))
         return result
 
     async def invalidate_all(self) -> int:
         """See `Memoized.invalidate_all`."""
-        before, path = self._cache.now(), await self._async_path()
-        await self._async_cache.put(path + self._cleared, True, before, ttl=_CLEARED_SECONDS)
-        prefix = path + self._key_builder.prefix
-        return await self._async_cache.remove_many(
-            [key async for key in self._async_cache if key.startswith(prefix)], before
-        )
+        return await self._invalidate_all(self._driver)
 
 
 def _copy_function_attributes(wrapper: Any, function: Any) -> None:
@@ -346,7 +342,7 @@ class _ClassMethod(classmethod):  # type: ignore[type-arg]
 
 def memoizer(
     cache: Cache[Any],
-    namespace: Namespace[Any] | None,
+    namespace: tuple[str, ...],
     function: Any = None,
     /,
     *,
@@ -357,7 +353,7 @@ def memoizer(
     tags: Any = (),
     **kwargs: Any,
 ) -> Any:
-    """Return the decorator of `Cache.memoize`, or apply it to `function`. A namespace stores the results."""
+    """Return the decorator of `Cache.memoize`, or apply it to `function`. namespace: its names, outermost first."""
     if unknown := {name: value for name, value in kwargs.items() if name not in _POLICY_OPTIONS}:
         raise unexpected_keyword("memoize", unknown)
     if ttl is OMITTED and kwargs.get("timeout") is not None:
@@ -383,7 +379,7 @@ def memoized(
     key_builder_of: Callable[[Any], KeyBuilder],
     policy: Policy,
     tags_of: Callable[..., Any] | None,
-    namespace: Namespace[Any] | None,
+    namespace: tuple[str, ...],
 ) -> Any:
     """Return the memoized function. Raises TypeError for anything whose results cannot be cached."""
     if isinstance(function, (classmethod, staticmethod)):

@@ -35,14 +35,18 @@ def _call_all(feed: "_Feed", event: "Event") -> None:
             log_raised("a callback of Cache.on_event raised")
 
 
-def log_raised(what: str) -> None:
-    """Log a message with the exception being handled. Control characters are escaped, except line breaks."""
+def log_raised(what: str, error: BaseException | None = None) -> None:
+    """Log a message with an exception, by default the one being handled.
+
+    Control characters are escaped, except line breaks.
+    """
     logger = logging.getLogger("distributed_consistent_cache")
     if not logger.isEnabledFor(logging.ERROR):
         return
-    record = logger.makeRecord(logger.name, logging.ERROR, __file__, 0, "%s", (shown(what),), sys.exc_info())
+    raised = sys.exc_info() if error is None else (type(error), error, error.__traceback__)
+    record = logger.makeRecord(logger.name, logging.ERROR, __file__, 0, "%s", (shown(what),), raised)
     # A formatter uses `exc_text` instead of formatting the exception itself.
-    record.exc_text = shown("".join(traceback.format_exception(*sys.exc_info())).rstrip("\n"), keep="\n")
+    record.exc_text = shown("".join(traceback.format_exception(*raised)).rstrip("\n"), keep="\n")
     logger.handle(record)
 
 

@@ -5,14 +5,13 @@ They are added to the native class itself, so every `Cache` has them, however it
 
 from __future__ import annotations
 
-import math
 import pickle  # noqa: F401 - the native module needs it for its first put
 from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
-from ._compute import cas
-from ._compute.get_or_compute import resolve, unwrap
-from ._compute.policy import CLEARED, Policy, tag_key
+from ._compute import cas, markers
+from ._compute.get_or_compute import resolve, resolve_many, unwrap
+from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, QuorumError, SerializationError
 from ._from_url import from_url
@@ -21,7 +20,7 @@ from ._memoize import OMITTED, memoizer
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from ._core import _Int, _Quorum, _Seconds
 
@@ -68,7 +67,7 @@ def get_or_compute(
     key: str,
     factory: Callable[[], Any],
     *,
-    ttl: _Seconds | None,
+    ttl: _Seconds | Callable[[Any], _Seconds | None] | None,
     stale: _Seconds | None = None,
     refresh_ahead: float | None = None,
     on_error: str = "raise",
@@ -79,26 +78,31 @@ def get_or_compute(
 ) -> Any:
     """Return the value of a key. On a miss, store and return `factory()`.
 
-    Stampede protection: when threads or tasks miss a key at once, one
-    computes and the others wait. The timestamp is taken before the factory
-    runs, so a put or remove during the computation wins. On servers, one
-    process computes, using a lease on the key's first replica. If the
-    holder dies, another takes over within 10 seconds. A computation may run
-    twice if it takes longer than that, or during a network partition.
+    Stampede protection: when threads, tasks or processes miss a key at
+    once, one computes and the others wait. If its process dies, another
+    takes over within 10 seconds. The result is not stored if the key is
+    written, removed or cleared during the computation.
 
     ttl: seconds until the value expires, as in `put`; None for the cache's
-    default_ttl. stale: seconds after that in which the old value may still
+    default_ttl. It may be a function of the value, which returns 0 for a
+    value that is not to be stored.
+
+    stale: seconds after the TTL in which the old value may still
     be served: one caller recomputes, and the others get the old value at
     once. timeout: the maximum seconds to wait for another caller's
     computation; with `stale`, how long to wait before using the old value.
 
     refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
-    refresh in a background thread. jitter: the largest fraction by which
+    refresh in the background. If the factory holds a session or a request,
+    or context variables are set, that call refreshes the value itself.
+
+    jitter: the largest fraction by which
     each TTL is randomly shortened. negative_ttl: the TTL when the value is
     None. tags: names for invalidating values together; see `clear_tag`.
 
     on_error: "raise" propagates the factory's exception; "stale" returns
-    the stale value if there is one. A waiting caller then computes itself.
+    the stale value if there is one. After a failure one waiting caller
+    tries again. If it fails alike, the others get its exception.
 
     Returns a copy of the cached value, or the factory's result, even if
     that cannot be stored. Raises the factory's exception, TimeoutError,
@@ -118,6 +122,37 @@ def get_or_compute(
     policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
     coroutine = resolve(SyncDriver(self), key, factory, policy, found)
     return unwrap(run_sync(coroutine))
+
+
+def get_or_compute_many(
+    self: Cache[Any],
+    keys: Iterable[str],
+    factory: Callable[[list[str]], Mapping[str, Any]],
+    *,
+    ttl: _Seconds | Callable[[Any], _Seconds | None] | None,
+    tags: Iterable[str] | Callable[[str], Iterable[str]] = (),
+    **options: Any,
+) -> dict[str, Any]:
+    """Return the values of many keys, and compute the missing ones together.
+
+    factory: gets the list of missing keys and returns a mapping. A key that
+    it leaves out is not stored, and is absent from the result. It does not
+    get keys that another caller is computing, so it may be called again if
+    that caller fails.
+
+    tags: names, or a function of a key that returns names. ttl and the
+    other options are those of `get_or_compute`, and apply to each key. With
+    refresh_ahead, the calling thread refreshes.
+
+    Returns a dict in the order of `keys`. Raises as `get_or_compute` does,
+    and TypeError if the factory returns no mapping.
+
+    >>> cache.get_or_compute_many(["a", "b"], lambda keys: {"a": 1}, ttl=60)
+    {'a': 1}
+    """
+    policy = Policy.of_batch(ttl, tags, **options)
+    values: dict[str, Any] = unwrap(run_sync(resolve_many(SyncDriver(self), keys, factory, policy)))
+    return values
 
 
 def add(
@@ -199,7 +234,7 @@ def memoize(
     function: Any = None,
     /,
     *,
-    ttl: _Seconds | None = OMITTED,
+    ttl: _Seconds | Callable[[Any], _Seconds | None] | None = OMITTED,
     key: Callable[..., object] | None = None,
     ignore: Iterable[str] = (),
     version: object = None,
@@ -257,7 +292,7 @@ def memoize(
         "jitter": jitter,
         "negative_ttl": negative_ttl,
     }
-    return memoizer(self, None, function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
+    return memoizer(self, (), function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
 
 
 def clear_tag(self: Cache[Any], tag: str) -> None:
@@ -273,9 +308,7 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
     >>> cache.clear_tag("shop"), cache.get("price:7")
     (None, (None, -1))
     """
-    # The put is rejected only if the entry was written by a clock that was far ahead.
-    if not self.put(tag_key(tag), CLEARED, ttl=math.inf):
-        self.replace(tag_key(tag), CLEARED, ttl=math.inf)
+    run_sync(markers.overwrite(SyncDriver(self), markers.tag_key(tag), markers.CLEARED))
 
 
 def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:
@@ -294,7 +327,7 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
 
 
 _METHODS: tuple[Callable[..., Any], ...] = (
-    *(set, get_value, delete, get_or_compute, memoize, mapping, clear_tag),
+    *(set, get_value, delete, get_or_compute, get_or_compute_many, memoize, mapping, clear_tag),
     *(add, replace, incr, pop, get_and_touch),
 )
 for _method in _METHODS:

@@ -6,15 +6,15 @@ reply arrives (`_aio/loop_driver.py`). A slow operation, such as `sync`, runs in
 
 from __future__ import annotations
 
+import contextlib
 import functools
-import math
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
 
-from ._compute import cas
-from ._compute.get_or_compute import resolve, unwrap
-from ._compute.policy import CLEARED, Policy, tag_key
-from ._core import Cache, QuorumError, SerializationError, _Conversations
+from ._compute import cas, markers
+from ._compute.get_or_compute import resolve, resolve_many, unwrap
+from ._compute.policy import Policy
+from ._core import Cache, CacheError, QuorumError, SerializationError, _Conversations
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVar as TypeVarWithDefault
 
     from ._aio.loop_driver import LoopDrivers
+    from ._compute.driver import Driver
     from ._core import (
         Explanation,
         Gauges,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
         SaveReport,
         Stats,
         SyncReport,
+        _Fill,
         _Int,
         _Memoize,
         _Path,
@@ -185,7 +187,7 @@ class AsyncCache(Generic[_Value]):
         key: str,
         factory: Callable[[], Awaitable[_Value] | _Value],
         *,
-        ttl: _Seconds | None,
+        ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
         stale: _Seconds | None = None,
         refresh_ahead: float | None = None,
         on_error: Literal["raise", "stale"] = "raise",
@@ -205,11 +207,26 @@ class AsyncCache(Generic[_Value]):
             found = None
         if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
             return found[0]
-        from ._compute import async_driver
-
         policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
-        value: _Value = unwrap(await resolve(async_driver.AsyncDriver(self), key, factory, policy, found))
+        value: _Value = unwrap(await resolve(self._driver(), key, factory, policy, found))
         return value
+
+    async def get_or_compute_many(
+        self,
+        keys: Iterable[str],
+        factory: Callable[[list[str]], Awaitable[Mapping[str, _Value]] | Mapping[str, _Value]],
+        *,
+        ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
+        tags: Iterable[str] | Callable[[str], Iterable[str]] = (),
+        **options: Any,
+    ) -> dict[str, _Value]:
+        """See `Cache.get_or_compute_many`.
+
+        factory: a coroutine function, or one that returns at once.
+        """
+        policy = Policy.of_batch(ttl, tags, **options)
+        values: dict[str, _Value] = unwrap(await resolve_many(self._driver(), keys, factory, policy))
+        return values
 
     @overload
     def memoize(
@@ -223,15 +240,40 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.memoize`, which is for coroutine functions, too."""
         return self.cache.memoize(*args, **kwargs)
 
-    async def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
+    def _driver(self) -> Driver:
+        from ._compute import async_driver
+
+        return async_driver.AsyncDriver(self)
+
+    async def _begin_fills(self, keys: list[str]) -> list[_Fill]:
         if self._drivers is None:
-            return self.cache._lease_fill(key, holder, ms)
+            return self.cache._begin_fills(keys)
         driver = self._drivers.current()
-        return await driver.wait(driver.native.lease_fill(self.cache, key, holder, ms))
+        from asyncio import CancelledError, ensure_future, shield
+
+        begun = ensure_future(driver.wait(driver.native.begin_fills(self.cache, keys)))
+        try:
+            fills: list[_Fill] = await shield(begun)
+        except CancelledError:
+            # The request is on its way. Release the leases now, so that other processes do not wait for them.
+            with contextlib.suppress(CacheError):
+                await self._end_fills(await begun)
+            raise
+        return fills
+
+    async def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
+        if self._drivers is None:
+            return self.cache._end_fills(fills)
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.end_fills(self.cache, fills))
 
     async def _put_tagged(
         self, key: str, value: _Value, timestamp: int, ttl: float | None, tags: list[tuple[str, int]]
     ) -> bool:
+        """Store a value whose tags became known only after it was computed."""
+        tags = [(markers.stored_tag(tag), stamp) for tag, stamp in tags]
+        for tag, _ in tags:
+            await markers.outlast(self._driver(), markers.tag_key(tag), ttl)
         if self._drivers is None:
             return self.cache._put_tagged(key, value, timestamp, ttl, tags)
         # The cost of a thread is small compared with the computation of the value.
@@ -239,9 +281,7 @@ class AsyncCache(Generic[_Value]):
 
     async def clear_tag(self, tag: str) -> None:
         """See `Cache.clear_tag`."""
-        note: Any = CLEARED
-        if not await self.put(tag_key(tag), note, ttl=math.inf):
-            await self.replace(tag_key(tag), note, ttl=math.inf)
+        await markers.overwrite(self._driver(), markers.tag_key(tag), markers.CLEARED)
 
     if TYPE_CHECKING:
         # Added by namespace.py, which builds on this class.
@@ -274,31 +314,24 @@ class AsyncCache(Generic[_Value]):
         self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
     ) -> bool:
         """See `Cache.add`."""
-        from ._compute import async_driver
-
-        return await cas.add(async_driver.AsyncDriver(self), key, value, ttl, write_quorum)
+        return await cas.add(self._driver(), key, value, ttl, write_quorum)
 
     async def replace(
         self, key: str, value: _Value, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
     ) -> bool:
         """See `Cache.replace`."""
-        from ._compute import async_driver
-
-        return await cas.replace(async_driver.AsyncDriver(self), key, value, ttl, write_quorum)
+        return await cas.replace(self._driver(), key, value, ttl, write_quorum)
 
     async def incr(
         self, key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None
     ) -> int:
         """See `Cache.incr`."""
-        from ._compute import async_driver
-
-        return await cas.incr(async_driver.AsyncDriver(self), key, by, ttl, write_quorum)
+        return await cas.incr(self._driver(), key, by, ttl, write_quorum)
 
     async def pop(self, key: str, default: Any = None, *, write_quorum: _Quorum | None = None) -> tuple[Any, int]:
         """See `Cache.pop`."""
-        from ._compute import async_driver
 
-        found: tuple[Any, int] = await cas.pop(async_driver.AsyncDriver(self), key, default, write_quorum)
+        found: tuple[Any, int] = await cas.pop(self._driver(), key, default, write_quorum)
         return found
 
     async def get_and_touch(self, key: str, ttl: _Seconds | None, default: Any = None) -> tuple[Any, int]:

@@ -63,7 +63,7 @@ class CacheMapping(MutableMapping[str, _Value]):
         # Losing to a concurrent write is not an error: that write is ordered after this one.
         newest = max((owner.timestamp or 0 for owner in self.cache.explain(key).owners), default=0)
         cache: Any = self.cache
-        whole = cache if isinstance(cache, Cache) else cache._root()
+        whole = cache if isinstance(cache, Cache) else cache._root
         if newest > whole.now() + _SKEW_MICROSECONDS:
             raise ValueError(
                 f"{quoted(key)} has a timestamp in the future; nothing changed. Use `put` with a higher timestamp"

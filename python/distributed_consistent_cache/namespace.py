@@ -1,46 +1,56 @@
 """Namespaces: groups of keys that can be cleared with one write.
 
-A namespace stores a random generation in an entry, such as "dcc:namespace:users". Its keys include that generation:
-`users.get("ada")` reads "users:3f..:ada". `clear()` writes a new generation. Entries of the old one are never read
-again, so they are evicted first. A write that started before the clear lands in the old generation.
+The keys of a namespace include its current generation (`_compute/generations.py`). `clear()` writes a new one. Entries
+of the old generation are never read again, so they are evicted first. A write that started before the clear lands in
+the old generation.
 """
 
 from __future__ import annotations
 
 import functools
 import inspect
-import math
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
-from uuid import uuid4
 
 from . import _verbs  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
-from ._compute.singleflight import singleflight_of
-from ._core import Cache, CacheError, ClosedError, SerializationError
+from ._compute import generations, markers
+from ._compute.generations import Path, Purpose, find_path
+from ._compute.get_or_compute import resolve, resolve_many, unwrap
+from ._compute.policy import Policy
+from ._compute.sync_driver import SyncDriver, run_sync
+from ._core import Cache, QuorumError, SerializationError, _seconds
 from ._memoize import memoizer
 from .aio import AsyncCache
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+
+    from ._compute.driver import Driver
 
 _Value = TypeVar("_Value")
 
 # Methods whose first argument is a key, and whose result contains no key that would need its prefix removed.
-_SINGLE_KEY_METHODS: Final = (
-    *("get", "put", "remove", "touch", "ttl", "get_or_compute", "add", "replace", "incr", "pop", "get_and_touch"),
-    *("compare_and_put", "compare_and_remove", "explain", "set", "get_value", "delete"),
-)
-_READS: Final = {"get", "get_value", "ttl", "explain"}
+_SINGLE_KEY_METHODS: Final = {
+    # Without a marker there is no value that these could change.
+    **dict.fromkeys(("get", "get_value", "ttl", "explain", "touch", "get_and_touch", "replace"), Purpose.READ),
+    **dict.fromkeys(("add", "incr", "compare_and_put"), Purpose.WRITE),
+    **dict.fromkeys(("put", "set", "remove", "delete", "pop", "compare_and_remove"), Purpose.INVALIDATE),
+}
 
-
-def _new_generation() -> str:
-    return uuid4().hex[:16]
+# The methods that give an entry a TTL, with the position of `ttl` after the key if it may be positional.
+_TTL_POSITIONS: Final[dict[str, int | None]] = {
+    **dict.fromkeys(("put", "put_many", "replace", "incr", "compare_and_put")),
+    "set": 1,
+    "add": 1,
+    "touch": 0,
+    "get_and_touch": 0,
+}
 
 
 class _NamespaceBase:
     """The part of a namespace that is the same for threads and tasks."""
 
-    __slots__ = ("__weakref__", "_generation_key", "cache", "name")
+    __slots__ = ("__weakref__", "_driver", "_names", "_root", "cache", "name")
 
     def __init__(self, cache: Any, name: str) -> None:
         """cache: the cache or namespace that contains it. Raises TypeError
@@ -50,42 +60,52 @@ class _NamespaceBase:
             raise TypeError(f"name must be a str, not {type(name).__name__}")
         if not name:
             raise ValueError("a namespace needs a name")
-        self.cache, self.name, self._generation_key = cache, name, f"dcc:namespace:{name}"
+        self.cache, self.name = cache, name
+        is_nested = isinstance(cache, _NamespaceBase)
+        # The names from the outermost namespace on, and the `Cache` or `AsyncCache` around them.
+        self._names: tuple[str, ...] = (*cache._names, name) if is_nested else (name,)
+        self._root: Any = cache._root if is_nested else cache
+        self._driver: Driver = self._root._driver() if isinstance(self._root, AsyncCache) else SyncDriver(self._root)
 
-    def _prefix(self, generation: object) -> str:
-        return f"{self.name}:{generation}:"
+    async def _path(self, purpose: Purpose) -> Path:
+        return await find_path(self._driver, self._names, purpose)
 
-    def _root(self) -> Any:
-        """Return the underlying `Cache`."""
-        cache = self.cache
-        while isinstance(cache, (_NamespaceBase, AsyncCache)):
-            cache = cache.cache
-        return cache
+    async def _prefix_for(self, method: str, purpose: Purpose, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key prefix for a call, after making the markers outlive the entry that it writes."""
+        path = await find_path(self._driver, self._names, purpose)
+        if method in _TTL_POSITIONS:
+            position = _TTL_POSITIONS[method]
+            ttl = args[position] if position is not None and position < len(args) else kwargs.get("ttl")
+            for marker in path.markers:
+                await markers.outlast(self._driver, marker, None if ttl is None else _seconds("ttl", ttl))
+        return path.prefix
 
-    def _full_generation_key(self) -> str:
-        outer = self.cache
-        return (outer._full_generation_key() if isinstance(outer, _NamespaceBase) else "") + self._generation_key
+    async def _own_prefix(self) -> str:
+        path = await self._path(Purpose.FILL)
+        return f"{self.name}:{path.prefix.rsplit(':', 2)[1]}:"
 
-    def _pending_generation(self) -> str:
-        """Return the generation for a new namespace. All callers in this
-        process get the same one until it is stored.
-        """
-        return singleflight_of(self._root()).generations.setdefault(self._full_generation_key(), _new_generation())
+    async def _get_or_compute(self, key: str, factory: Callable[[], Any], options: dict[str, Any]) -> Any:
+        path = await self._path(Purpose.FILL)
+        key = _prefixed(path.prefix, key)
+        try:
+            found = await self._driver.get(key)
+        except (SerializationError, QuorumError):
+            found = None
+        if found is not None and found[1] >= 0 and options.get("stale") is options.get("refresh_ahead") is None:
+            return found[0]
+        return await resolve(self._driver, key, factory, Policy.of(**options)._replace(path=path), found)
 
-    def _drop_pending_generation(self) -> None:
-        singleflight_of(self._root()).generations.pop(self._full_generation_key(), None)
+    async def _get_or_compute_many(self, keys: Iterable[str], factory: Any, options: dict[str, Any]) -> Any:
+        policy = Policy.of_batch(**options)._replace(path=await self._path(Purpose.FILL))
+        return await resolve_many(self._driver, keys, factory, policy)
 
     def clear_tag(self, tag: str) -> Any:
         """See `Cache.clear_tag`: a tag is the same in all namespaces."""
-        return self.cache.clear_tag(tag)
-
-    def _as_sync(self) -> Any:
-        outer = self.cache
-        return Namespace(outer._as_sync() if isinstance(outer, _NamespaceBase) else self._root(), self.name)
+        return self._root.clear_tag(tag)
 
     def memoize(self, *args: Any, **kwargs: Any) -> Any:
         """See `Cache.memoize`."""
-        return memoizer(self._root(), self._as_sync(), *args, **kwargs)
+        return memoizer(self._driver.cache, self._names, *args, **kwargs)
 
     def __repr__(self) -> str:
         return f"<{self.name!r} of {self.cache!r}>"
@@ -112,67 +132,58 @@ def _prefixed_items(prefix: str, items: Any) -> Any:
 class _SyncNamespace(_NamespaceBase):
     __slots__ = ()
 
+    def _read_prefix(self) -> str:
+        return run_sync(find_path(self._driver, self._names, Purpose.READ)).prefix
+
     def prefix(self, *, only_reads: bool = False) -> str:
         """Return the current prefix of its keys. Each `clear` changes it.
 
-        If the generation entry was signed with a key that has since been
-        dropped, the namespace is cleared. With `only_reads`,
-        SerializationError is raised instead.
+        If the marker was signed with a key that has since been dropped, the
+        namespace is cleared. With `only_reads`, SerializationError is raised
+        instead.
         """
-        try:
-            generation, timestamp = self.cache.get(self._generation_key)
-        except SerializationError:
-            if only_reads:
-                raise
-            self.clear()
-            generation, timestamp = self.cache.get(self._generation_key)
-        if timestamp < 0:
-            generation = self._pending_generation()
-            try:
-                if not self.cache.add(self._generation_key, generation, ttl=math.inf):
-                    generation = self.cache.get(self._generation_key, generation)[0]
-            except ClosedError:
-                raise
-            except CacheError:
-                # Keep using the pending generation until it can be stored.
-                return self._prefix(generation)
-            self._drop_pending_generation()
-        return self._prefix(generation)
+        if only_reads:
+            run_sync(self._path(Purpose.READ))
+        return run_sync(self._own_prefix())
+
+    def path(self) -> str:
+        """Return its full key prefix, including those of outer namespaces."""
+        return run_sync(self._path(Purpose.FILL)).prefix
+
+    def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
+        """See `Cache.get_or_compute`."""
+        return unwrap(run_sync(self._get_or_compute(key, factory, options)))
+
+    def get_or_compute_many(self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any) -> Any:
+        """See `Cache.get_or_compute_many`."""
+        return unwrap(run_sync(self._get_or_compute_many(keys, factory, options)))
 
     def get_many(self, keys: Iterable[str], **kwargs: Any) -> dict[str, Any]:
         """See `Cache.get_many`."""
-        prefix = self.prefix(only_reads=True)
-        found = self.cache.get_many(_prefixed_keys(prefix, keys), **kwargs)
+        prefix = self._read_prefix()
+        found = self._root.get_many(_prefixed_keys(prefix, keys), **kwargs)
         return {key[len(prefix) :]: value for key, value in found.items()}
 
     def put_many(self, items: Any, timestamp: Any = None, **kwargs: Any) -> list[str]:
         """See `Cache.put_many`."""
-        prefix = self.prefix()
-        return [key[len(prefix) :] for key in self.cache.put_many(_prefixed_items(prefix, items), timestamp, **kwargs)]
+        prefix = run_sync(self._prefix_for("put_many", Purpose.INVALIDATE, (), kwargs))
+        return [key[len(prefix) :] for key in self._root.put_many(_prefixed_items(prefix, items), timestamp, **kwargs)]
 
     def remove_many(self, keys: Iterable[str], timestamp: Any = None, **kwargs: Any) -> int:
         """See `Cache.remove_many`."""
-        prefix = self.prefix()
-        removed: int = self.cache.remove_many(_prefixed_keys(prefix, keys), timestamp, **kwargs)
+        prefix = run_sync(self._path(Purpose.INVALIDATE)).prefix
+        removed: int = self._root.remove_many(_prefixed_keys(prefix, keys), timestamp, **kwargs)
         return removed
 
     def clear(self, timestamp: Any = None) -> int | None:
         """Invalidate all its entries with one write. See `Cache.clear`."""
         if timestamp is not None:
             return self.remove_many(iter(self), timestamp)
-        # The put is rejected only if the entry was written by a clock that was far ahead.
-        if not self.cache.put(self._generation_key, _new_generation(), ttl=math.inf):
-            self.cache.replace(self._generation_key, _new_generation(), ttl=math.inf)
-        return None
-
-    def path(self) -> str:
-        """Return its full key prefix, including those of outer namespaces."""
-        return (self.cache.path() if isinstance(self.cache, _SyncNamespace) else "") + self.prefix()
+        return run_sync(generations.clear(self._driver, self._names))
 
     def awaited(self, cache: Any) -> Any:
         """Return the asyncio version of this namespace, on an `AsyncCache`."""
-        outer = self.cache.awaited(cache) if isinstance(self.cache, _SyncNamespace) else cache
-        return AsyncNamespace(outer, self.name)
+        return functools.reduce(AsyncNamespace, self._names, cache)
 
     def mapping(self, *, ttl: Any = None) -> Any:
         """See `Cache.mapping`."""
@@ -184,15 +195,15 @@ class _SyncNamespace(_NamespaceBase):
 
     def now(self) -> int:
         """See `Cache.now`."""
-        now: int = self.cache.now()
+        now: int = self._root.now()
         return now
 
     def __contains__(self, key: object) -> bool:
-        return _prefixed(self.prefix(only_reads=True), key) in self.cache
+        return _prefixed(self._read_prefix(), key) in self._root
 
     def __iter__(self) -> Iterator[str]:
-        prefix = self.prefix(only_reads=True)
-        return (key[len(prefix) :] for key in self.cache if key.startswith(prefix))
+        prefix = self._read_prefix()
+        return (key[len(prefix) :] for key in self._root if key.startswith(prefix))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -206,57 +217,50 @@ class _AsyncNamespace(_NamespaceBase):
 
     async def prefix(self, *, only_reads: bool = False) -> str:
         """See `Namespace.prefix`."""
-        try:
-            generation, timestamp = await self.cache.get(self._generation_key)
-        except SerializationError:
-            if only_reads:
-                raise
-            await self.clear()
-            generation, timestamp = await self.cache.get(self._generation_key)
-        if timestamp < 0:
-            generation = self._pending_generation()
-            try:
-                if not await self.cache.add(self._generation_key, generation, ttl=math.inf):
-                    generation = (await self.cache.get(self._generation_key, generation))[0]
-            except ClosedError:
-                raise
-            except CacheError:
-                return self._prefix(generation)
-            self._drop_pending_generation()
-        return self._prefix(generation)
+        if only_reads:
+            await self._path(Purpose.READ)
+        return await self._own_prefix()
+
+    async def path(self) -> str:
+        """See `Namespace.path`."""
+        return (await self._path(Purpose.FILL)).prefix
+
+    async def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
+        """See `AsyncCache.get_or_compute`."""
+        return unwrap(await self._get_or_compute(key, factory, options))
+
+    async def get_or_compute_many(
+        self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any
+    ) -> Any:
+        """See `AsyncCache.get_or_compute_many`."""
+        return unwrap(await self._get_or_compute_many(keys, factory, options))
 
     async def get_many(self, keys: Iterable[str], **kwargs: Any) -> dict[str, Any]:
         """See `Cache.get_many`."""
-        prefix = await self.prefix(only_reads=True)
-        found = await self.cache.get_many(_prefixed_keys(prefix, keys), **kwargs)
+        prefix = (await self._path(Purpose.READ)).prefix
+        found = await self._root.get_many(_prefixed_keys(prefix, keys), **kwargs)
         return {key[len(prefix) :]: value for key, value in found.items()}
 
     async def put_many(
         self, items: Mapping[str, Any] | Iterable[Any], timestamp: Any = None, **kwargs: Any
     ) -> list[str]:
         """See `Cache.put_many`."""
-        prefix = await self.prefix()
-        refused = await self.cache.put_many(_prefixed_items(prefix, items), timestamp, **kwargs)
+        prefix = await self._prefix_for("put_many", Purpose.INVALIDATE, (), kwargs)
+        refused = await self._root.put_many(_prefixed_items(prefix, items), timestamp, **kwargs)
         return [key[len(prefix) :] for key in refused]
 
     async def remove_many(self, keys: Iterable[str], timestamp: Any = None, **kwargs: Any) -> int:
         """See `Cache.remove_many`."""
-        prefix = await self.prefix()
-        removed: int = await self.cache.remove_many(_prefixed_keys(prefix, keys), timestamp, **kwargs)
+        prefix = (await self._path(Purpose.INVALIDATE)).prefix
+        removed: int = await self._root.remove_many(_prefixed_keys(prefix, keys), timestamp, **kwargs)
         return removed
 
     async def clear(self, timestamp: Any = None) -> int | None:
         """See `Namespace.clear`."""
         if timestamp is not None:
             return await self.remove_many([key async for key in self], timestamp)
-        if not await self.cache.put(self._generation_key, _new_generation(), ttl=math.inf):
-            await self.cache.replace(self._generation_key, _new_generation(), ttl=math.inf)
+        await generations.clear(self._driver, self._names)
         return None
-
-    async def path(self) -> str:
-        """See `Namespace.path`."""
-        outer = await self.cache.path() if isinstance(self.cache, _AsyncNamespace) else ""
-        return f"{outer}{await self.prefix()}"
 
     def namespace(self, name: str) -> Any:
         """Return a nested namespace. Clearing this one also clears it."""
@@ -264,47 +268,44 @@ class _AsyncNamespace(_NamespaceBase):
 
     async def contains(self, key: str) -> bool:
         """See `AsyncCache.contains`."""
-        there: bool = await self.cache.contains(_prefixed(await self.prefix(only_reads=True), key))
-        return there
+        return await self._driver.contains(_prefixed((await self._path(Purpose.READ)).prefix, key))
 
     async def count(self) -> int:
         """See `AsyncCache.count`. It looks at every key of the cache."""
         return len([key async for key in self])
 
     async def __aiter__(self) -> AsyncIterator[str]:
-        prefix = await self.prefix(only_reads=True)
-        async for key in self.cache:
+        prefix = (await self._path(Purpose.READ)).prefix
+        async for key in self._root:
             if key.startswith(prefix):
                 yield key[len(prefix) :]
 
 
-def _sync_method(method: Any) -> Any:
-    name = method.__name__
-
-    @functools.wraps(method, assigned=("__name__", "__doc__"))
+def _sync_method(name: str, purpose: Purpose) -> Any:
     def call(self: _SyncNamespace, key: str, *args: Any, **kwargs: Any) -> Any:
-        return getattr(self.cache, name)(_prefixed(self.prefix(only_reads=name in _READS), key), *args, **kwargs)
+        prefix = run_sync(self._prefix_for(name, purpose, args, kwargs))
+        return getattr(self._root, name)(_prefixed(prefix, key), *args, **kwargs)
 
-    call.__signature__ = inspect.signature(method)  # type: ignore[attr-defined]
     return call
 
 
-def _async_method(method: Any) -> Any:
-    name = method.__name__
-
-    @functools.wraps(method, assigned=("__name__", "__doc__"))
+def _async_method(name: str, purpose: Purpose) -> Any:
     async def call(self: _AsyncNamespace, key: str, *args: Any, **kwargs: Any) -> Any:
-        return await getattr(self.cache, name)(
-            _prefixed(await self.prefix(only_reads=name in _READS), key), *args, **kwargs
-        )
+        prefix = await self._prefix_for(name, purpose, args, kwargs)
+        return await getattr(self._root, name)(_prefixed(prefix, key), *args, **kwargs)
 
-    call.__signature__ = inspect.signature(method)  # type: ignore[attr-defined]
     return call
 
 
-for _name in _SINGLE_KEY_METHODS:
-    setattr(_SyncNamespace, _name, _sync_method(getattr(Cache, _name)))
-    setattr(_AsyncNamespace, _name, _async_method(getattr(AsyncCache, _name)))
+for _own, _cache_class, _forwarding in (
+    (_SyncNamespace, Cache, _sync_method),
+    (_AsyncNamespace, AsyncCache, _async_method),
+):
+    for _name, _purpose in _SINGLE_KEY_METHODS.items():
+        setattr(_own, _name, _forwarding(_name, _purpose))
+    for _name in (*_SINGLE_KEY_METHODS, "get_or_compute", "get_or_compute_many"):
+        _model, _copy = getattr(_cache_class, _name), getattr(_own, _name)
+        _copy.__name__, _copy.__doc__, _copy.__signature__ = _name, _model.__doc__, inspect.signature(_model)
 
 
 if TYPE_CHECKING:

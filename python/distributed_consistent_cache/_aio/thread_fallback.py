@@ -37,8 +37,11 @@ class ThreadedCalls:
     async def contains(self, cache: Cache, key: str) -> Any:
         return await to_thread(cache.__contains__, key)
 
-    async def lease_fill(self, cache: Cache, key: str, holder: int, ms: int) -> Any:
-        return await to_thread(cache._lease_fill, key, holder, ms)
+    async def begin_fills(self, cache: Cache, keys: Any) -> Any:
+        return await to_thread(cache._begin_fills, keys)
+
+    async def end_fills(self, cache: Cache, fills: Any) -> Any:
+        return await to_thread(cache._end_fills, fills)
 
     async def get_many(self, cache: Cache, keys: Any, on_error: Any, quorum: Any) -> Any:
         return await to_thread(cache.get_many, keys, on_error=on_error, read_quorum=quorum)

@@ -6,6 +6,7 @@ This module imports asyncio. It is loaded when the first `AsyncCache` is created
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
@@ -14,8 +15,7 @@ from .singleflight import Waiter
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from .._core import Cache
-    from .driver import TagStamps
+    from .._core import Cache, _Fill
 
 # An event loop holds only weak references to its tasks.
 _REFRESHES: set[asyncio.Task[None]] = set()
@@ -29,11 +29,14 @@ class AsyncOperations(Protocol):
     async def get(self, key: str, *, read_quorum: Any) -> tuple[Any, int]: ...
     async def ttl(self, key: str) -> float | None: ...
     async def contains(self, key: str) -> bool: ...
-    async def put(self, key: str, value: Any, timestamp: int, *, ttl: Any) -> bool: ...
+    async def put(self, key: str, value: Any, timestamp: int | None, *, ttl: Any) -> bool: ...
     async def compare_and_put(self, key: str, value: Any, expected: int, *, ttl: Any, write_quorum: Any) -> bool: ...
     async def compare_and_remove(self, key: str, expected: int, *, write_quorum: Any) -> bool: ...
-    async def _put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: TagStamps) -> bool: ...
-    async def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]: ...
+    async def get_many(self, keys: list[str], *, on_error: Any) -> dict[str, tuple[Any, int]]: ...
+    async def remove(self, key: str, timestamp: int | None) -> bool: ...
+    async def touch(self, key: str, ttl: float) -> bool: ...
+    async def _begin_fills(self, keys: list[str]) -> list[_Fill]: ...
+    async def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]: ...
 
 
 class _TaskWaiter(Waiter):
@@ -96,11 +99,17 @@ class AsyncDriver:
     async def ttl(self, key: str) -> float | None:
         return await self.async_cache.ttl(key)
 
-    async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
+    async def get_many(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
+        return await self.async_cache.get_many(keys, on_error="skip")
+
+    async def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> bool:
         return await self.async_cache.put(key, value, timestamp, ttl=ttl)
 
-    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: TagStamps) -> bool:
-        return await self.async_cache._put_tagged(key, value, timestamp, ttl, tags)
+    async def remove(self, key: str, timestamp: int | None) -> bool:
+        return await self.async_cache.remove(key, timestamp)
+
+    async def touch(self, key: str, ttl: float) -> bool:
+        return await self.async_cache.touch(key, ttl)
 
     async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
         return await self.async_cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=quorum)
@@ -111,11 +120,14 @@ class AsyncDriver:
     async def contains(self, key: str) -> bool:
         return await self.async_cache.contains(key)
 
-    async def lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
-        if asyncio._get_running_loop() is None:
-            # The event loop is gone and this task is being finalized, so it cannot await.
-            return self.cache._lease_fill(key, holder, ms)
-        return await self.async_cache._lease_fill(key, holder, ms)
+    async def begin_fills(self, keys: list[str]) -> list[_Fill]:
+        return await self.async_cache._begin_fills(keys)
+
+    async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
+        return await self.async_cache._end_fills(fills)
+
+    async def in_thread(self, call: Callable[[], int]) -> int:
+        return await asyncio.to_thread(call)
 
     async def call(self, factory: Callable[[], Any]) -> Any:
         value = factory()
@@ -131,8 +143,8 @@ class AsyncDriver:
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> None:
-        task = asyncio.get_running_loop().create_task(run(), name="cache-refresh")
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
+        task = asyncio.get_running_loop().create_task(run(), name="cache-refresh", context=contextvars.Context())
         _REFRESHES.add(task)
 
         def end(task: asyncio.Task[None]) -> None:
@@ -140,3 +152,4 @@ class AsyncDriver:
             on_done()
 
         task.add_done_callback(end)
+        return True

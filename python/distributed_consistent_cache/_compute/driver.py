@@ -1,4 +1,4 @@
-"""The interface through which `get_or_compute.py` and `cas.py` reach a cache and wait.
+"""The interface through which the modules of this package reach a cache and wait.
 
 Their logic is written once, as coroutines over this protocol. `sync_driver.py` implements it by blocking the calling
 thread, `async_driver.py` by suspending the calling task.
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from .._core import Cache
+    from .._core import Cache, _Fill
     from .singleflight import Waiter
 
 # The tags of a value, each with the timestamp that its entry had before the value was computed.
@@ -29,11 +29,17 @@ class Driver(Protocol):
     async def ttl(self, key: str) -> float | None:
         """See `Cache.ttl`."""
 
-    async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
+    async def get_many(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
+        """See `Cache.get_many`. Unreadable values are skipped."""
+
+    async def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> bool:
         """See `Cache.put`."""
 
-    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: TagStamps) -> bool:
-        """See `Cache._put_tagged`."""
+    async def remove(self, key: str, timestamp: int | None) -> bool:
+        """See `Cache.remove`."""
+
+    async def touch(self, key: str, ttl: float) -> bool:
+        """See `Cache.touch`."""
 
     async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
         """See `Cache.compare_and_put`."""
@@ -44,8 +50,14 @@ class Driver(Protocol):
     async def contains(self, key: str) -> bool:
         """See `Cache.__contains__`."""
 
-    async def lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
-        """See `Cache._lease_fill`."""
+    async def begin_fills(self, keys: list[str]) -> list[_Fill]:
+        """See `Cache._begin_fills`."""
+
+    async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
+        """See `Cache._end_fills`."""
+
+    async def in_thread(self, call: Callable[[], int]) -> int:
+        """Make a slow call without blocking an event loop."""
 
     async def call(self, factory: Callable[[], Any]) -> Any:
         """Call a factory and return its value."""
@@ -59,5 +71,8 @@ class Driver(Protocol):
     async def pause(self, seconds: float) -> None:
         """Sleep for a fixed time."""
 
-    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> None:
-        """Start `run` in the background and call `on_done` when it ends. Raises RuntimeError if it cannot start."""
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
+        """Start `run` in the background, in an empty context, and call `on_done` at its end.
+
+        Returns False if it cannot.
+        """

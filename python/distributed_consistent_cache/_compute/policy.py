@@ -1,52 +1,24 @@
-"""The caching policy of `get_or_compute` and `memoize`, parsed from their arguments, and tag-based invalidation.
-
-Each tag has an entry of its own, such as "dcc:tag:products". Clearing the tag overwrites that entry with a newer one,
-which invalidates every value that was stored with the older timestamp.
-"""
+"""The caching policy of `get_or_compute` and `memoize`, parsed from their arguments."""
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Iterable
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, SupportsFloat
 
-from .._core import SerializationError, _seconds
+from .._core import _seconds
 from .._text import quoted
+from .generations import Path
 
 if TYPE_CHECKING:
-    from .driver import Driver
+    from collections.abc import Callable
 
 # Stands in for an infinite `stale` period.
 _STALE_SECONDS_MAX: Final = 10 * 365 * 86_400.0
 
-# The value that `clear_tag` writes to a tag's entry. It is a str, which almost every serializer accepts.
-CLEARED: Final = "cleared"
-
 # Not the global generator: workers that share a seed would draw the same numbers.
 system_random: Final = random.SystemRandom()
-
-
-def tag_key(tag: str) -> str:
-    """Return the key of the entry that clearing this tag overwrites."""
-    if not isinstance(tag, str):
-        raise TypeError(f"tag must be a str, not {type(tag).__name__}; nothing was done")
-    return f"dcc:tag:{tag}"
-
-
-async def tag_stamp(driver: Driver, tag: str) -> tuple[bool, int]:
-    """Return whether a tag's entry was last written by a clear, and its timestamp (-1 if it cannot be stored)."""
-    key = tag_key(tag)
-    try:
-        found = await driver.get(key)
-    except SerializationError:
-        # The entry was signed with a key that has since been dropped.
-        await driver.put(key, CLEARED, driver.cache.now(), math.inf)
-        found = await driver.get(key)
-    if found[1] < 0:
-        await driver.compare_and_put(key, "", -1, math.inf, None)
-        found = await driver.get(key)
-    return bool(found[0]), found[1]
 
 
 def parse_tags(tags: Any) -> tuple[str, ...]:
@@ -60,7 +32,8 @@ def parse_tags(tags: Any) -> tuple[str, ...]:
 class Policy(NamedTuple):
     """When a value is computed, and how long it is stored."""
 
-    ttl: float | None = None
+    # Seconds, None for the cache's default, or a function of the value that returns one of those or 0.
+    ttl: float | Callable[[Any], Any] | None = None
     stale: float = 0.0
     refresh_ahead: float | None = None
     stale_on_error: bool = False
@@ -69,9 +42,12 @@ class Policy(NamedTuple):
     negative_ttl: float | None = None
     # Tags by which the value can be invalidated together with others.
     tags: tuple[str, ...] = ()
-    # The key of the marker that `invalidate_all` writes before it removes entries. A value whose computation started
-    # before the marker is not kept.
-    cleared: str | None = None
+    # For a batch: returns the tags of a key.
+    tags_by_key: Callable[[str], Any] | None = None
+    # The namespace that the keys are in.
+    path: Path = Path()
+    # Called for each stored value whose key had none.
+    on_new: Callable[[], None] | None = None
 
     @classmethod
     def of(
@@ -100,7 +76,7 @@ class Policy(NamedTuple):
                     f"{name} is {quoted(part)}, but must be a fraction of the ttl, 0 to below 1; nothing was done"
                 )
         return cls(
-            None if ttl is None else _seconds("ttl", ttl),
+            ttl if ttl is None or callable(ttl) else _seconds("ttl", ttl),
             0.0 if stale is None else min(_seconds("stale", stale), _STALE_SECONDS_MAX),
             None if refresh_ahead is None else float(refresh_ahead),
             on_error == "stale",
@@ -109,6 +85,29 @@ class Policy(NamedTuple):
             None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
             parse_tags(tags),
         )
+
+    @classmethod
+    def of_batch(cls, ttl: Any, tags: Any = (), **options: Any) -> Policy:
+        """Validate the arguments of `get_or_compute_many`, whose tags may be a function of the key."""
+        return (
+            cls.of(ttl, **options)._replace(tags_by_key=tags) if callable(tags) else cls.of(ttl, tags=tags, **options)
+        )
+
+    def tags_of(self, key: str) -> tuple[str, ...]:
+        """Return the tags of a key's value."""
+        return self.tags if self.tags_by_key is None else parse_tags(self.tags_by_key(key[len(self.path.prefix) :]))
+
+    def _ttl_of(self, value: object) -> float | None:
+        """Return the seconds for which a value is fresh. 0 means that it is not stored."""
+        if not callable(self.ttl):
+            return self.ttl
+        ttl = self.ttl(value)
+        if ttl is None and not self.serves_any_hit:
+            raise ValueError(
+                "the ttl function returned None, but stale and refresh_ahead require a ttl; nothing was stored"
+            )
+        is_zero = not isinstance(ttl, bool) and ttl in (0, timedelta(0))
+        return None if ttl is None else 0.0 if is_zero else _seconds("ttl", ttl)
 
     @property
     def serves_any_hit(self) -> bool:
@@ -120,12 +119,12 @@ class Policy(NamedTuple):
         return value is None and self.negative_ttl is not None
 
     def storage_ttl(self, value: object) -> float | None:
-        """Return the TTL to store a value with, including jitter and the stale period."""
+        """Return the TTL to store a value with, including jitter and the stale period. 0 means not to store it."""
         if self._is_negative(value):
             return self.negative_ttl
-        if self.ttl is None:
-            return None
-        return self.ttl * (1 - self.jitter * system_random.random() if self.jitter else 1) + self.stale
+        if not (ttl := self._ttl_of(value)):
+            return ttl
+        return ttl * (1 - self.jitter * system_random.random() if self.jitter else 1) + self.stale
 
     def is_fresh(self, value: object, remaining: float | None) -> bool:
         """Whether a value is within its TTL. remaining: seconds until its entry expires."""
@@ -133,6 +132,6 @@ class Policy(NamedTuple):
 
     def needs_refresh(self, value: object, remaining: float | None) -> bool:
         """Whether a fresh value is old enough for refresh-ahead."""
-        if remaining is None or self.refresh_ahead is None or self.ttl is None or self._is_negative(value):
+        if remaining is None or self.refresh_ahead is None or self._is_negative(value):
             return False
-        return remaining - self.stale < (1 - self.refresh_ahead) * self.ttl
+        return remaining - self.stale < (1 - self.refresh_ahead) * (self._ttl_of(value) or 0.0)

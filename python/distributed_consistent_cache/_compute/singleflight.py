@@ -35,6 +35,8 @@ _REFRESH_SECONDS: Final = 60.0
 # bounds the number of keys that are tracked.
 _BACKOFF_SECONDS: Final = 1.0
 _BACKOFF_KEYS_MAX: Final = 10_000
+# A follower gets its leader's exception after at most this many failed computations.
+_FAILURES_MAX: Final = 3
 
 # One lock for all caches, because a computation may use several. It is held briefly, never during a computation. It is
 # reentrant because a finalizer may call a cache at any point.
@@ -62,11 +64,13 @@ class Outcome(NamedTuple):
 class Waiter:
     """One call that has missed a key."""
 
-    __slots__ = ("arrived", "needs", "outcome", "queue")
+    __slots__ = ("arrived", "failures", "needs", "outcome", "queue")
 
     def __init__(self) -> None:
         self.arrived = next_sequence()
         self.outcome: Outcome | None = None
+        # The exception types of the leaders that have failed while it waited.
+        self.failures: tuple[type, ...] = ()
         # queue: the waiters of the same key, including this one. needs: waiters of other keys that this one's
         # computation is waiting for. Both are ordered sets.
         self.queue: dict[Waiter, None] = {}
@@ -112,8 +116,8 @@ class SingleFlight:
         self._refreshing: dict[str, float] = {}
         self._backoff_until: dict[str, float] = {}
         self._logged_errors: set[type] = set()
-        # Namespace generations that could not be stored yet.
-        self.generations: dict[str, str] = {}
+        # By marker key: the generation of a namespace that this process saw last, and its timestamp.
+        self.generations: dict[str, tuple[str, int]] = {}
         # Creates the tracing span around a computation. Set by otel.py.
         self.span: Callable[[str], AbstractContextManager[Any]] | None = None
 
@@ -172,6 +176,23 @@ class SingleFlight:
                 other.outcome = outcome
                 other.wake()
 
+    def fail(self, waiter: Waiter, kind: type, outcome: Outcome) -> None:
+        """Record that the leader's factory has raised an exception of this kind.
+
+        One failure may be chance, so the next waiter tries again. But they do not all try one after another: a follower
+        gets `outcome` when it has waited for two failures of one kind, or for three of any.
+        """
+        with _lock:
+            followers = [other for other in waiter.queue if other is not waiter and waiter._leader() is waiter]
+            for other in followers:
+                if kind in other.failures or len(other.failures) == _FAILURES_MAX - 1:
+                    del waiter.queue[other]
+                    other.outcome = outcome
+                other.failures += (kind,)
+        for other in followers:
+            if other.outcome is outcome:
+                other.wake()
+
     def leave(self, key: str, waiter: Waiter, ancestors: tuple[Waiter, ...] = ()) -> None:
         """Remove a waiter. If it was the leader, wake the next one to take over."""
         with _lock:
@@ -199,7 +220,7 @@ class SingleFlight:
             if key in self._refreshing or len(self._refreshing) >= REFRESHES_MAX:
                 # Drop old entries: an event loop may have closed before it ran its refresh.
                 self._refreshing = {
-                    key: started for key, started in self._refreshing.items() if started > now - _REFRESH_SECONDS
+                    key: started for key, started in list(self._refreshing.items()) if started > now - _REFRESH_SECONDS
                 }
             if key in self._refreshing or len(self._refreshing) >= REFRESHES_MAX:
                 return False
@@ -208,13 +229,15 @@ class SingleFlight:
 
     def end_refresh(self, key: str) -> None:
         """Record that the background refresh of a key has ended."""
-        self._refreshing.pop(key, None)
+        with _lock:
+            self._refreshing.pop(key, None)
 
     def back_off(self, key: str) -> None:
         """Pause the recomputation of a key whose factory failed while a cached value could be served."""
-        if len(self._backoff_until) >= _BACKOFF_KEYS_MAX:
-            self._backoff_until.clear()
-        self._backoff_until[key] = time.monotonic() + _BACKOFF_SECONDS
+        with _lock:
+            if len(self._backoff_until) >= _BACKOFF_KEYS_MAX:
+                self._backoff_until.clear()
+            self._backoff_until[key] = time.monotonic() + _BACKOFF_SECONDS
 
     def is_backing_off(self, key: str) -> bool:
         """Return whether the recomputation of a key is paused."""

@@ -9,13 +9,13 @@ import time
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
+from .refresh import close_connections
 from .singleflight import Waiter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from .._core import Cache
-    from .driver import TagStamps
+    from .._core import Cache, _Fill
 
 _Result = TypeVar("_Result")
 
@@ -49,11 +49,17 @@ class SyncDriver:
     async def ttl(self, key: str) -> float | None:
         return self.cache.ttl(key)
 
-    async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
+    async def get_many(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
+        return self.cache.get_many(keys, on_error="skip")
+
+    async def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> bool:
         return self.cache.put(key, value, timestamp, ttl=ttl)
 
-    async def put_tagged(self, key: str, value: Any, timestamp: int, ttl: float | None, tags: TagStamps) -> bool:
-        return self.cache._put_tagged(key, value, timestamp, ttl, tags)
+    async def remove(self, key: str, timestamp: int | None) -> bool:
+        return self.cache.remove(key, timestamp)
+
+    async def touch(self, key: str, ttl: float) -> bool:
+        return self.cache.touch(key, ttl)
 
     async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
         return self.cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=quorum)
@@ -64,8 +70,14 @@ class SyncDriver:
     async def contains(self, key: str) -> bool:
         return key in self.cache
 
-    async def lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:
-        return self.cache._lease_fill(key, holder, ms)
+    async def begin_fills(self, keys: list[str]) -> list[_Fill]:
+        return self.cache._begin_fills(keys)
+
+    async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
+        return self.cache._end_fills(fills)
+
+    async def in_thread(self, call: Callable[[], int]) -> int:
+        return call()
 
     async def call(self, factory: Callable[[], Any]) -> Any:
         value = factory()
@@ -87,17 +99,20 @@ class SyncDriver:
     async def pause(self, seconds: float) -> None:
         time.sleep(seconds)
 
-    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> None:
-        context = contextvars.copy_context()
-
+    def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
         def work() -> None:
             try:
-                context.run(run_sync, run())
+                run_sync(run())
             finally:
                 on_done()
+                close_connections()
 
-        # A daemon thread, so that a refresh does not delay the program's exit.
-        threading.Thread(target=work, name="cache-refresh", daemon=True).start()
+        try:
+            # A daemon thread, so that a refresh does not delay the program's exit.
+            threading.Thread(target=contextvars.Context().run, args=(work,), name="cache-refresh", daemon=True).start()
+        except RuntimeError:
+            return False
+        return True
 
 
 def run_sync(coroutine: Coroutine[Any, Any, _Result]) -> _Result:

@@ -92,11 +92,7 @@ class Shared:
 
     def is_fleet(self) -> bool:
         """Whether the cache is on several independent servers. Raises as `cache` does."""
-        if kind_of(self._location) != "servers":
-            return False
-        # A cluster also has several servers and one replica, but needs no option for that.
-        cache = self.cache()
-        return cache.replicas > 1 or (self._options.get("replicas") is not None and len(cache.servers()) > 1)
+        return self.cache()._is_fleet
 
     def cache(self) -> Cache[Any]:
         """Return the cache. Raises CacheError if it cannot be created, ValueError or TypeError for a bad option."""

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from .._compute.async_driver import AsyncDriver
 from .._compute.get_or_compute import resolve, unwrap
-from .._compute.policy import Policy, tag_stamp
+from .._compute.markers import tag_stamp
+from .._compute.policy import Policy
 from .._core import Cache, CacheError
 from ..aio import AsyncCache
 from ._http import Page, Request, by_name, not_modified_headers
@@ -39,6 +40,9 @@ _BYPASS_EXTENSIONS: Final = {"http.response.pathsend", "http.response.zerocopyse
 _UNCACHEABLE_SECONDS: Final = 60.0
 _UNCACHEABLE_KEYS_MAX: Final = 10_000
 
+# The middleware stores a page itself, with the page's own TTL and tags.
+_COALESCE_ONLY: Final = Policy(ttl=lambda _: 0)
+
 
 class CacheMiddleware:
     """Caches the responses of an app that have an explicit lifetime.
@@ -49,7 +53,7 @@ class CacheMiddleware:
 
     def __init__(self, app: App, cache: Cache[Any] | AsyncCache[Any], *, body_max: int = 1_048_576) -> None:
         self.app, self.cache = app, cache if isinstance(cache, AsyncCache) else AsyncCache(cache)
-        self._body_max, self._driver = body_max, _NoStoreDriver(self.cache)
+        self._body_max, self._driver = body_max, AsyncDriver(self.cache)
         # Used only to count and log failures; it creates no cache.
         self._shared = Shared("", {})
         self.failures = self._shared.failures
@@ -124,7 +128,7 @@ class CacheMiddleware:
             # The request that this one waited for may have found the page uncacheable.
             return None if self._is_uncacheable(key) else await self._make(key, call)
 
-        made = await self._or_none(resolve(self._driver, key, make, Policy(), None))
+        made = await self._or_none(resolve(self._driver, key, make, _COALESCE_ONLY, None))
         page = unwrap(made)
         return None if page is None else _if_fresh(Page(*page))
 
@@ -171,14 +175,6 @@ class CacheMiddleware:
         except CacheError as error:
             self._shared.record_failure(error)
             return None
-
-
-class _NoStoreDriver(AsyncDriver):
-    """A driver that only coalesces requests. The middleware stores the page itself, with the page's own TTL."""
-
-    async def put(self, key: str, value: Any, timestamp: int, ttl: float | None) -> bool:
-        """Report success without storing anything."""
-        return True
 
 
 class _Call:

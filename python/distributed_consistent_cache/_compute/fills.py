@@ -1,0 +1,136 @@
+"""Stores computed values so that they lose to every invalidation since their computation began.
+
+The native `_Fill` guards the key itself against a put, a remove or a clear. The markers of tags and functions are read
+before the factory runs and stored with the value. A namespace's generation is part of the key.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from .._core import CacheError
+from .._text import quoted
+from .._threads import log_raised
+from . import markers
+from .singleflight import singleflight_of
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Mapping
+
+    from .._core import _Fill
+    from .driver import Driver, TagStamps
+    from .policy import Policy
+
+_MISS: Final = -1
+
+
+class Fills:
+    """The open fills of one call. Leaving the `async with` block ends them."""
+
+    def __init__(self, driver: Driver, policy: Policy) -> None:
+        self._driver, self._policy = driver, policy
+        self._open: dict[str, _Fill] = {}
+        # By key. A key is left out if one of its markers cannot be stored.
+        self._stamps: dict[str, TagStamps] = {}
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        try:
+            # A task whose event loop is gone is being finalized, and cannot await.
+            if kind is not GeneratorExit:
+                await self.end()
+        finally:
+            for fill in self._open.values():
+                fill.abandon()
+
+    async def begin(self, keys: list[str]) -> None:
+        """Take the leases of these keys, and guard them."""
+        if keys and self._policy.path.is_writable:
+            self._open = dict(zip(keys, await self._driver.begin_fills(keys), strict=True))
+
+    async def end(self, keep: Container[str] = ()) -> dict[str, bool | Exception]:
+        """End all fills except those to `keep`. Returns whether each stored a value, or its error."""
+        ending = {key: fill for key, fill in self._open.items() if key not in keep}
+        self._open = {key: fill for key, fill in self._open.items() if key in keep}
+        try:
+            results = await self._driver.end_fills(list(ending.values())) if ending else []
+        except CacheError as error:
+            results = [error] * len(ending)
+        finally:
+            for fill in ending.values():
+                fill.abandon()
+        return dict(zip(ending, results, strict=True))
+
+    def is_granted(self, key: str) -> bool:
+        """Return whether no other process is computing the key."""
+        return key not in self._open or self._open[key].is_granted
+
+    def remaining(self, key: str) -> float | None:
+        """Return what `Cache.ttl` said of the key when its fill began."""
+        return self._open[key].remaining if key in self._open else _MISS
+
+    def has_value(self, key: str) -> bool:
+        """Return whether the key had a value when its fill began."""
+        return self.remaining(key) != _MISS
+
+    def timestamp(self, key: str) -> int:
+        """Return the timestamp that the key's value gets."""
+        return self._open[key].timestamp if key in self._open else self._driver.cache.now()
+
+    async def read_markers(self) -> None:
+        """Read the markers of all tags. Call this before the factory reads its source."""
+        known: dict[str, int] = {}
+        for key in self._open:
+            tags = [markers.stored_tag(tag) for tag in self._policy.tags_of(key)]
+            for tag in tags:
+                if tag not in known:
+                    known[tag] = _MISS
+                    with contextlib.suppress(CacheError):
+                        _, known[tag] = await markers.tag_stamp(self._driver, tag)
+            if all(known[tag] != _MISS for tag in tags):
+                self._stamps[key] = [(tag, known[tag]) for tag in tags]
+
+    async def store(self, values: Mapping[str, Any]) -> tuple[set[str], list[str]]:
+        """Store values and end all fills.
+
+        Returns the keys that were stored, and those that should have been but were not.
+        """
+        cache, policy = self._driver.cache, self._policy
+        ttls = {key: ttl for key, value in values.items() if (ttl := policy.storage_ttl(value)) != 0}
+        outdated = [
+            (key, fill.timestamp) for key, fill in self._open.items() if key not in ttls and self.has_value(key)
+        ]
+        new = {key for key in ttls if not self.has_value(key)}
+        # For each marker, the TTLs of its values.
+        outlasting: dict[str, set[float | None]] = {}
+        for key in ttls.keys() & self._stamps.keys():
+            try:
+                self._open[key].set(cache, values[key], self._open[key].timestamp, ttls[key], self._stamps[key])
+            except (CacheError, MemoryError) as error:
+                self._log(key, error)
+            for marker in (*policy.path.markers, *(markers.tag_key(tag) for tag, _ in self._stamps[key])):
+                outlasting.setdefault(marker, set()).add(ttls[key])
+        with contextlib.suppress(CacheError):
+            for marker, all_ttls in outlasting.items():
+                for ttl in {max((ttl for ttl in all_ttls if ttl is not None), default=None)} | (all_ttls & {None}):
+                    await markers.outlast(self._driver, marker, ttl)
+        stored = set()
+        for key, result in (await self.end()).items():
+            if isinstance(result, Exception):
+                self._log(key, result)
+            elif result:
+                stored.add(key)
+                if policy.on_new is not None and key in new:
+                    policy.on_new()
+        with contextlib.suppress(CacheError):
+            for key, timestamp in outdated:
+                # The new result is not to be stored, and the old one must not be served in its place.
+                await self._driver.remove(key, timestamp - 1)
+        return stored, [key for key in ttls if key not in stored]
+
+    def _log(self, key: str, error: Exception) -> None:
+        if singleflight_of(self._driver.cache).should_log(type(error)):
+            log_raised(f"{quoted(key)} was computed but cannot be stored, so every call recomputes it", error)

@@ -1,0 +1,91 @@
+"""All results of one memoized function, as the unit that `invalidate_all` invalidates.
+
+On servers each result has its function as a tag, so `invalidate_all` is one write. In the process it is a scan, which
+frees the memory at once and costs a hit nothing: no other process writes there, so there is nothing that a marker would
+have to guard.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from .._core import Cache, CacheError, _Conversations
+from . import markers
+
+if TYPE_CHECKING:
+    from .driver import Driver
+    from .generations import Path
+    from .policy import Policy
+
+# How long the time of the last `invalidate_all` is used without reading it again.
+_RECHECK_SECONDS: Final = 0.25
+
+
+class FunctionResults:
+    """The results whose keys start with `prefix`, after the path of their namespace."""
+
+    def __init__(self, cache: Cache[Any], prefix: str, policy: Policy) -> None:
+        self._prefix, self._policy = prefix, policy
+        self.has_marker = _Conversations.are_for(cache)
+        # Results that this process has added since its last `invalidate_all`, less those that it has invalidated.
+        self.count = 0
+        # A path, the timestamp of its last `invalidate_all`, and until when that is taken to be current.
+        self._cleared: tuple[str, int, float] = "", -1, 0.0
+
+    def _tag(self, path: Path) -> str:
+        # The native module knows markers by this prefix.
+        return f"dcc:function:{markers.digest(path.prefix + self._prefix)}"
+
+    def _count_new(self) -> None:
+        self.count += 1
+
+    def policy_of(self, path: Path, tags: tuple[str, ...]) -> Policy:
+        """Return the policy for a call with these tags."""
+        if not self.has_marker:
+            return self._policy._replace(path=path, tags=tags)
+        return self._policy._replace(path=path, tags=(*tags, self._tag(path)), on_new=self._count_new)
+
+    def is_surely_valid(self, path: Path, timestamp: int) -> bool:
+        """Return True if a hit needs no check by `is_valid`."""
+        prefix, cleared, until = self._cleared
+        return not self.has_marker or (timestamp > cleared and prefix == path.prefix and time.monotonic() < until)
+
+    async def is_valid(self, driver: Driver, path: Path, key: str, timestamp: int) -> bool:
+        """Return False, and remove the result, if it is older than the last `invalidate_all`.
+
+        This is for results without the tag: those from an earlier release, and those that a program put under
+        `key_for`.
+        """
+        with contextlib.suppress(CacheError):
+            note, cleared = await driver.get(markers.tag_key(self._tag(path)))
+            self._cleared = path.prefix, cleared if note else -1, time.monotonic() + _RECHECK_SECONDS
+            if note and timestamp < cleared:
+                with contextlib.suppress(CacheError):
+                    await driver.compare_and_remove(key, timestamp, None)
+                return False
+        return True
+
+    async def invalidate(self, driver: Driver, path: Path) -> int:
+        """Invalidate all results, including those being computed. Returns their number, as far as it is known."""
+        cache, prefix = driver.cache, path.prefix + self._prefix
+        if not self.has_marker:
+            before = cache.now()
+            cache._cancel_fills(prefix)
+            return await driver.in_thread(
+                lambda: cache.remove_many((key for key in cache if key.startswith(prefix)), before)
+            )
+        ttl = self._policy.ttl if isinstance(self._policy.ttl, float) else math.inf
+        try:
+            await markers.overwrite(
+                driver,
+                markers.tag_key(self._tag(path)),
+                markers.CLEARED,
+                markers.ttl_outlasting(ttl + self._policy.stale),
+            )
+        finally:
+            self._cleared = "", -1, 0.0
+        count, self.count = max(0, self.count), 0
+        return count

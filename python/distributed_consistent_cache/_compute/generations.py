@@ -1,0 +1,119 @@
+"""Finds the key prefix of a namespace.
+
+Its marker, such as "dcc:namespace:users", holds a random generation, and its keys include that generation:
+`users.get("ada")` reads "users:3f..:ada". The marker of a nested namespace is a key of the outer one.
+
+Invariant: a generation is stored at most once, so an old one never returns. An invalidation is not lost when the marker
+cannot be read: it goes to the generation that this process saw last, and the namespace is cleared later if that one was
+outdated.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import TYPE_CHECKING, Final, NamedTuple
+from uuid import uuid4
+
+from .._core import CacheError, ClosedError, NoLiveNodeError, QuorumError, SerializationError
+from . import markers
+from .singleflight import singleflight_of
+
+if TYPE_CHECKING:
+    from .driver import Driver
+
+# Stands in for the generation of a namespace without a marker. Nothing is ever stored under it.
+_NO_GENERATION: Final = "none"
+
+# A process remembers the generations of this many namespaces.
+_REMEMBERED_MAX: Final = 10_000
+
+
+class Purpose(enum.Enum):
+    """What a path is needed for. That decides what happens if a marker is missing and cannot be stored."""
+
+    READ = enum.auto()
+    """It creates no marker."""
+    FILL = enum.auto()
+    """The path is returned, but must not be written to."""
+    WRITE = enum.auto()
+    """The error is raised."""
+    INVALIDATE = enum.auto()
+    """See the module's invariant."""
+
+
+class Path(NamedTuple):
+    """Where the keys of a namespace are."""
+
+    prefix: str = ""
+    markers: tuple[str, ...] = ()
+    """The keys of its own marker and of the outer namespaces' markers."""
+    is_writable: bool = True
+
+
+def new_generation() -> str:
+    """Return a generation that was never used."""
+    return uuid4().hex[:16]
+
+
+def marker_key(outer_prefix: str, name: str) -> str:
+    """Return the key of a namespace's marker."""
+    return f"{outer_prefix}dcc:namespace:{name}"
+
+
+async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose) -> Path:
+    """Return the path of the namespace with these names, outermost first."""
+    prefix, keys, remembered = "", [], singleflight_of(driver.cache).generations
+    for depth, name in enumerate(names):
+        key = marker_key(prefix, name)
+        try:
+            found = await _read(driver, key, purpose)
+        except ClosedError:
+            raise
+        except CacheError:
+            if purpose is Purpose.INVALIDATE:
+                known = remembered.get(key)
+                driver.cache._remove_later_unless(key, None if known is None else known[1])
+                if known is None:
+                    raise
+                found = known
+            elif purpose is Purpose.FILL:
+                found = _NO_GENERATION, -1
+            else:
+                raise
+        if found[1] < 0:
+            return Path(prefix + "".join(f"{name}:{_NO_GENERATION}:" for name in names[depth:]), (), is_writable=False)
+        if remembered.get(key) != found:
+            if len(remembered) >= _REMEMBERED_MAX:
+                remembered.clear()
+            remembered[key] = found
+        prefix += f"{name}:{found[0]}:"
+        keys.append(key)
+    return Path(prefix, tuple(keys))
+
+
+async def _read(driver: Driver, key: str, purpose: Purpose) -> tuple[str, int]:
+    """Return a marker's generation and timestamp. Except for a read, a missing marker is created."""
+    try:
+        found = await driver.get(key)
+    except SerializationError:
+        if purpose is Purpose.READ:
+            raise
+        # The marker was signed with a key that has since been dropped.
+        await markers.overwrite(driver, key, new_generation())
+        found = await driver.get(key)
+    except QuorumError:
+        if purpose is Purpose.READ:
+            raise
+        found = None, -1
+    if found[1] < 0 and purpose is not Purpose.READ:
+        await driver.compare_and_put(key, new_generation(), -1, markers.NEW_SECONDS, None)
+        found = await driver.get(key)
+        if found[1] < 0:
+            raise NoLiveNodeError("the marker of a namespace cannot be read; nothing was written. Try again")
+    return found
+
+
+async def clear(driver: Driver, names: tuple[str, ...]) -> None:
+    """Give a namespace a new generation."""
+    outer = await find_path(driver, names[:-1], Purpose.INVALIDATE)
+    await markers.overwrite(driver, marker_key(outer.prefix, names[-1]), new_generation())

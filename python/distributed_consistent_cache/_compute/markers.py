@@ -1,0 +1,86 @@
+"""Markers: the entries through which tags, namespaces and memoized functions are invalidated with one write.
+
+The marker of the tag "products" is the entry "dcc:tag:products". A value stores the timestamp of each of its markers,
+and is valid only while they have those timestamps. Clearing the tag overwrites its marker.
+
+Invariant: a marker that is missing invalidates its values, and a new one never equals an old one. So a marker may be
+evicted or expire at any time. Each write of a value extends the TTL of its markers, so they expire only after their
+last value.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from typing import TYPE_CHECKING, Final
+
+from .._core import SerializationError
+
+if TYPE_CHECKING:
+    from .driver import Driver
+
+# The value that `clear_tag` writes to a marker. It is a str, which almost every serializer accepts.
+CLEARED: Final = "cleared"
+
+# The TTL of a marker that has no values yet. It must outlast a computation.
+NEW_SECONDS: Final = 3600.0
+
+# A marker outlives its values by at least this long, which covers the time between extending it and storing a value.
+_MARGIN_SECONDS: Final = 60.0
+_TTL_SECONDS_MAX: Final = 100 * 365 * 86_400.0
+
+# The stored form of a tag has at most this many bytes.
+_TAG_BYTES_MAX: Final = 255
+
+
+def digest(text: str) -> str:
+    """Return a short name for a text of any length."""
+    return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=12).hexdigest()
+
+
+def stored_tag(tag: str) -> str:
+    """Return the name under which a tag is stored. A long tag is shortened with a hash."""
+    if not isinstance(tag, str):
+        raise TypeError(f"tag must be a str, not {type(tag).__name__}; nothing was done")
+    return tag if len(tag.encode()) <= _TAG_BYTES_MAX else f"{tag[:32]}#{digest(tag)}"
+
+
+def tag_key(tag: str) -> str:
+    """Return the key of a tag's marker."""
+    return f"dcc:tag:{stored_tag(tag)}"
+
+
+def ttl_outlasting(seconds: float) -> float:
+    """Return a TTL for a marker whose values have this TTL. It is generous, so that few writes have to extend it."""
+    ttl = 2 * seconds + NEW_SECONDS
+    return ttl if ttl <= _TTL_SECONDS_MAX else math.inf
+
+
+async def outlast(driver: Driver, key: str, ttl: float | None) -> None:
+    """Make a marker outlive a value that is about to be stored with this TTL. None is the cache's default."""
+    seconds = (driver.cache._default_ttl or math.inf) if ttl is None else ttl
+    remaining = await driver.ttl(key)
+    if remaining is not None and 0 <= remaining < seconds + _MARGIN_SECONDS:
+        await driver.touch(key, ttl_outlasting(seconds))
+
+
+async def overwrite(driver: Driver, key: str, value: str, ttl: float = NEW_SECONDS) -> None:
+    """Replace a marker, which invalidates its values. Raises the errors of `put`."""
+    # The put is rejected only if the marker was written by a clock that was far ahead.
+    if not await driver.put(key, value, None, ttl):
+        await driver.compare_and_put(key, value, (await driver.get(key, "one"))[1], ttl, None)
+
+
+async def tag_stamp(driver: Driver, tag: str) -> tuple[bool, int]:
+    """Return whether a tag's marker was last written by a clear, and its timestamp (-1 if it cannot be stored)."""
+    key = tag_key(tag)
+    try:
+        found = await driver.get(key)
+    except SerializationError:
+        # The marker was signed with a key that has since been dropped.
+        await overwrite(driver, key, CLEARED)
+        found = await driver.get(key)
+    if found[1] < 0:
+        await driver.compare_and_put(key, "", -1, NEW_SECONDS, None)
+        found = await driver.get(key)
+    return bool(found[0]), found[1]

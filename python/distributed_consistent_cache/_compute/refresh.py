@@ -1,0 +1,96 @@
+"""Decides whether a refresh may run in the background, after the request that triggered it has ended.
+
+It may not if the factory could use something of that request: a session or connection among its arguments, or the
+context variables in which frameworks keep their request, tenant and language. The calling request then refreshes the
+value itself.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import sys
+from types import CellType, FunctionType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+from .._core import Cache
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+# Context variables that hold nothing of a request: ours, and those of decimal, warnings, sniffio and OpenTelemetry.
+_HARMLESS_VARIABLES: Final = frozenset(
+    ("dcc_ancestors", "decimal_context", "current_context", "_warnings_context", "current_async_library_cvar")
+)
+
+# An object with one of these is a session, a connection, a file or a request, or is attached to a session.
+_RESOURCE_ATTRIBUTES: Final = ("close", "aclose", "rollback", "scope", "META", "environ", "_sa_class_manager")
+
+_ATOMS: Final = (str, bytes, int, float, complex, type(None), type, ModuleType, Cache)
+
+# A factory that holds more objects than this is not searched to the end, and counts as unsafe.
+_OBJECTS_MAX: Final = 1_000
+
+
+def may_outlive_request(factory: Callable[..., Any]) -> bool:
+    """Return whether a factory may be called later, in an empty context."""
+    if any(variable.name not in _HARMLESS_VARIABLES for variable in contextvars.copy_context()):
+        return False
+    # A memoized function's own closure was made when it was defined. Only its arguments belong to the request.
+    pending: list[Any] = [*factory.args, *factory.keywords.values()] if isinstance(factory, Call) else [factory]
+    seen: dict[int, Any] = {}
+    while pending:
+        held = pending.pop()
+        if isinstance(held, _ATOMS) or id(held) in seen:
+            continue
+        seen[id(held)] = held
+        if len(seen) > _OBJECTS_MAX or _is_resource(held):
+            return False
+        pending.extend(_parts(held))
+    return True
+
+
+class Call(functools.partial[Any]):
+    """One call of a memoized function."""
+
+    __slots__ = ()
+
+
+def _is_resource(held: object) -> bool:
+    kind, own = type(held), getattr(held, "__dict__", {})
+    # An event loop has `close`, and every asyncio primitive refers to its loop.
+    is_ours = kind.__module__.startswith(("asyncio", "distributed_consistent_cache"))
+    return not is_ours and any(hasattr(kind, name) or name in own for name in _RESOURCE_ATTRIBUTES)
+
+
+def _parts(held: Any) -> Iterable[Any]:
+    """Return the objects that `held` keeps alive."""
+    if isinstance(held, FunctionType):
+        cells = [cell.cell_contents for cell in held.__closure__ or () if _is_filled(cell)]
+        return *cells, *(held.__defaults__ or ()), *(held.__kwdefaults__ or {}).values()
+    if isinstance(held, functools.partial):
+        return held.func, *held.args, *held.keywords.values()
+    if isinstance(held, MethodType):
+        return held.__func__, held.__self__
+    if isinstance(held, dict):
+        return list(held.values())
+    if isinstance(held, (list, tuple, set, frozenset)):
+        return list(held)
+    if type(held).__module__.startswith(("asyncio", "distributed_consistent_cache")):
+        return ()
+    slots = [getattr(held, name, None) for name in getattr(type(held), "__slots__", ())]
+    return getattr(held, "__self__", None) if callable(held) else None, *getattr(held, "__dict__", {}).values(), *slots
+
+
+def _is_filled(cell: CellType) -> bool:
+    try:
+        cell.cell_contents  # noqa: B018 - raises for a variable that has no value yet
+    except ValueError:
+        return False
+    return True
+
+
+def close_connections() -> None:
+    """Close the database connections that Django opened for this thread, which is about to end."""
+    if (database := sys.modules.get("django.db")) is not None and sys.modules["django.conf"].settings.configured:
+        database.connections.close_all()
