@@ -873,6 +873,8 @@ class Cache(Generic[_Value]):
         """Stores the values that were set, and ends the fills. Returns for each
         whether a value was stored, or the exception that prevented it.
         """
+    def _call_memoized_in_python(self) -> None:
+        """Makes every memoized call of this cache go through Python from now on."""
     def _cancel_fills(self, prefix: str) -> None:
         """Cancels the running fills of the keys that start with `prefix`. For
         nodes in this process only.

@@ -5,6 +5,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyList};
@@ -169,6 +170,11 @@ impl Cache {
             servers.remove_later_unless(convert::key(key)?, known.and_then(Timestamp::new));
         }
         Ok(())
+    }
+
+    /// Makes every memoized call of this cache go through Python from now on.
+    fn _call_memoized_in_python(&self) {
+        self.memoizes_in_python.store(true, Ordering::Relaxed);
     }
 
     /// Whether the cache is on a fleet of independent servers.

@@ -5,7 +5,7 @@
 //! held.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
@@ -106,6 +106,8 @@ pub(super) struct Cache {
     /// The fork generation in which it was last used.
     pub(super) generation: AtomicU32,
     pub(super) background: Option<Arc<Background>>,
+    /// Memoized calls skip the native hit path, because Python code must see them.
+    pub(super) memoizes_in_python: AtomicBool,
 }
 
 /// The parts of a cache that one call needs, checked to be usable in this process.
@@ -142,7 +144,15 @@ impl Cache {
         let miss = miss(py, py.None().bind(py))?.unbind();
         let background = Some(Background::new(engine.clone(), Arc::clone(&codec)));
         let generation = AtomicU32::new(process::generation());
-        Ok(Self { engine: Some(engine), format, codec, miss, generation, background })
+        Ok(Self {
+            engine: Some(engine),
+            format,
+            codec,
+            miss,
+            generation,
+            background,
+            memoizes_in_python: AtomicBool::new(false),
+        })
     }
 
     /// The engine. The first call after a fork restarts the background work.

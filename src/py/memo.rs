@@ -39,7 +39,10 @@ impl Memo {
     #[inline]
     fn find<'py>(&self, given: &Bound<'py, PyTuple>, named: Option<&Bound<'py, PyDict>>) -> Option<MemoLookup<'py>> {
         let (py, (ending, chars_max)) = (given.py(), self.ending.as_ref()?);
-        if given.len() != 1 || named.is_some_and(|named| !named.is_empty()) {
+        if self.cache.get().memoizes_in_python.load(Ordering::Relaxed)
+            || given.len() != 1
+            || named.is_some_and(|named| !named.is_empty())
+        {
             return None;
         }
         let first = given.get_borrowed_item(0).ok()?;
