@@ -24,6 +24,7 @@ from ._core import Cache, CacheError, QuorumError, SerializationError, _Memo
 from ._hints import unexpected_keyword
 from ._keys.calls import KeyBuilder, parse_ignore
 from ._keys.text import CHARS_MAX
+from ._transactions.state import has_written
 from .aio import AsyncCache
 
 if TYPE_CHECKING:
@@ -124,7 +125,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             found = self._cache.get(key)
         except (SerializationError, QuorumError):
             found = _MISSED
-        if found[1] >= 0 and self._policy.serves_any_hit and self._results.is_surely_valid(path, found[1]):
+        is_hit = found[1] >= 0 and not has_written(self._cache)
+        if is_hit and self._policy.serves_any_hit and self._results.is_surely_valid(path, found[1]):
             next(self._calls)
             return found[0]
         return unwrap(run_sync(self._resolve(self._driver, path, key, found, Call(self._function, *args, **kwargs))))
@@ -135,7 +137,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     async def _resolve(self, driver: Driver, path: Path, key: str, found: tuple[Any, int], factory: Call) -> Any:
         next(self._calls)
-        is_hit, results = found[1] >= 0, self._results
+        is_hit, results = found[1] >= 0 and not has_written(self._cache), self._results
         if is_hit and not results.is_surely_valid(path, found[1]):
             is_hit = await results.is_valid(driver, path, key, found[1])
         if not is_hit:

@@ -17,6 +17,7 @@ from ._core import Cache, QuorumError, SerializationError
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._memoize import OMITTED, memoizer
+from ._transactions.state import has_written
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ def get_or_compute(
     except (SerializationError, QuorumError):
         # Treat an unreadable entry as a miss: it is recomputed and overwritten.
         found = None
-    if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
+    if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None and not has_written(self):
         return found[0]
     policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
     coroutine = resolve(SyncDriver(self), key, factory, policy, found)
@@ -308,7 +309,7 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
     >>> cache.clear_tag("shop"), cache.get("price:7")
     (None, (None, -1))
     """
-    run_sync(markers.overwrite(SyncDriver(self), markers.tag_key(tag), markers.CLEARED))
+    run_sync(markers.invalidate(SyncDriver(self), markers.tag_key(tag)))
 
 
 def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:

@@ -17,6 +17,8 @@ from ._compute.policy import Policy
 from ._core import Cache, CacheError, QuorumError, SerializationError, _Conversations
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
+from ._transactions import view
+from ._transactions.state import has_written, open_for
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -170,7 +172,8 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> bool:
         """See `Cache.put`."""
-        if self._drivers is None:
+        # In a tracked transaction, a put is deferred and does not block.
+        if self._drivers is None or open_for(self.cache):
             return self.cache.put(key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
         driver = self._drivers.current()
         return await driver.wait(driver.native.put(self.cache, key, value, timestamp, ttl, write_quorum))
@@ -179,8 +182,8 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.remove`."""
         if self._drivers is None:
             return self.cache.remove(key, timestamp, write_quorum=write_quorum)
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.remove(self.cache, key, timestamp, write_quorum))
+        driver, had_put = self._drivers.current(), view.note_remove(self.cache, key)
+        return await driver.wait(driver.native.remove(self.cache, key, timestamp, write_quorum)) or had_put
 
     async def get_or_compute(
         self,
@@ -205,7 +208,7 @@ class AsyncCache(Generic[_Value]):
         except (SerializationError, QuorumError):
             # Treat an unreadable entry as a miss: it is recomputed and overwritten.
             found = None
-        if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None:
+        if found and found[1] >= 0 and stale is None and refresh_ahead is None and not has_written(self.cache):
             return found[0]
         policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
         value: _Value = unwrap(await resolve(self._driver(), key, factory, policy, found))
@@ -281,7 +284,7 @@ class AsyncCache(Generic[_Value]):
 
     async def clear_tag(self, tag: str) -> None:
         """See `Cache.clear_tag`."""
-        await markers.overwrite(self._driver(), markers.tag_key(tag), markers.CLEARED)
+        await markers.invalidate(self._driver(), markers.tag_key(tag))
 
     if TYPE_CHECKING:
         # Added by namespace.py, which builds on this class.
@@ -298,14 +301,14 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> bool:
         """See `Cache.compare_and_put`."""
-        if self._drivers is None:
+        if self._drivers is None or view.note_swap(self.cache, key):
             return self.cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=write_quorum)
         driver = self._drivers.current()
         return await driver.wait(driver.native.compare_and_put(self.cache, key, value, expected, ttl, write_quorum))
 
     async def compare_and_remove(self, key: str, expected: _Int, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.compare_and_remove`."""
-        if self._drivers is None:
+        if self._drivers is None or view.note_swap(self.cache, key):
             return self.cache.compare_and_remove(key, expected, write_quorum=write_quorum)
         driver = self._drivers.current()
         return await driver.wait(driver.native.compare_and_remove(self.cache, key, expected, write_quorum))
@@ -343,21 +346,21 @@ class AsyncCache(Generic[_Value]):
 
     async def touch(self, key: str, ttl: _Seconds | None) -> bool:
         """See `Cache.touch`."""
-        if self._drivers is None:
+        if self._drivers is None or view.is_hidden(self.cache, key):
             return self.cache.touch(key, ttl)
         driver = self._drivers.current()
         return await driver.wait(driver.native.touch(self.cache, key, ttl))
 
     async def ttl(self, key: str) -> float | None:
         """See `Cache.ttl`."""
-        if self._drivers is None:
+        if self._drivers is None or view.is_hidden(self.cache, key):
             return self.cache.ttl(key)
         driver = self._drivers.current()
         return await driver.wait(driver.native.ttl(self.cache, key))
 
     async def contains(self, key: str) -> bool:
         """Return whether `get` would find the key. Does not affect LRU order."""
-        if self._drivers is None:
+        if self._drivers is None or view.is_hidden(self.cache, key):
             return key in self.cache
         driver = self._drivers.current()
         return await driver.wait(driver.native.contains(self.cache, key))
@@ -375,7 +378,11 @@ class AsyncCache(Generic[_Value]):
         if self._drivers is None:
             return self.cache.get_many(keys, on_error=on_error, read_quorum=read_quorum)
         driver = self._drivers.current()
-        return await driver.wait(driver.native.get_many(self.cache, keys, on_error, read_quorum))
+        if not open_for(self.cache) or isinstance(keys, (str, bytes)):
+            return await driver.wait(driver.native.get_many(self.cache, keys, on_error, read_quorum))
+        keys = list(keys)
+        found = await driver.wait(driver.native.get_many(self.cache, keys, on_error, read_quorum))
+        return view.with_own_changes(self.cache, keys, found)
 
     async def put_many(
         self,
@@ -386,7 +393,7 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> list[str]:
         """See `Cache.put_many`."""
-        if self._drivers is None:
+        if self._drivers is None or open_for(self.cache):
             return self.cache.put_many(items, timestamp, ttl=ttl, write_quorum=write_quorum)
         driver = self._drivers.current()
         return await driver.wait(driver.native.put_many(self.cache, items, timestamp, ttl, write_quorum))
@@ -398,7 +405,11 @@ class AsyncCache(Generic[_Value]):
         if self._drivers is None:
             return self.cache.remove_many(keys, timestamp, write_quorum=write_quorum)
         driver = self._drivers.current()
-        return await driver.wait(driver.native.remove_many(self.cache, keys, timestamp, write_quorum))
+        had_puts = 0
+        if open_for(self.cache) and not isinstance(keys, (str, bytes)):
+            keys = list(keys)
+            had_puts = sum(view.note_remove(self.cache, key) for key in keys)
+        return max(had_puts, await driver.wait(driver.native.remove_many(self.cache, keys, timestamp, write_quorum)))
 
     async def clear(self, timestamp: _Int | None = None) -> int | None:
         """See `Cache.clear`."""

@@ -19,6 +19,7 @@ from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, QuorumError, SerializationError, _seconds
 from ._memoize import memoizer
+from ._transactions.state import has_written
 from .aio import AsyncCache
 from .mapping import CacheMapping
 
@@ -91,7 +92,8 @@ class _NamespaceBase:
             found = await self._driver.get(key)
         except (SerializationError, QuorumError):
             found = None
-        if found is not None and found[1] >= 0 and options.get("stale") is options.get("refresh_ahead") is None:
+        is_hit = found is not None and found[1] >= 0 and not has_written(self._driver.cache)
+        if found is not None and is_hit and options.get("stale") is options.get("refresh_ahead") is None:
             return found[0]
         return await resolve(self._driver, key, factory, Policy.of(**options)._replace(path=path), found)
 

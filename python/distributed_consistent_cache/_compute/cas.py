@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._core import CacheError
 from .._text import quoted
+from .._transactions.view import note_remove
 from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
@@ -106,4 +107,7 @@ async def pop(driver: Driver, key: str, default: Any, quorum: Any) -> tuple[Any,
             return found
         return (default, -1) if found[1] < 0 and not await driver.contains(key) else None
 
-    return await _retry_on_conflict(driver, key, attempt)
+    try:
+        return await _retry_on_conflict(driver, key, attempt)
+    finally:
+        note_remove(driver.cache, key)

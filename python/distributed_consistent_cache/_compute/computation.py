@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from .._core import CacheError, QuorumError, SerializationError
 from .._text import quoted
 from .._threads import log_raised
+from .._transactions.state import has_written, repeat_at_end, suspended
 from . import markers
 from .fills import Fills
 from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
@@ -36,6 +37,9 @@ _POLL_SECONDS_MAX: Final = 0.05
 _LEADER_CHECK_SECONDS: Final = 1.0
 # After a key's factory has failed in two processes in a row, the others stop queueing for its lease for this long.
 _FAILING_SECONDS: Final = 1.0
+
+# As `Outcome.started`, this keeps every follower from taking the value.
+_BEFORE_ALL: Final = -1
 
 # The result for a key that the factory of a batch left out.
 ABSENT: Final = object()
@@ -100,6 +104,8 @@ class Computation:
 
     async def run(self, wanted: list[Wanted]) -> dict[str, Any] | Raised:
         """Return a value or `ABSENT` for each key, or the factory's exception."""
+        if wanted and has_written(self._driver.cache):
+            return await self._compute_privately([one.key for one in wanted])
         timeout, ancestors, pause = self._policy.timeout, _ancestors.get(), _POLL_SECONDS
         until = math.inf if timeout is None else time.monotonic() + timeout
         for one in wanted:
@@ -129,6 +135,16 @@ class Computation:
         finally:
             for one in wanted:
                 self._singleflight.leave(one.key, one.waiter, ancestors)
+
+    async def _compute_privately(self, keys: list[str]) -> dict[str, Any] | Raised:
+        """Compute for a transaction with uncommitted writes, which neither shares nor takes results."""
+        for key in keys:
+            self._count(key, "computed")
+        try:
+            values = await self._compute(keys)
+        except Exception as error:  # noqa: BLE001 - raised again
+            return Raised(error)
+        return {key: values.get(key, ABSENT) for key in keys}
 
     async def _take_outcomes(self, pending: list[Wanted]) -> list[Wanted]:
         """Take what the leaders have passed on, and return the keys that still need a value."""
@@ -219,16 +235,25 @@ class Computation:
                 self._count(one.key, "refreshes")
         before = _ancestors.set((*_ancestors.get(), *(one.waiter for one in computing)))
         try:
-            with contextlib.nullcontext() if span is None else span(computing[0].key):
+            with contextlib.nullcontext() if span is None else span(computing[0].key), fills.reads:
                 values = await self._compute([one.key for one in computing])
         except Exception as error:  # noqa: BLE001 - raised again, or logged
-            await self._fail(computing, error)
+            if fills.reads.is_dirty():
+                self._raised = Raised(error)
+            else:
+                await self._fail(computing, error)
             return
         finally:
             # A task whose event loop is gone is finalized in another context.
             with contextlib.suppress(ValueError):
                 _ancestors.reset(before)
+        if fills.reads.is_dirty():
+            # Without an outcome, the next waiter of each key takes over.
+            self._results.update({one.key: values.get(one.key, ABSENT) for one in computing})
+            return
         timestamps = {one.key: fills.timestamp(one.key) for one in computing}
+        # Followers get a value from a snapshot only through the cache, which rejects it if it is outdated.
+        started = _BEFORE_ALL if any(fills.is_from_snapshot(one.key) for one in computing) else started
         stored, lost = await fills.store(values)
         for one in computing:
             self._complete(one, Outcome(values.get(one.key, ABSENT), started, is_stored=one.key in stored))
@@ -251,7 +276,7 @@ class Computation:
             self._raised = Raised(error)
             self._singleflight.fail(one.waiter, type(error), Outcome(self._raised, 0, is_stored=False))
             if one.has_polled:
-                with contextlib.suppress(CacheError):
+                with contextlib.suppress(CacheError), suspended():
                     await self._driver.put(_failing_key(one.key), "", None, _FAILING_SECONDS)
         if self._raised is None and computing[0].is_refresh:
             log_raised(f"{quoted(computing[0].key)} could not be refreshed; it is recomputed when it expires")
@@ -260,17 +285,22 @@ class Computation:
 
     async def force(self, key: str) -> Any:
         """Compute and store a value, even on a hit and without the lease. Returns the value, or `Raised`."""
+        repeat_at_end(self._driver.cache, key, lambda driver: driver.remove(key, None), only_if_written=True)
         async with Fills(self._driver, self._policy) as fills:
             await fills.begin([key])
             await fills.read_markers()
             try:
-                values = await self._compute([key])
+                with fills.reads:
+                    values = await self._compute([key])
             except Exception as error:  # noqa: BLE001 - raised again
                 return Raised(error)
             timestamp = fills.timestamp(key)
-            if (await fills.store(values))[1]:
+            if fills.reads.is_dirty():
+                # The factory may have begun the transaction.
+                with contextlib.suppress(CacheError):
+                    await self._driver.remove(key, None)
+            elif (await fills.store(values))[1]:
                 self._count(key, "fills_lost")
                 # The caller counts on the older value being gone, even one that another fill has just stored.
-                with contextlib.suppress(CacheError):
-                    await self._driver.remove(key, timestamp - 1)
+                await fills.remove_older(key, timestamp)
             return values[key]

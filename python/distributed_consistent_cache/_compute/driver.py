@@ -38,6 +38,9 @@ class Driver(Protocol):
     async def remove(self, key: str, timestamp: int | None) -> bool:
         """See `Cache.remove`."""
 
+    async def remove_many(self, keys: list[str]) -> int:
+        """See `Cache.remove_many`."""
+
     async def touch(self, key: str, ttl: float) -> bool:
         """See `Cache.touch`."""
 

@@ -2,6 +2,9 @@
 
 The native `_Fill` guards the key itself against a put, a remove or a clear. The markers of tags and functions are read
 before the factory runs and stored with the value. A namespace's generation is part of the key.
+
+A value that was read in a database transaction is as old as that transaction. It gets that older timestamp, and is not
+stored if one of its markers was cleared since.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from .._core import CacheError
 from .._text import quoted
 from .._threads import log_raised
+from .._transactions.state import Reads, suspended
 from . import markers
 from .singleflight import singleflight_of
 
@@ -23,6 +27,8 @@ if TYPE_CHECKING:
     from .policy import Policy
 
 _MISS: Final = -1
+# An older snapshot fills nothing: by default, tombstones and unused markers expire after this long.
+_SNAPSHOT_AGE_MAX_US: Final = 3600 * 1_000_000
 
 
 class Fills:
@@ -33,6 +39,9 @@ class Fills:
         self._open: dict[str, _Fill] = {}
         # By key. A key is left out if one of its markers cannot be stored.
         self._stamps: dict[str, TagStamps] = {}
+        self._cleared_tags: set[str] = set()
+        # The factory must run in the `with` block of this.
+        self.reads = Reads(driver.cache)
 
     async def __aenter__(self) -> Self:
         return self
@@ -77,8 +86,30 @@ class Fills:
         return self.remaining(key) != _MISS
 
     def timestamp(self, key: str) -> int:
-        """Return the timestamp that the key's value gets."""
+        """Return the timestamp at which the key's fill began."""
         return self._open[key].timestamp if key in self._open else self._driver.cache.now()
+
+    def is_from_snapshot(self, key: str) -> bool:
+        """Return whether the key's value may lack commits from before its fill began."""
+        if not (self.reads.transactions or self.reads.lag_us):
+            return False
+        began = self.timestamp(key)
+        return self.reads.as_of(began) < began
+
+    def _is_outdated(self, key: str, as_of: int) -> bool:
+        """Return whether a tag, the function or the namespace of a value was invalidated since its snapshot."""
+        began, policy = self._open[key].timestamp, self._policy
+        if as_of == began:
+            return False
+        cleared = [policy.path.cleared, *(stamp for tag, stamp in self._stamps[key] if tag in self._cleared_tags)]
+        if policy.function is not None:
+            cleared.append(singleflight_of(self._driver.cache).last_scan(policy.function))
+        return as_of <= max(began - _SNAPSHOT_AGE_MAX_US, *cleared)
+
+    async def remove_older(self, key: str, timestamp: int) -> None:
+        """Remove a value from before a fill. That is not an invalidation for a transaction to repeat."""
+        with contextlib.suppress(CacheError), suspended():
+            await self._driver.remove(key, timestamp - 1)
 
     async def read_markers(self) -> None:
         """Read the markers of all tags. Call this before the factory reads its source."""
@@ -89,7 +120,9 @@ class Fills:
                 if tag not in known:
                     known[tag] = _MISS
                     with contextlib.suppress(CacheError):
-                        _, known[tag] = await markers.tag_stamp(self._driver, tag)
+                        is_cleared, known[tag] = await markers.tag_stamp(self._driver, tag)
+                        if is_cleared:
+                            self._cleared_tags.add(tag)
             if all(known[tag] != _MISS for tag in tags):
                 self._stamps[key] = [(tag, known[tag]) for tag in tags]
 
@@ -107,8 +140,11 @@ class Fills:
         # For each marker, the TTLs of its values.
         outlasting: dict[str, set[float | None]] = {}
         for key in ttls.keys() & self._stamps.keys():
+            as_of = self.reads.as_of(self._open[key].timestamp)
+            if self._is_outdated(key, as_of):
+                continue
             try:
-                self._open[key].set(cache, values[key], self._open[key].timestamp, ttls[key], self._stamps[key])
+                self._open[key].set(cache, values[key], as_of, ttls[key], self._stamps[key])
             except (CacheError, MemoryError) as error:
                 self._log(key, error)
             for marker in (*policy.path.markers, *(markers.tag_key(tag) for tag, _ in self._stamps[key])):
@@ -125,10 +161,9 @@ class Fills:
                 stored.add(key)
                 if policy.on_new is not None and key in new:
                     policy.on_new()
-        with contextlib.suppress(CacheError):
-            for key, timestamp in outdated:
-                # The new result is not to be stored, and the old one must not be served in its place.
-                await self._driver.remove(key, timestamp - 1)
+        for key, timestamp in outdated:
+            # The new result is not to be stored, and the old one must not be served in its place.
+            await self.remove_older(key, timestamp)
         return stored, [key for key in ttls if key not in stored]
 
     def _log(self, key: str, error: Exception) -> None:

@@ -13,7 +13,9 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache, CacheError, _Conversations
+from .._transactions.state import repeat_at_end, suspended
 from . import markers
+from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from .driver import Driver
@@ -45,7 +47,7 @@ class FunctionResults:
     def policy_of(self, path: Path, tags: tuple[str, ...]) -> Policy:
         """Return the policy for a call with these tags."""
         if not self.has_marker:
-            return self._policy._replace(path=path, tags=tags)
+            return self._policy._replace(path=path, tags=tags, function=self._prefix)
         return self._policy._replace(path=path, tags=(*tags, self._tag(path)), on_new=self._count_new)
 
     def is_surely_valid(self, path: Path, timestamp: int) -> bool:
@@ -70,22 +72,25 @@ class FunctionResults:
 
     async def invalidate(self, driver: Driver, path: Path) -> int:
         """Invalidate all results, including those being computed. Returns their number, as far as it is known."""
-        cache, prefix = driver.cache, path.prefix + self._prefix
         if not self.has_marker:
-            before = cache.now()
-            cache._cancel_fills(prefix)
-            return await driver.in_thread(
-                lambda: cache.remove_many((key for key in cache if key.startswith(prefix)), before)
-            )
+            prefix = path.prefix + self._prefix
+            repeat_at_end(driver.cache, ("scan", prefix), lambda driver: self._scan(driver, prefix))
+            return await self._scan(driver, prefix)
         ttl = self._policy.ttl if isinstance(self._policy.ttl, float) else math.inf
         try:
-            await markers.overwrite(
-                driver,
-                markers.tag_key(self._tag(path)),
-                markers.CLEARED,
-                markers.ttl_outlasting(ttl + self._policy.stale),
-            )
+            marker = markers.tag_key(self._tag(path))
+            await markers.invalidate(driver, marker, markers.ttl_outlasting(ttl + self._policy.stale))
         finally:
             self._cleared = "", -1, 0.0
         count, self.count = max(0, self.count), 0
         return count
+
+    async def _scan(self, driver: Driver, prefix: str) -> int:
+        cache = driver.cache
+        before = cache.now()
+        singleflight_of(cache).note_scan(self._prefix, before)
+        cache._cancel_fills(prefix)
+        with suspended():
+            return await driver.in_thread(
+                lambda: cache.remove_many((key for key in cache if key.startswith(prefix)), before)
+            )

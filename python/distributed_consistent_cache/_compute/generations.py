@@ -10,11 +10,15 @@ outdated.
 
 from __future__ import annotations
 
+import contextlib
 import enum
+import functools
 from typing import TYPE_CHECKING, Final, NamedTuple
 from uuid import uuid4
 
 from .._core import CacheError, ClosedError, NoLiveNodeError, QuorumError, SerializationError
+from .._transactions.state import open_for, repeat_at_end
+from .._transactions.view import note_clear, note_namespace
 from . import markers
 from .singleflight import singleflight_of
 
@@ -23,6 +27,9 @@ if TYPE_CHECKING:
 
 # Stands in for the generation of a namespace without a marker. Nothing is ever stored under it.
 _NO_GENERATION: Final = "none"
+
+# A generation that starts with this was created for a namespace without a marker. Any other comes from a clear.
+_FIRST: Final = "x"
 
 # A process remembers the generations of this many namespaces.
 _REMEMBERED_MAX: Final = 10_000
@@ -48,6 +55,8 @@ class Path(NamedTuple):
     markers: tuple[str, ...] = ()
     """The keys of its own marker and of the outer namespaces' markers."""
     is_writable: bool = True
+    cleared: int = -1
+    """The timestamp of the last clear of this namespace or an outer one."""
 
 
 def new_generation() -> str:
@@ -63,6 +72,7 @@ def marker_key(outer_prefix: str, name: str) -> str:
 async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose) -> Path:
     """Return the path of the namespace with these names, outermost first."""
     prefix, keys, remembered = "", [], singleflight_of(driver.cache).generations
+    cleared, is_tracked = -1, purpose is Purpose.INVALIDATE and bool(open_for(driver.cache))
     for depth, name in enumerate(names):
         key = marker_key(prefix, name)
         try:
@@ -88,7 +98,21 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose) ->
             remembered[key] = found
         prefix += f"{name}:{found[0]}:"
         keys.append(key)
-    return Path(prefix, tuple(keys))
+        if found[1] > cleared and not str(found[0]).startswith(_FIRST):
+            cleared = found[1]
+        if is_tracked:
+            note_namespace(driver.cache, prefix, cleared)
+            step = functools.partial(_clear_if_changed, key, found[0])
+            repeat_at_end(driver.cache, (key, found[0]), step, only_if_written=True)
+    return Path(prefix, tuple(keys), cleared=cleared)
+
+
+async def _clear_if_changed(key: str, generation: str, driver: Driver) -> None:
+    """Clear a namespace whose generation has changed during a transaction, whose invalidations went to the old one."""
+    with contextlib.suppress(CacheError):
+        if (await driver.get(key, "one"))[0] == generation:
+            return
+    await markers.overwrite(driver, key, new_generation())
 
 
 async def _read(driver: Driver, key: str, purpose: Purpose) -> tuple[str, int]:
@@ -106,7 +130,7 @@ async def _read(driver: Driver, key: str, purpose: Purpose) -> tuple[str, int]:
             raise
         found = None, -1
     if found[1] < 0 and purpose is not Purpose.READ:
-        await driver.compare_and_put(key, new_generation(), -1, markers.NEW_SECONDS, None)
+        await driver.compare_and_put(key, _FIRST + new_generation()[1:], -1, markers.NEW_SECONDS, None)
         found = await driver.get(key)
         if found[1] < 0:
             raise NoLiveNodeError("the marker of a namespace cannot be read; nothing was written. Try again")
@@ -116,4 +140,7 @@ async def _read(driver: Driver, key: str, purpose: Purpose) -> tuple[str, int]:
 async def clear(driver: Driver, names: tuple[str, ...]) -> None:
     """Give a namespace a new generation."""
     outer = await find_path(driver, names[:-1], Purpose.INVALIDATE)
-    await markers.overwrite(driver, marker_key(outer.prefix, names[-1]), new_generation())
+    key = marker_key(outer.prefix, names[-1])
+    note_clear(driver.cache, f"{outer.prefix}{names[-1]}:")
+    repeat_at_end(driver.cache, key, lambda driver: markers.overwrite(driver, key, new_generation()))
+    await markers.overwrite(driver, key, new_generation())

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .._core import QuorumError
 from .._text import quoted
 from .._threads import log_raised
+from .._transactions.state import has_written
 from .computation import ABSENT, Computation, Raised, Wanted
 from .refresh import may_outlive_request
 from .singleflight import singleflight_of
@@ -48,7 +49,7 @@ def _of_one(driver: Driver, factory: Callable[[], Any], policy: Policy) -> Compu
 
 async def _wanted(driver: Driver, key: str, policy: Policy, found: tuple[Any, int] | None) -> Wanted | None:
     """Return what to compute for a key, or None if the value that was found is good."""
-    if found is None or found[1] == _MISS:
+    if found is None or found[1] == _MISS or has_written(driver.cache):
         return Wanted(key)
     if policy.serves_any_hit:
         return None

@@ -15,6 +15,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from .._core import SerializationError
+from .._transactions.state import repeat_at_end, suspended
 
 if TYPE_CHECKING:
     from .driver import Driver
@@ -67,8 +68,15 @@ async def outlast(driver: Driver, key: str, ttl: float | None) -> None:
 async def overwrite(driver: Driver, key: str, value: str, ttl: float = NEW_SECONDS) -> None:
     """Replace a marker, which invalidates its values. Raises the errors of `put`."""
     # The put is rejected only if the marker was written by a clock that was far ahead.
-    if not await driver.put(key, value, None, ttl):
-        await driver.compare_and_put(key, value, (await driver.get(key, "one"))[1], ttl, None)
+    with suspended():
+        if not await driver.put(key, value, None, ttl):
+            await driver.compare_and_put(key, value, (await driver.get(key, "one"))[1], ttl, None)
+
+
+async def invalidate(driver: Driver, key: str, ttl: float = NEW_SECONDS) -> None:
+    """Clear the marker of a tag or function now, and again when the caller's transaction ends."""
+    repeat_at_end(driver.cache, key, lambda driver: overwrite(driver, key, CLEARED, ttl))
+    await overwrite(driver, key, CLEARED, ttl)
 
 
 async def tag_stamp(driver: Driver, tag: str) -> tuple[bool, int]:

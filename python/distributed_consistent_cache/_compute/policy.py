@@ -46,6 +46,8 @@ class Policy(NamedTuple):
     tags_by_key: Callable[[str], Any] | None = None
     # The namespace that the keys are in.
     path: Path = Path()
+    # In the process: the key prefix of the memoized function, whose `invalidate_all` has no marker.
+    function: str | None = None
     # Called for each stored value whose key had none.
     on_new: Callable[[], None] | None = None
 

@@ -20,7 +20,15 @@ if TYPE_CHECKING:
 
 # Context variables that hold nothing of a request: ours, and those of decimal, warnings, sniffio and OpenTelemetry.
 _HARMLESS_VARIABLES: Final = frozenset(
-    ("dcc_ancestors", "decimal_context", "current_context", "_warnings_context", "current_async_library_cvar")
+    (
+        "dcc_ancestors",
+        "dcc_reads",
+        "dcc_transactions",
+        "decimal_context",
+        "current_context",
+        "_warnings_context",
+        "current_async_library_cvar",
+    )
 )
 
 # An object with one of these is a session, a connection, a file or a request, or is attached to a session.

@@ -35,6 +35,8 @@ _REFRESH_SECONDS: Final = 60.0
 # bounds the number of keys that are tracked.
 _BACKOFF_SECONDS: Final = 1.0
 _BACKOFF_KEYS_MAX: Final = 10_000
+# The time of the last in-process `invalidate_all` is kept for this many functions. The others share one time.
+_SCANS_MAX: Final = 10_000
 # A follower gets its leader's exception after at most this many failed computations.
 _FAILURES_MAX: Final = 3
 
@@ -118,6 +120,8 @@ class SingleFlight:
         self._logged_errors: set[type] = set()
         # By marker key: the generation of a namespace that this process saw last, and its timestamp.
         self.generations: dict[str, tuple[str, int]] = {}
+        # By function: the timestamp of its last in-process `invalidate_all`. The key None stands for all others.
+        self._scans: dict[str | None, int] = {None: -1}
         # Creates the tracing span around a computation. Set by otel.py.
         self.span: Callable[[str], AbstractContextManager[Any]] | None = None
 
@@ -242,6 +246,18 @@ class SingleFlight:
     def is_backing_off(self, key: str) -> bool:
         """Return whether the recomputation of a key is paused."""
         return bool(self._backoff_until) and self._backoff_until.get(key, 0.0) > time.monotonic()
+
+    def note_scan(self, function: str, timestamp: int) -> None:
+        """Record an in-process `invalidate_all`, for transactions that began before it and have yet to compute."""
+        with _lock:
+            if len(self._scans) >= _SCANS_MAX:
+                self._scans = {None: max(self._scans.values())}
+            self._scans[function] = max(timestamp, self.last_scan(function))
+
+    def last_scan(self, function: str) -> int:
+        """Return a timestamp that is not before the function's last in-process `invalidate_all`."""
+        scans = self._scans
+        return scans.get(function, scans[None])
 
     def should_log(self, kind: type) -> bool:
         """Return True the first time that an error type is seen, and False afterwards."""

@@ -58,6 +58,9 @@ class SyncDriver:
     async def remove(self, key: str, timestamp: int | None) -> bool:
         return self.cache.remove(key, timestamp)
 
+    async def remove_many(self, keys: list[str]) -> int:
+        return self.cache.remove_many(keys)
+
     async def touch(self, key: str, ttl: float) -> bool:
         return self.cache.touch(key, ttl)
 

@@ -4,5 +4,6 @@ CACHES = {"default": {"BACKEND": "distributed_consistent_cache.contrib.django.Ca
 """
 
 from ._backend import Cache
+from ._tracking import track_transactions
 
-__all__ = ["Cache"]
+__all__ = ["Cache", "track_transactions"]

@@ -23,9 +23,11 @@ from django.utils.module_loading import import_string
 
 from ..._compute.sync_driver import run_sync
 from ..._core import CacheError, SerializationError
+from ..._transactions.state import has_written
 from . import _operations as operations
 from ._patterns import compile_pattern, escape
-from ._settings import shared_cache
+from ._settings import TrackedShared, shared_cache
+from ._transactions import watch_connections
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
@@ -75,6 +77,7 @@ class Cache(BaseCache):
     in-process cache of 64 MiB. OPTIONS, in any letter case: arguments of `Cache.connect`, `Cache.local` or `Cache`, and
     the usual options of django-redis and of Django's Redis backend. TIMEOUT, KEY_PREFIX, VERSION and KEY_FUNCTION work
     as in Django. Values on a network are signed with a key derived from SECRET_KEY, unless OPTIONS say otherwise.
+    The option `track_transactions` is True, or the `lag` in seconds: see `track_transactions`.
 
     While the cache is unavailable, reads miss and writes are skipped. `failures` counts such calls by error type.
     `clear()` clears the whole LOCATION.
@@ -87,6 +90,8 @@ class Cache(BaseCache):
         self._shared = shared_cache(location, params.get("OPTIONS", {}))
         self._reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
         self.failures = self._shared.failures
+        if isinstance(self._shared, TrackedShared):
+            watch_connections()
 
     @property
     def cache(self) -> _core.Cache[Any]:
@@ -251,9 +256,10 @@ class Cache(BaseCache):
         """See `get_or_set`. `default` may also be a coroutine function."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         found = await self.aget(key, self._missing_key, version=version)
-        if found is not self._missing_key:
+        cache = self._shared.async_cache()
+        if found is not self._missing_key and (cache is None or not has_written(cache.cache)):
             return found
-        cache, factory = self._shared.async_cache(), functools.partial(_evaluate, default)
+        factory = functools.partial(_evaluate, default)
         return await (factory() if ttl <= 0 or cache is None else cache.get_or_compute(full_key, factory, ttl=ttl))
 
     # ---- the extensions of django-redis

@@ -10,7 +10,7 @@ import difflib
 import inspect
 import logging
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -18,8 +18,10 @@ from django.core.management.base import SystemCheckError
 
 from ... import Cache, _core
 from ..._from_url import _LOCAL_QUERY, _parse_query
+from ..._transactions.tracked import parse_lag
 from .._shared import Kind, Shared, kind_of, signing_keys, wants_key
 from ._redis_options import RedisStyleSerializer, Translation, lower_case
+from ._transactions import track_cache
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -40,6 +42,18 @@ _lock: Final = threading.RLock()
 
 class SettingsError(ImproperlyConfigured, SystemCheckError):
     """An invalid entry of CACHES. `manage.py` prints it as a failed system check, without a traceback."""
+
+
+class TrackedShared(Shared):
+    """A cache that tracks transactions. It is separate from an untracked one with the same location and options."""
+
+    _all: ClassVar[list[Shared]] = []
+    lag_us = 0
+
+    def _create(self) -> Cache[Any]:
+        cache = super()._create()
+        track_cache(cache, self.lag_us / 1e6)
+        return cache
 
 
 def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> Shared:
@@ -78,7 +92,10 @@ def _name_of(location: str | list[str], options: Mapping[str, Any]) -> str:
 def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> Shared:
     kind = kind_of(location)
     urls = _core.split_urls(location if isinstance(location, str) else " ".join(location)) if kind == "servers" else []
-    translation = Translation(urls, lower_case(given))
+    given = lower_case(given)
+    tracking = given.pop("track_transactions", False)
+    lag_us = None if tracking is False or tracking is None else 0 if tracking is True else parse_lag(tracking)
+    translation = Translation(urls, given)
     _refuse_unknown(translation.options)
     # Options for another kind of LOCATION are left out, so that an environment variable alone can switch.
     options = {option: value for option, value in translation.options.items() if option in _OPTIONS[kind]}
@@ -92,7 +109,9 @@ def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> 
         _check_options(options, servers=len(location))
     elif kind == "host":
         _check_options(options | _options_in_local_url(str(location)), servers=1)
-    shared = Shared.of(location, options)
+    shared = (Shared if lag_us is None else TrackedShared).of(location, options)
+    if isinstance(shared, TrackedShared) and lag_us:
+        shared.lag_us = max(shared.lag_us, lag_us)
     if kind == "process":
         shared.cache()
     for warning in translation.warnings:
@@ -103,7 +122,7 @@ def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> 
 def _refuse_unknown(options: Iterable[str]) -> None:
     problems = []
     for option in sorted(set(options) - _ALL_OPTIONS):
-        similar = difflib.get_close_matches(option, _ALL_OPTIONS, 1, cutoff=0.75)
+        similar = difflib.get_close_matches(option, {*_ALL_OPTIONS, "track_transactions"}, 1, cutoff=0.75)
         problems.append(f"the option {option!r} is unknown: {f'write {similar[0]!r}' if similar else 'remove it'}")
     if problems:
         raise TypeError("; ".join(problems))

@@ -1,0 +1,173 @@
+"""The open database transactions of the current thread or task.
+
+Invariant: a computed value is as old as the oldest transaction that it may have read from, and is private to its caller
+if one of them has uncommitted writes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import time
+import weakref
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from .._core import CacheError
+from .changes import Changes, Step
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from .._core import Cache
+
+# The caches that track one database, each with its lag in microseconds.
+Lags: TypeAlias = "weakref.WeakKeyDictionary[Cache[Any], int]"
+
+# It may still hold transactions that have ended, because they can end in another context.
+_transactions: Final[contextvars.ContextVar[tuple[Transaction, ...]]] = contextvars.ContextVar(
+    "dcc_transactions", default=()
+)
+# One for each computation that is running in this context.
+_reads: Final[contextvars.ContextVar[tuple[Reads, ...]]] = contextvars.ContextVar("dcc_reads", default=())
+
+
+class Transaction:
+    """One database transaction, as the caches that track its database see it."""
+
+    def __init__(self, lags: Lags, owner: object) -> None:
+        """owner: its connection or session. If that is garbage collected, the transaction counts as ended."""
+        self.lags, self.is_open, self.is_committed, self.has_written = lags, True, False, False
+        # A failed statement can turn the commit into a rollback.
+        self.has_failed = False
+        # Returns whether an ORM holds changes that it has not sent to the database yet.
+        self.has_unflushed: Callable[[], bool] | None = None
+        self.changes: dict[Cache[Any], Changes] = {}
+        self._owner = weakref.ref(owner)
+        self._savepoints: dict[str, dict[Cache[Any], int]] = {}
+        self._began_us = time.time_ns() // 1000
+        self._began: dict[Cache[Any], int] = {}
+        self._read_clocks()
+
+    def _read_clocks(self) -> None:
+        for cache in list(self.lags):
+            # The cache may be closed.
+            with contextlib.suppress(CacheError):
+                self._began.setdefault(cache, cache.now())
+
+    def join(self, lags: Lags) -> None:
+        """Extend the transaction to another database."""
+        if lags is not self.lags:
+            merged = weakref.WeakKeyDictionary(self.lags)
+            merged.update({cache: max(lag, merged.get(cache, 0)) for cache, lag in list(lags.items())})
+            self.lags = merged
+            self._read_clocks()
+
+    def as_of(self, cache: Cache[Any]) -> int:
+        """Return the timestamp up to which its reads include every commit."""
+        return max(0, self._began.get(cache, self._began_us) - self.lags.get(cache, 0))
+
+    def is_running(self) -> bool:
+        """Return whether it can still read and commit."""
+        return self.is_open and self._owner() is not None
+
+    def is_dirty(self) -> bool:
+        """Return whether its reads may include changes that are not committed."""
+        if not self.has_written and self.is_open and self.has_unflushed is not None:
+            self.has_written = self.has_unflushed()
+        return self.has_written and not self.is_committed
+
+    def enter(self) -> None:
+        """Record that the current thread or task uses this transaction."""
+        known = _transactions.get()
+        if self not in known:
+            _transactions.set((*(other for other in known if other.is_running()), self))
+        for reads in _reads.get():
+            reads.transactions.add(self)
+
+    def changes_of(self, cache: Cache[Any]) -> Changes:
+        """Return what it has changed in a cache."""
+        return self.changes.get(cache) or self.changes.setdefault(cache, Changes())
+
+    def set_savepoint(self, name: str) -> None:
+        """Record a savepoint."""
+        self._savepoints[name] = {cache: len(changes.puts) for cache, changes in self.changes.items()}
+
+    def roll_back_to(self, savepoint: str) -> None:
+        """Discard the puts since a savepoint. Invalidations stay, and the transaction still counts as written."""
+        counts, self.has_failed = self._savepoints.get(savepoint, {}), False
+        for cache, changes in self.changes.items():
+            changes.discard_puts(since=counts.get(cache, 0))
+
+    def end(self, *, is_committed: bool) -> dict[Cache[Any], list[Step]]:
+        """Mark the transaction as ended, and return the steps that the caller must `replay` on each cache."""
+        self.is_open, self.is_committed = False, is_committed and not self.has_failed
+        ended, self.changes = self.changes, {}
+        return {
+            cache: changes.steps(is_committed=self.is_committed, has_written=self.has_written)
+            for cache, changes in ended.items()
+        }
+
+
+def open_for(cache: Cache[Any]) -> list[Transaction]:
+    """Return the open transactions of this thread or task that the cache tracks."""
+    known = _transactions.get()
+    return [one for one in known if one.is_running() and cache in one.lags] if known else []
+
+
+def has_written(cache: Cache[Any]) -> bool:
+    """Return whether the caller has uncommitted writes, which a cached result would hide."""
+    for one in _transactions.get():  # noqa: SIM110 - a generator would slow every hit down
+        if one.is_open and one.is_dirty() and one.is_running() and cache in one.lags:
+            return True
+    return False
+
+
+def repeat_at_end(cache: Cache[Any], name: object, step: Step, *, only_if_written: bool = False) -> None:
+    """Run a step at the end of each open transaction. Of several steps with one name, the last is run."""
+    for transaction in open_for(cache):
+        transaction.changes_of(cache).repeats[name] = step, only_if_written
+
+
+@contextlib.contextmanager
+def suspended() -> Iterator[None]:
+    """Make cache calls as if no transaction were open."""
+    token = _transactions.set(())
+    try:
+        yield
+    finally:
+        # A task whose event loop is gone is finalized in another context.
+        with contextlib.suppress(ValueError):
+            _transactions.reset(token)
+
+
+def note_autocommit(lags: Lags) -> None:
+    """Record a statement outside any transaction. On a replica, even that reads old data."""
+    for reads in _reads.get():
+        reads.lag_us = max(reads.lag_us, lags.get(reads.cache, 0))
+
+
+class Reads:
+    """The transactions that a computation may have read from. The factory runs in its `with` block."""
+
+    __slots__ = ("_token", "cache", "lag_us", "transactions")
+
+    def __init__(self, cache: Cache[Any]) -> None:
+        self.cache, self.lag_us = cache, 0
+        self.transactions: set[Transaction] = set()
+
+    def __enter__(self) -> None:
+        self.transactions.update(open_for(self.cache))
+        self._token = _reads.set((*_reads.get(), self))
+
+    def __exit__(self, *_: object) -> None:
+        with contextlib.suppress(ValueError):
+            _reads.reset(self._token)
+
+    def is_dirty(self) -> bool:
+        """Return whether the result may include changes that are not committed."""
+        return any(self.cache in one.lags and one.is_dirty() for one in list(self.transactions))
+
+    def as_of(self, started: int) -> int:
+        """Return the timestamp up to which the result includes every commit. started: when the computation began."""
+        begins = [one.as_of(self.cache) for one in list(self.transactions) if self.cache in one.lags]
+        return min([max(0, started - self.lag_us), *begins])
