@@ -50,6 +50,13 @@ def _ports(worker: int, workers: int) -> Iterator[int]:
     return iter(random.SystemRandom().sample(ports, len(ports)))
 
 
+@functools.cache
+def _client_limit(executable: str) -> tuple[str, ...]:
+    """The advised `maxmemory-clients`, which Redis 6 lacks. It is in bytes, because tests lower `maxmemory`."""
+    version = subprocess.check_output([executable, "--version"])
+    return () if b" v=6." in version else ("--maxmemory-clients", "600mb")
+
+
 class Server:
     """One that runs until `kill`, or until this process ends."""
 
@@ -73,7 +80,7 @@ class Server:
         if not saved:
             Path(self.folder.name, "dump.rdb").unlink(missing_ok=True)
         own = ("--port", "0", "--unixsocket", self.socket, "--dir", self.folder.name, "--save", "", "--daemonize", "no")
-        advised = ("--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru")
+        advised = ("--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru", *_client_limit(self.executable))
         self.process = subprocess.Popen([self.executable, *own, *advised, *self.options], stdout=subprocess.DEVNULL)
         began = time.monotonic()
         while not self._listens():

@@ -23,6 +23,7 @@ import outside
 import servers
 import topologies
 from aio.awaited import Awaited, Loops
+from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 
 MakeCache: TypeAlias = Callable[..., Cache[Any]]

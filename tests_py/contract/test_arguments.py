@@ -155,7 +155,8 @@ def test_a_timestamp_above_2_to_63_is_an_overflow_error(timestamp: int, cache: C
 
 @pytest.mark.parametrize("timestamp", [True, 1.0, "1", Fraction(1), Like()], ids=lambda given: type(given).__name__)
 def test_a_timestamp_of_another_type_is_a_type_error(timestamp: Any, cache: Cache, state: State) -> None:
-    message = f"^timestamp must be int or None, not {type(timestamp).__name__}; nothing was done$"
+    kind = type(timestamp).__name__
+    message = rf"^timestamp must be int or None, not {kind}; nothing was done\. For an expiry time, pass ttl=$"
     check_refused(cache, state, WITH_A_TIMESTAMP, timestamp, TypeError, message)
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from distributed_consistent_cache import AsyncCache
+from distributed_consistent_cache import AsyncCache, SerializationError, TimestampWarning
 
 
 @pytest.fixture(params=["cache", "namespace"])
@@ -50,3 +50,32 @@ def test_bare_memoize_uses_the_default_ttl(make_cache, within, wrap):
     for args, kwargs in [((60,), {}), ((), {"timeout": 60}), ((), {"expire": 60})]:
         with pytest.raises(TypeError, match="ttl="):
             store.memoize(*args, **kwargs)
+
+
+@pytest.mark.parametrize("secret", ["a secret of 16 to 64 bytes", "é" * 32])
+def test_signing_key_as_str_equals_its_utf8_bytes(make_cache, reopen, secret):
+    cache = make_cache(signing_key=secret)
+    cache.set("user", "Ada")
+    assert reopen(cache, signing_key=["a newer secret of some length", secret.encode()]).get_value("user") == "Ada"
+
+
+def test_long_signing_key_as_str_counts_in_full(make_cache, reopen):
+    cache = make_cache(signing_key="x" * 100 + "a")
+    cache.set("user", "Ada")
+    assert reopen(cache, signing_key="x" * 100 + "a").get_value("user") == "Ada"
+    with pytest.raises(SerializationError):
+        reopen(cache, signing_key="x" * 100 + "b").get("user")
+
+
+def test_short_signing_key_as_str_is_refused_and_not_shown(make_cache):
+    with pytest.raises(ValueError, match="16") as raised:
+        make_cache(signing_key="hunter2")
+    assert "hunter2" not in str(raised.value)
+
+
+def test_ttl_passed_as_timestamp_warns_once(cache):
+    cache.put("user", "first", 60)
+    cache.put("user", "first", 60)
+    with pytest.warns(TimestampWarning, match=r"same timestamp 60.*ttl") as warned:
+        accepted = [cache.put("user", f"update {number}", 60) for number in range(30)]
+    assert (accepted.count(False) > 1, len(warned)) == (True, 1)

@@ -11,6 +11,10 @@ from distributed_consistent_cache import Cache, TimestampWarning
 
 from .conftest import MakeCache
 
+ties_on_purpose = pytest.mark.filterwarnings(
+    "ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning"
+)
+
 Write: TypeAlias = tuple[Literal["put"], Any, int] | tuple[Literal["remove"], int]
 
 # So many copies that each way to ask, of one or of all who have them, could say something else.
@@ -94,6 +98,7 @@ BUNCHES: list[list[Write]] = [
 ]
 
 
+@ties_on_purpose
 @pytest.mark.parametrize("bunch", BUNCHES)
 def test_every_order_of_arrival_ends_the_same(bunch: list[Write], cache: Cache) -> None:
     ends = set()
@@ -123,6 +128,7 @@ def wins(cache: Cache, value: Any, other: Any) -> bool:
     return cache.put(key, value, 1)
 
 
+@ties_on_purpose
 def test_of_two_values_of_one_time_exactly_one_wins(cache: Cache) -> None:
     values: list[Any] = [None, True, False, 0, 1, 1.0, -1, "", "1", b"", b"1", "x" * 1000, (1,), [1], 2**70]
     for value in values:
@@ -131,6 +137,7 @@ def test_of_two_values_of_one_time_exactly_one_wins(cache: Cache) -> None:
             assert wins(cache, value, other) + wins(cache, other, value) == (2 if same else 1), (value, other)
 
 
+@ties_on_purpose
 def test_which_value_wins_is_a_total_order_and_does_not_depend_on_the_key(cache: Cache) -> None:
     values = [f"value {number}" for number in range(12)]
     ranks = [sum(wins(cache, value, other) for other in values) for value in values]

@@ -119,11 +119,11 @@ def test_a_caller_that_can_compute_the_value_treats_a_refused_one_as_a_miss(
         ((), ValueError),
         ([OLD, NEW, OTHER], ValueError),
         ([OLD, b"short"], ValueError),
-        ("a secret text of 22 b", TypeError),
+        ("a short secret", ValueError),
         (bytearray(OLD), TypeError),
         (7, TypeError),
         ({OLD}, TypeError),
-        ([OLD, "text"], TypeError),
+        ([OLD, "text"], ValueError),
         ([OLD, None], TypeError),
     ],
 )

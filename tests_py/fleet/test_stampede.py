@@ -69,13 +69,12 @@ def test_of_the_processes_of_a_fleet_one_computes(near: str | None) -> None:
     assert computations(cache, processes=6, threads=20) == 1
 
 
+@pytest.mark.slow
 def test_who_dies_while_it_computes_is_replaced(tmp_path: Path) -> None:
     url = servers.three()[0].url
     source = f"""
 import os, sys, time
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._compute import get_or_compute
-get_or_compute.LEASE_SECONDS = 1.0
 cache = Cache.connect({url!r}, prefix="dies-{time.monotonic_ns()}:", timeout=20)
 mark = {str(tmp_path / "mark")!r}
 if os.fork() == 0:
@@ -86,6 +85,7 @@ if os.fork() == 0:
 while not os.path.exists(mark):
     time.sleep(0.01)
 began = time.monotonic()
-print(cache.get_or_compute("key", lambda: "mine", ttl=60), time.monotonic() - began < 10)
+# The lease lasts 10 seconds.
+print(cache.get_or_compute("key", lambda: "mine", ttl=60), 5 < time.monotonic() - began < 15)
 """
     assert subprocess.check_output([sys.executable, "-c", source], text=True, timeout=60) == "mine True\n"

@@ -1,0 +1,97 @@
+"""The markers of tags and namespaces expire, outlive their values, and never bring an old generation back."""
+
+import math
+
+import pytest
+
+DAY = 86_400
+
+
+def test_marker_of_a_tag_expires_after_its_longest_value(cache, style):
+    for number, ttl in enumerate((60, 30 * DAY, 60)):
+        style.run(style.of(cache).get_or_compute(f"row {number}", style.function(int), ttl=ttl, tags=["rows"]))
+        assert max(cache.ttl(f"row {each}") for each in range(number + 1)) < cache.ttl("dcc:tag:rows") < 90 * DAY
+    assert cache.get("row 0")[0] == 0
+
+
+def test_markers_of_nested_namespaces_outlive_every_kind_of_write(cache, style):
+    inner = style.of(cache).namespace("shop").namespace("rows")
+    writes = [
+        lambda ttl: inner.put("a", 1, ttl=ttl),
+        lambda ttl: inner.set("b", 1, ttl),
+        lambda ttl: inner.add("c", 1, ttl=ttl),
+        lambda ttl: inner.incr("d", ttl=ttl),
+        lambda ttl: inner.put_many({"e": 1}, ttl=ttl),
+        lambda ttl: inner.touch("a", ttl),
+        lambda ttl: inner.get_and_touch("a", ttl),
+        lambda ttl: inner.replace("a", 2, ttl=ttl),
+        lambda ttl: inner.get_or_compute("f", style.function(int), ttl=ttl),
+    ]
+    for number, write in enumerate(writes):
+        ttl = 3**number * DAY / 10
+        style.run(write(ttl))
+        markers = [cache.ttl(key) for key in cache if "dcc:namespace:" in key]
+        assert len(markers) == 2
+        assert all(remaining is not None and remaining > ttl for remaining in markers), number
+    assert style.run(inner.get("b"))[0] == 1
+
+
+def test_markers_do_not_expire_while_a_value_has_no_ttl(cache):
+    cache.namespace("shop").get_or_compute("row", int, ttl=60, tags=["rows"])
+    cache.namespace("shop").get_or_compute("constant", int, ttl=math.inf, tags=["rows"])
+    assert (cache.ttl("dcc:tag:rows"), cache.ttl("dcc:namespace:shop")) == (None, None)
+
+
+def test_markers_of_unused_tags_and_namespaces_expire(cache, style):
+    style.run(style.of(cache).clear_tag("rows"))
+    style.run(style.of(cache).namespace("shop").clear())
+    assert [0 < cache.ttl(key) <= 3600 for key in cache] == [True, True]
+
+
+def test_reading_a_namespace_creates_no_marker(cache, style):
+    inner = style.of(cache).namespace("shop").namespace("rows")
+    assert (style.run(inner.get("row")), style.run(inner.get_many(["row"]))) == ((None, -1), {})
+    assert list(cache) == []
+
+
+def test_long_tags_are_cached_and_told_apart(cache, style):
+    view = style.of(cache)
+    tags = [stem + end for stem in ("x" * 254, "x" * 255, "é" * 200, "x" * 100_000) for end in "ab"]
+    for number, tag in enumerate(tags):
+        style.run(view.get_or_compute(str(number), style.function(int), ttl=60, tags=[tag]))
+    for number, tag in enumerate(tags):
+        assert cache.get(str(number))[0] == 0
+        style.run(view.clear_tag(tag))
+        assert cache.get(str(number)) == (None, -1)
+
+
+def test_invalidate_all_hides_a_result_that_was_put_under_its_key(cache, style):
+    memoized = style.of(cache).memoize(ttl=60)(style.function(lambda number: "computed"))
+    cache.put(memoized.key_for(1), "put", ttl=60)
+    assert style.run(memoized(1)) == "put"
+    style.run(memoized.invalidate_all())
+    assert style.run(memoized(1)) == "computed"
+    cache.put(memoized.key_for(2), "put later", ttl=60)
+    assert style.run(memoized(2)) == "put later"
+
+
+def test_invalidate_all_spares_other_functions_and_namespaces(cache):
+    calls = []
+
+    def load(number):
+        calls.append(number)
+
+    functions = [cache.memoize(load), cache.namespace("shop").memoize(load), cache.memoize(version=2)(load)]
+    for invalidated in range(3):
+        for number, function in enumerate(functions):
+            function(number)
+        calls.clear()
+        assert functions[invalidated].invalidate_all() == 1
+        for number, function in enumerate(functions):
+            function(number)
+        assert calls == [invalidated]
+
+
+def test_tag_that_is_not_a_str_is_refused(cache):
+    with pytest.raises(TypeError, match="tag must be a str"):
+        cache.clear_tag(7)
