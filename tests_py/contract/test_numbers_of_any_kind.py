@@ -151,7 +151,9 @@ NO_NUMBERS: list[Any] = [
 @pytest.mark.parametrize("given", NO_NUMBERS, ids=range(len(NO_NUMBERS)))
 def test_what_only_looks_like_a_number_is_none(given: Any, cache: Cache, make_cache: MakeCache, state: State) -> None:
     before = state(cache)
-    with pytest.raises(TypeError, match=r"^timestamp must be int or None, not .*; nothing was done$"):
+    with pytest.raises(
+        TypeError, match=r"^timestamp must be int or None, not .*; nothing was done\. For an expiry time, pass ttl=$"
+    ):
         cache.put("key", 1, given)
     with pytest.raises(TypeError, match=r"^ttl must be float, int, timedelta or None, not .*; nothing was done$"):
         cache.put("key", 1, ttl=given)

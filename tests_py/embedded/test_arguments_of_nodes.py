@@ -198,6 +198,7 @@ def test_a_key_above_64_kib_has_no_owners(cache: Cache) -> None:
 
 
 RANGE = r"must be from 0 to 2\*\*63-1; nothing was done$"
+TTL_HINT = r"nothing was done\. For an expiry time, pass ttl=$"
 
 
 @pytest.mark.parametrize(
@@ -206,7 +207,7 @@ RANGE = r"must be from 0 to 2\*\*63-1; nothing was done$"
         *((given, ValueError, f"^timestamp is {int(given)}, but {RANGE}") for given in (-1, -(2**70), Number(-2))),
         *((given, OverflowError, f"^timestamp is {int(given)}, but {RANGE}") for given in (2**63, 2**200)),
         *(
-            (given, TypeError, f"^timestamp must be int or None, not {type(given).__name__}; nothing was done$")
+            (given, TypeError, f"^timestamp must be int or None, not {type(given).__name__}; {TTL_HINT}")
             for given in (True, 1.0, "1", Like())
         ),
     ],

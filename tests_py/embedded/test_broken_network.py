@@ -66,6 +66,7 @@ def test_after_healing_the_newest_is_everywhere(told_left: Any, told_right: Any,
     assert all(cache.node(node).put("before", "late", late) is False for node in range(4))
 
 
+@pytest.mark.filterwarnings("ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning")
 def test_two_values_of_one_time_fall_the_same_way_as_in_a_whole_network() -> None:
     whole = Cache(4, 4, gossip_interval=None)
     for number, key in enumerate(KEYS):

@@ -63,6 +63,7 @@ MOVES: dict[Move, int] = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("seed", range(40))
 def test_all_count_the_same_keys(seed: int) -> None:
     chance, clock = random.Random(seed), ManualClock()

@@ -48,6 +48,7 @@ def test_all_nodes_agree_after_each_write(story: str, cache: Cache) -> None:
     assert held(cache) == expected
 
 
+@pytest.mark.filterwarnings("ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning")
 @pytest.mark.parametrize("bunch", BUNCHES)
 def test_every_order_of_arrival_ends_the_same_on_every_node(bunch: list[Any]) -> None:
     ends = set()
