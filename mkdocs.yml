@@ -25,6 +25,7 @@ nav:
   - Usage:
       - memoize.md
       - invalidation.md
+      - transactions.md
       - timestamps.md
       - counters.md
       - values.md
