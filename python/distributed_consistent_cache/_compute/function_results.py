@@ -76,7 +76,8 @@ class FunctionResults:
             prefix = path.prefix + self._prefix
             repeat_at_end(driver.cache, ("scan", prefix), lambda driver: self._scan(driver, prefix))
             return await self._scan(driver, prefix)
-        ttl = self._policy.ttl if isinstance(self._policy.ttl, float) else math.inf
+        # A ttl function's results extend the marker when they are stored, as all others do.
+        ttl = self._policy.ttl if isinstance(self._policy.ttl, float) else driver.cache._default_ttl or math.inf
         try:
             marker = markers.tag_key(self._tag(path))
             await markers.invalidate(driver, marker, markers.ttl_outlasting(ttl + self._policy.stale))
