@@ -95,9 +95,11 @@ class _NamespaceBase:
         is_hit = found is not None and found[1] >= 0 and not has_written(self._driver.cache)
         if found is not None and is_hit and options.get("stale") is options.get("refresh_ahead") is None:
             return found[0]
+        _require_ttl("get_or_compute", options)
         return await resolve(self._driver, key, factory, Policy.of(**options)._replace(path=path), found)
 
     async def _get_or_compute_many(self, keys: Iterable[str], factory: Any, options: dict[str, Any]) -> Any:
+        _require_ttl("get_or_compute_many", options)
         policy = Policy.of_batch(**options)._replace(path=await self._path(Purpose.FILL))
         return await resolve_many(self._driver, keys, factory, policy)
 
@@ -116,6 +118,13 @@ class _NamespaceBase:
 def _prefixed(prefix: str, key: Any) -> Any:
     # Pass other types through, so that the cache reports the error.
     return prefix + key if isinstance(key, str) else key
+
+
+def _require_ttl(method: str, options: Mapping[str, Any]) -> None:
+    if "ttl" not in options:
+        raise TypeError(
+            f"{method}() requires ttl; nothing was done. Write ttl=60 for seconds, or ttl=None for the default_ttl"
+        )
 
 
 def _prefixed_keys(prefix: str, keys: Any) -> Any:

@@ -48,6 +48,12 @@ def test_markers_of_unused_tags_and_namespaces_expire(cache, style):
     assert [0 < cache.ttl(key) <= 3600 for key in cache] == [True, True]
 
 
+@pytest.mark.parametrize(("method", "keys"), [("get_or_compute", "row"), ("get_or_compute_many", ["row"])])
+def test_namespace_names_the_method_when_ttl_is_missing(cache, style, method, keys):
+    with pytest.raises(TypeError, match=rf"^{method}\(\) requires ttl; nothing was done"):
+        style.run(getattr(style.of(cache).namespace("shop"), method)(keys, style.function(dict)))
+
+
 def test_reading_a_namespace_creates_no_marker(cache, style):
     inner = style.of(cache).namespace("shop").namespace("rows")
     assert (style.run(inner.get("row")), style.run(inner.get_many(["row"]))) == ((None, -1), {})
