@@ -24,7 +24,7 @@ class Call(NamedTuple):
 
     @property
     def failed(self):
-        """No key is removed or expires, so a miss is a failure too."""
+        """No key is removed or expires, so a miss is a failure too. See `Oracle.follows_failed_write`."""
         return self.error is not None or self.value is None
 
 
@@ -33,10 +33,16 @@ class Oracle:
         self.hits = [call for call in calls if not call.is_write and not call.failed]
         writes = sorted((call for call in calls if call.is_write), key=lambda call: call.value)
         self.writes = {call.value: call for call in writes}
-        self.acknowledged = defaultdict(list)
+        self.acknowledged, self.unacknowledged = defaultdict(list), defaultdict(list)
         for call in writes:
-            if not call.failed:
-                self.acknowledged[call.key].append(call)
+            (self.unacknowledged if call.failed else self.acknowledged)[call.key].append(call)
+
+    def follows_failed_write(self, call):
+        """Whether this is a correct miss: a write that fails invalidates its key until the next write succeeds."""
+        if call.error is not None or call.value is not None:
+            return False
+        restored = max((write.began for write in self.acknowledged[call.key] if write.ended < call.began), default=-1)
+        return any(restored < write.began < call.ended for write in self.unacknowledged[call.key])
 
     def _overwrite(self, hit):
         """The first acknowledged write that is newer than the value of this hit."""

@@ -191,9 +191,11 @@ def _failover(url, new, affected, fail_over, afterwards, options):
             afterwards(load)
         calls = load.calls()
 
+    oracle = Oracle(calls)
+
     def resumed(client):
         own = [call for call in calls if call.client == client and call.key in affected]
-        since = max([promoted, *(call.began for call in own if call.failed)])
+        since = max([promoted, *(call.began for call in own if call.failed and not oracle.follows_failed_write(call))])
         return min(call.ended for call in own if call.began >= since and works(call)) - promoted
 
     return _judge(calls, affected, resumed_after={client: resumed(client) for client in CLIENTS})

@@ -29,3 +29,18 @@ def test_staleness_counts_from_the_first_acknowledged_overwrite(began, version, 
 )
 def test_a_wrong_answer_is_found(hit):
     assert Oracle([*WRITES, hit]).wrong_answers() == [hit]
+
+
+@pytest.mark.parametrize(
+    ("key", "began", "error", "is_correct"),
+    [
+        ("a", 5, None, False),
+        ("a", 15, None, True),
+        ("a", 15, "timeout", False),
+        ("a", 22, None, False),
+        ("b", 15, None, False),
+    ],
+)
+def test_a_miss_is_correct_only_between_a_failed_write_and_the_next_write(key, began, error, is_correct):
+    miss = Call("reader", False, key, began, began + 1, None, error)
+    assert Oracle([*WRITES, miss]).follows_failed_write(miss) is is_correct
