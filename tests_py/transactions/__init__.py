@@ -1,0 +1,1 @@
+"""Transaction-safe caching with Django and SQLAlchemy, on SQLite and PostgreSQL."""
