@@ -92,3 +92,18 @@ def test_late_result_loses_when_the_marker_of_a_cleared_tag_is_gone(cache, style
     style.run(style.of(cache).get_or_compute("row", style.function(load), ttl=60, tags=["rows"]))
     assert cache.get_or_compute("other", lambda: 1, ttl=60, tags=["rows"]) == 1
     assert cache.get("row") == (None, -1)
+
+
+def test_running_computation_is_invisible_to_other_calls(cache):
+    def load():
+        return cache.get("row"), "row" in cache, list(cache), len(cache), cache.ttl("row"), cache.touch("row", 5)
+
+    assert cache.get_or_compute("row", load, ttl=60) == ((None, -1), False, [], 0, -1, False)
+    assert "row" in cache
+
+
+def test_key_whose_computation_failed_can_be_added_and_counted(cache):
+    for key in ("added", "counted", "versioned"):
+        with pytest.raises(ZeroDivisionError):
+            cache.get_or_compute(key, lambda: 1 / 0, ttl=60)
+    assert (cache.add("added", 1), cache.incr("counted"), cache.put("versioned", 1, 0)) == (True, 1, True)

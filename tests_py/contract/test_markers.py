@@ -42,6 +42,13 @@ def test_markers_do_not_expire_while_a_value_has_no_ttl(cache):
     assert (cache.ttl("dcc:tag:rows"), cache.ttl("dcc:namespace:shop")) == (None, None)
 
 
+def test_markers_outlive_the_default_ttl(make_cache):
+    cache = make_cache(default_ttl=10 * DAY)
+    cache.namespace("shop").get_or_compute("row", int, tags=["rows"], ttl=None)
+    assert 10 * DAY < cache.ttl("dcc:tag:rows") < 30 * DAY
+    assert 10 * DAY < cache.ttl("dcc:namespace:shop") < 30 * DAY
+
+
 def test_markers_of_unused_tags_and_namespaces_expire(cache, style):
     style.run(style.of(cache).clear_tag("rows"))
     style.run(style.of(cache).namespace("shop").clear())
@@ -58,6 +65,16 @@ def test_reading_a_namespace_creates_no_marker(cache, style):
     inner = style.of(cache).namespace("shop").namespace("rows")
     assert (style.run(inner.get("row")), style.run(inner.get_many(["row"]))) == ((None, -1), {})
     assert list(cache) == []
+
+
+def test_values_stay_invalid_when_their_markers_are_created_again(cache):
+    shop = cache.namespace("shop")
+    for number in range(5):
+        shop.put(f"row {number}", "old")
+        cache.get_or_compute(f"row {number}", lambda: "old", tags=["rows"], ttl=60)
+        assert [key for key in map("row {}".format, range(5)) if shop.get(key)[1] >= 0] == [f"row {number}"]
+        assert [key for key in map("row {}".format, range(5)) if cache.get(key)[1] >= 0] == [f"row {number}"]
+        assert cache.remove_many(["dcc:tag:rows", "dcc:namespace:shop"]) == 2
 
 
 def test_long_tags_are_cached_and_told_apart(cache, style):

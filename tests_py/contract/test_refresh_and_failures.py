@@ -6,6 +6,8 @@ import threading
 
 import pytest
 
+from helpers import wait_until
+
 tenant = contextvars.ContextVar("tenant")
 
 # With these options every hit is due for a refresh.
@@ -76,3 +78,21 @@ def test_failed_refresh_in_the_request_returns_the_fresh_value(cache):
     cache.put("row", "cached", ttl=300)
     assert cache.get_or_compute("row", load, **ALWAYS_DUE) == "cached"
     assert calls == [session]
+
+
+def test_callers_that_waited_for_a_failing_source_do_not_each_call_it(cache, style, run_threads):
+    calls = []
+
+    def load():
+        calls.append(1)
+        wait_until(lambda: cache.stats().compute_waits >= 7)
+        raise OSError("the database is down")
+
+    def call(_):
+        with pytest.raises(OSError, match="the database is down"):
+            style.run(style.of(cache).get_or_compute("row", style.function(load), ttl=60))
+
+    run_threads(8, call)
+    # One waiter tries again, because the first error may have been its caller's own.
+    assert len(calls) == 2
+    assert cache.get_or_compute("row", lambda: "back", ttl=60) == "back"

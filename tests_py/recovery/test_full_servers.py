@@ -1,7 +1,13 @@
 """Eviction causes misses, never stale values, and takes the keys that callers use least."""
 
+import os
+import time
+
+import pytest
+
 import outside
 from distributed_consistent_cache import Cache
+from helpers import wait_until
 
 pytestmark = outside.needs("server")
 
@@ -39,6 +45,46 @@ def test_late_result_loses_to_a_writer_whose_clock_is_behind(site, style):
 
     style.run(style.of(cache).get_or_compute("row", style.function(load), ttl=60))
     assert writer.get("row") == (None, -1)
+
+
+def test_invalidate_all_is_one_write_and_reaches_other_clients(site, style):
+    source = ["old"]
+
+    def load(number):
+        return source[0]
+
+    memoized, other = (style.of(site.connect()).memoize(style.function(load)) for _ in range(2))
+    assert {style.run(other(number)) for number in range(50)} == {"old"}
+    source[0] = "new"
+    before = [set(keys) for keys in site.ask("KEYS", "dcc:*load*")]
+    records = [server.ask("MGET", *keys) for server, keys in zip(site.servers, before, strict=True)]
+    site.ask("CONFIG", "RESETSTAT")
+    style.run(memoized.invalidate_all())
+    assert [server.ask("MGET", *keys) for server, keys in zip(site.servers, before, strict=True)] == records
+    # A fleet scans in the background.
+    assert len(site.servers) > 1 or (site.calls("set"), site.calls("scan")) == (1, 0)
+    wait_until(lambda: {style.run(other(number)) for number in range(50)} == {"new"})
+
+
+@pytest.mark.slow
+def test_near_hits_count_as_use_and_background_work_does_not(site):
+    cache = site.connect()
+    shop = cache.namespace("shop")
+    cache.put_many(dict.fromkeys(map("unused {}".format, range(50)), os.urandom(50_000)))
+    site.ask("CONFIG", "RESETSTAT")
+    until = time.monotonic() + 4
+    while time.monotonic() < until:
+        shop.get_or_compute("hot", int, tags=["rows"], ttl=60)
+        time.sleep(0.02)
+    assert cache.stats().near.hits > 50
+
+    def idle(key):
+        return site.ask("OBJECT", "IDLETIME", f"dcc:{key}")
+
+    for key in (f"{shop.path()}hot", "dcc:tag:rows", "dcc:namespace:shop"):
+        wait_until(lambda key=key: shop.get("hot")[0] == 0 and min(idle(key)) <= 1)
+    assert min(seconds for number in range(50) for seconds in idle(f"unused {number}")) >= 3
+    assert site.calls("get") < 25
 
 
 def advice(cache):

@@ -16,6 +16,36 @@ def restart(site):
         pass
 
 
+def test_invalidations_are_replayed_and_other_entries_stay(site, style):
+    cache, reader = site.connect(), site.connect()
+    view, stale = style.of(cache), ["removed", "put", "counted", "tagged", "versioned", "refreshed"]
+    source = ["old"]
+    memoized = view.memoize(style.function(lambda: source[0]))
+    style.run(memoized())
+    cache.put_many({"removed": "old", "put": "old", "counted": 1, "kept": "kept"})
+    cache.put("versioned", "old", 7)
+    cache.get_or_compute("tagged", lambda: "old", tags=["rows"], ttl=60)
+    cache.namespace("shop").put("row", "old")
+    site.ask("SAVE")
+    source[0] = "new"
+    for call in (
+        lambda: view.remove("removed"),
+        lambda: view.put("put", "new"),
+        lambda: view.incr("counted"),
+        lambda: view.put("versioned", "new", 8),
+        lambda: view.clear_tag("rows"),
+        view.namespace("shop").clear,
+        memoized.refresh,
+    ):
+        style.run(call())
+    stale[-1] = memoized.key_for()
+    restart(site)
+    wait_until(lambda: cache.stats().journal["replays"] >= 7 and cache.stats().journal["pending"] == 0)
+    wait_until(lambda: reader.get("kept", read_quorum="one")[0] == "kept")
+    assert reader.get_many(stale, read_quorum="one") == {}
+    assert site.connect().namespace("shop").get("row") == (None, -1)
+
+
 def test_clear_is_replayed(site):
     cache = site.connect()
     cache.put("row", "old")
@@ -71,3 +101,22 @@ def test_on_data_loss_is_validated(start):
         Cache.connect(url, on_data_loss="flush")
     with pytest.raises(TypeError, match="on_data_loss"):
         Cache.connect(url, on_data_loss=True)
+
+
+def test_journal_is_reported_in_stats_and_metrics(site):
+    cache = site.connect()
+    cache.put("row", bytes(100_000))
+    cache.remove("other")
+    cache.get_or_compute("computed", int, ttl=60)
+    journal = cache.stats().journal
+    assert 0 < journal["bytes"] < 1000
+    counters = dict.fromkeys(("retries", "replays", "overflows", "clears"), 0)
+    assert journal == {"entries": 2, "bytes": journal["bytes"], "pending": 0} | counters
+    assert {line for line in cache.metrics().splitlines() if line.startswith("dcc_journal")} == {
+        "dcc_journal_entries 2",
+        f"dcc_journal_used_bytes {journal['bytes']}",
+        "dcc_journal_pending 0",
+        *(f"dcc_journal_{name}_total 0" for name in counters),
+    }
+    with Cache(nodes=1) as in_process:
+        assert in_process.stats().journal is None

@@ -1,0 +1,63 @@
+"""Stampede protection between processes, with slow and with failing sources."""
+
+import time
+
+import pytest
+
+import outside
+from helpers import wait_until
+
+pytestmark = [outside.needs("server"), pytest.mark.slow]
+
+
+def test_lease_is_renewed_while_the_function_runs(start, style):
+    site = start(2 if style.is_async else 1)
+    cache, other = site.connect(), site.connect()
+
+    def lease_ms():
+        keys = [(server, key) for server in site.servers for key in server.ask("KEYS", "dcc:~fills:*")]
+        return max(server.ask("PTTL", key) for server, key in keys)
+
+    def load():
+        wait_until(lambda: 0 < lease_ms() < 9000)
+        wait_until(lambda: lease_ms() > 9000, seconds=8)
+        with pytest.raises(TimeoutError):
+            other.get_or_compute("row", lambda: "twice", timeout=0.05, ttl=60)
+        return "once"
+
+    assert style.run(style.of(cache).get_or_compute("row", style.function(load), ttl=60)) == "once"
+    assert other.get_or_compute("row", lambda: "twice", ttl=60) == "once"
+
+
+def test_clients_do_not_queue_for_a_failing_source(site, run_threads):
+    clients, running, overlaps = [site.connect() for _ in range(5)], set(), []
+
+    def call(number):
+        def load():
+            running.add(number)
+            wait_until(lambda: sum(client.stats().compute_waits for client in clients) >= 4)
+            time.sleep(0.4)
+            overlaps.append(len(running))
+            running.remove(number)
+            raise OSError("the database is down")
+
+        with pytest.raises(OSError, match="the database is down"):
+            clients[number].get_or_compute("row", load, ttl=60)
+
+    run_threads(5, call)
+    assert overlaps[0] == 1
+    assert max(overlaps) > 1
+
+
+def test_overlapping_batches_of_several_clients_compute_each_key_once(site, run_threads):
+    clients, asked = [site.connect() for _ in range(4)], []
+
+    def load(keys):
+        asked.extend(keys)
+        time.sleep(0.02)
+        return dict.fromkeys(keys, 1)
+
+    keys = [f"row {number}" for number in range(40)]
+    results = run_threads(4, lambda number: clients[number].get_or_compute_many(keys[:: (-1) ** number], load, ttl=60))
+    assert results == [dict.fromkeys(keys, 1)] * 4
+    assert sorted(asked) == sorted(keys)
