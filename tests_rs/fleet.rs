@@ -332,10 +332,10 @@ fn a_forked_child_wants_a_lease_under_a_name_of_its_own() {
     let (_, client) = pair();
     assert!(put(&client, "key", "value", 1).expect("taken").newest);
     let compares = || {
-        let before = client.backend.shared().counts.report().compared;
+        let before = client.backend.shared().counts.report(Default::default()).compared;
         block_on(client.backend.transport().sleep(1_000));
         block_on(client.backend.repair_tick());
-        client.backend.shared().counts.report().compared > before
+        client.backend.shared().counts.report(Default::default()).compared > before
     };
     assert!(compares() && compares());
     client.backend.in_child();

@@ -237,7 +237,7 @@ fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
     let (near, topology) = (Some(near::Settings::default()), (*writer.backend.view().topology).clone());
     let reader = client_of(servers.another(), Settings { near, ..Settings::default() }, topology);
     reader.backend.trust_near(|_| Some(servers.now_us()));
-    let cached = || reader.read_near(key("key"), true, true, &mut |_, _| {});
+    let cached = || reader.read_near(key("key"), near::Usage::Counted, true, &mut |_, _| {});
     assert!(get(&reader, "key").is_err());
     // Its invalidation has not reached the reader yet.
     put(&writer, "key", "value", 1).expect("both are up");

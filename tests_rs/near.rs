@@ -7,7 +7,7 @@ use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
-use distributed_consistent_cache::near::{FillToken, Here, Near, Settings};
+use distributed_consistent_cache::near::{FillToken, Here, Near, Settings, Usage};
 use distributed_consistent_cache::telemetry::counters::Miss;
 
 const SECOND: u64 = 1_000_000;
@@ -34,7 +34,7 @@ fn fetch(near: &Near, name: &str, timestamp: u64) {
 }
 
 fn read(near: &Near, name: &str, now_us: u64) -> Here {
-    near.read(key(name), (true, true), now_us, || 1, &mut |_, _| {})
+    near.read(key(name), (Usage::Counted, true), now_us, || 1, &mut |_, _| {})
 }
 
 fn value(timestamp: u64) -> Here {
@@ -126,7 +126,7 @@ fn when_a_server_goes_what_it_said_last_goes_with_it() {
 fn values_end_here_as_they_do_on_servers_and_after_a_time_of_their_own() {
     let near = Near::new(Settings { ttl: Some(Duration::from_millis(10)), ..Settings::default() });
     near.trust(Some((1, 0)), 0);
-    let at = |name: &str, now_ms| near.read(key(name), (true, true), 1, || now_ms, &mut |_, _| {});
+    let at = |name: &str, now_ms| near.read(key(name), (Usage::Counted, true), 1, || now_ms, &mut |_, _| {});
     fetch(&near, "a", 5);
     assert_eq!((at("a", 10), at("a", 11)), (value(5), Here::Unknown));
     let lifetime = Lifetime::new(1, Some(Duration::from_millis(3)));

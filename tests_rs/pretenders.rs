@@ -12,9 +12,8 @@ use distributed_consistent_cache::wire::{ConnectionError, STEP_BYTES, ServerErro
 use crate::servers::free_port;
 use crate::wire::{LONG, SHORT, ask, ask_until_there, commands, refused, server};
 
-/// The replies to the handshake of a server that allows neither CLIENT SETNAME, INFO nor CONFIG GET.
-const GREETING: &str =
-    "%2\r\n+server\r\n+valkey\r\n+version\r\n+9.1.2\r\n-ERR no\r\n-NOPERM no\r\n-ERR no\r\n-ERR no\r\n+PONG\r\n";
+/// The replies to the handshake of a server that allows neither CLIENT, INFO nor CONFIG GET.
+const GREETING: &str = "%2\r\n+server\r\n+valkey\r\n+version\r\n+9.1.2\r\n-ERR no\r\n-NOPERM no\r\n-ERR no\r\n-ERR no\r\n-ERR no\r\n-NOPERM no\r\n+PONG\r\n";
 
 /// Something that listens: each connection, with its number, is given to `talk` on a thread of its own.
 fn fake(talk: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> String {
@@ -125,7 +124,7 @@ fn what_is_no_server_of_ours_is_told_by_name() {
         ("%2\r\n+server\r\n+redis\r\n+version\r\n+6.0.16\r\n", Some(ServerErrorKind::TooOld), "6.2 for a fleet"),
         ("%2\r\n+server\r\n+redis\r\n+mode\r\n+sentinel\r\n", Some(ServerErrorKind::Sentinel), "Sentinel"),
         (
-            "%1\r\n+version\r\n+7.2.0\r\n+OK\r\n-NOPERM no\r\n%0\r\n%0\r\n-LOADING it loads\r\n",
+            "%1\r\n+version\r\n+7.2.0\r\n+OK\r\n-NOPERM no\r\n%0\r\n%0\r\n+OK\r\n-NOPERM no\r\n-LOADING it loads\r\n",
             Some(ServerErrorKind::Loading),
             "soon",
         ),

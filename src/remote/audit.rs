@@ -2,7 +2,7 @@
 //! the background.
 
 use super::backend::{Backend, ServerState};
-use super::engine::Servers;
+use super::engine::{Audit, Servers};
 use super::protocol::member::State;
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
@@ -11,15 +11,6 @@ use crate::model::ids::NodeId;
 
 /// A cache's own keys have no TTL either: its metadata, its member list and its hints.
 const OWN_KEYS_MAX: u64 = 10;
-
-/// What the last check found out about a server.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Audit {
-    server: NodeId,
-    /// `maxmemory-clients` is 0. `Some(false)` also if it cannot be read, so that it is not asked for again.
-    lacks_client_limit: Option<bool>,
-    keys_without_ttl: u64,
-}
 
 fn is_volatile(server: &ServerState) -> bool {
     server.memory.as_ref().is_some_and(|memory| memory.bytes_max > 0 && memory.policy.starts_with("volatile"))

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
-use super::audit::Audit;
 use super::backend::{Backend, Lookup, ServerState, WriteOutcome};
 use super::client::Client;
 use super::client::check::Checked;
@@ -287,4 +286,13 @@ fn managed_by_servers(server: &str) -> Error {
     let expected =
         "added to or removed from a fleet: change a Cluster or a Sentinel service with the servers' own tools";
     Error::Invalid { argument: "server", value: server.to_owned(), expected: expected.to_owned() }
+}
+
+/// What the last check found out about a server.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Audit {
+    pub(super) server: NodeId,
+    /// `maxmemory-clients` is 0. `Some(false)` also if it cannot be read, so that it is not asked for again.
+    pub(super) lacks_client_limit: Option<bool>,
+    pub(super) keys_without_ttl: u64,
 }

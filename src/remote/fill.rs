@@ -100,4 +100,10 @@ impl Servers {
     pub fn remove_later_unless(&self, key: Key<'_>, known: Option<Timestamp>) {
         self.client.remove_later_unless(key, known);
     }
+
+    /// Invalidates what a put or remove that was not sent would have replaced. `None` stands for the clock's timestamp.
+    pub fn invalidate_later(&self, key: Key<'_>, timestamp: Option<Timestamp>, is_put: bool) {
+        let stamp = timestamp.unwrap_or_else(|| crate::store::Store::now(self));
+        self.client.invalidate_later(key, stamp, timestamp.is_none(), is_put);
+    }
 }

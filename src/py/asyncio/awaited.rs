@@ -168,7 +168,7 @@ impl LoopExecutor {
         write_quorum: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<PendingCall> {
         let quorum = cache.get().quorum("write_quorum", write_quorum)?;
-        let removes = Removes::begin(cache.get().engine()?.store(), keys, timestamp)?;
+        let removes = Removes::begin(cache.get().engine()?, keys, timestamp)?;
         remove_next(cache.py(), Many::new(&self.0, cache, quorum)?, removes)
     }
 

@@ -5,3 +5,4 @@ pub(super) mod get_many;
 pub(super) mod put_many;
 pub(super) mod remove_many;
 pub(super) mod stopped;
+mod unreached;

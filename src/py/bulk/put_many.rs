@@ -8,6 +8,7 @@ use pyo3::types::{PyDict, PyIterator, PyList, PyMapping, PyString, PyTuple};
 
 use super::batches::{BATCH, Ended, Ending, PARALLEL_FROM, TURN, Tried, check_all, each};
 use super::stopped::{Call, PUT_MANY};
+use super::unreached::Unreached;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::key::Key;
@@ -41,6 +42,7 @@ pub(in crate::py) struct Writes {
     rows: Py<PyIterator>,
     timestamp: Option<Timestamp>,
     call: Call,
+    unreached: Unreached,
     pub(in crate::py) refused: Py<PyList>,
     written: usize,
 }
@@ -54,10 +56,10 @@ impl Writes {
         cache.store().check_open().map_err(raise)?;
         // Reject an invalid timestamp before anything is written.
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let call = Call::begin(&PUT_MANY);
+        let (call, unreached) = (Call::begin(&PUT_MANY), Unreached::new(cache.engine, items, timestamp, true));
         let rows = rows_of(items)?;
         let (rows, refused) = (rows.iterate()?.0.unbind(), PyList::empty(items.py()).unbind());
-        Ok(Self { rows, timestamp, call, refused, written: 0 })
+        Ok(Self { rows, timestamp, call, unreached, refused, written: 0 })
     }
 
     /// The next batch of items, serialized.
@@ -79,6 +81,7 @@ impl Writes {
         warned: PyResult<()>,
         ending: Ending,
     ) -> PyResult<Ended> {
+        self.unreached.record(keys.iter().map(Bound::as_any), &outcomes, self.rows.bind(py));
         let (call, refused) = (&self.call, self.refused.bind(py));
         let done = |at: usize, outcome: Outcome| {
             if outcome.newest {

@@ -5,6 +5,7 @@ use pyo3::types::{PyIterator, PyString};
 
 use super::batches::{Ended, Ending, Tried, check_all, each, hashed, take_keys};
 use super::stopped::{Call, REMOVE_MANY};
+use super::unreached::Unreached;
 use crate::model::config::Quorum;
 use crate::model::key::Key;
 use crate::model::version::Timestamp;
@@ -19,20 +20,21 @@ pub(in crate::py) struct Removes {
     keys: Py<PyIterator>,
     pub(in crate::py) timestamp: Option<Timestamp>,
     call: Call,
+    unreached: Unreached,
     pub(in crate::py) removed: usize,
     done: usize,
 }
 
 impl Removes {
     pub(in crate::py) fn begin(
-        store: &dyn Store,
+        engine: &Engine,
         keys: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
-        store.check_open().map_err(raise)?;
+        engine.store().check_open().map_err(raise)?;
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
-        let call = Call::begin(&REMOVE_MANY);
-        Ok(Self { keys: convert::keys(keys)?.unbind(), timestamp, call, removed: 0, done: 0 })
+        let (call, unreached) = (Call::begin(&REMOVE_MANY), Unreached::new(engine, keys, timestamp, false));
+        Ok(Self { keys: convert::keys(keys)?.unbind(), timestamp, call, unreached, removed: 0, done: 0 })
     }
 
     /// The next batch of keys.
@@ -55,6 +57,7 @@ impl Removes {
         mut refused: impl FnMut(usize, Timestamp) -> PyResult<()>,
         ending: Ending,
     ) -> PyResult<Ended> {
+        self.unreached.record(batch.iter().map(Bound::as_any), &outcomes, self.keys.bind(py));
         let (mut warned, mut removed) = (Ok(()), 0);
         let done = |at: usize, outcome: Outcome| {
             removed += usize::from(outcome.newest && outcome.was_live);
@@ -79,7 +82,7 @@ pub(in crate::py) fn remove_many(
     quorum: Option<Quorum>,
 ) -> PyResult<usize> {
     let store = engine.store();
-    let mut removes = Removes::begin(store, keys, timestamp)?;
+    let mut removes = Removes::begin(engine, keys, timestamp)?;
     loop {
         let (batch, ending) = removes.batch(py);
         let hashed = removes.hashed(py, &batch)?;

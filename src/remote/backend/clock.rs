@@ -5,7 +5,7 @@
 //! Invariant: each timestamp is unique and above all that this process has seen, except those further ahead than a
 //! correct clock can be.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use crate::model::hybrid_clock::ManualClock;
 use crate::model::version::Timestamp;
@@ -28,6 +28,7 @@ pub(in crate::remote) struct Clock {
     /// `ahead_us` without jitter, for TTLs.
     steady_ahead_us: AtomicI64,
     last_us: AtomicU64,
+    is_set: AtomicBool,
 }
 
 impl Clock {
@@ -45,9 +46,15 @@ impl Clock {
     /// Sets how far the servers' clocks are ahead of this process's.
     pub(in crate::remote) fn set(&self, ahead_us: i64) {
         self.ahead_us.store(ahead_us, Ordering::Relaxed);
+        self.is_set.store(true, Ordering::Relaxed);
         if self.steady_ahead_us.load(Ordering::Relaxed).abs_diff(ahead_us) > OFFSET_JITTER_US {
             self.steady_ahead_us.store(ahead_us, Ordering::Relaxed);
         }
+    }
+
+    /// Whether a timestamp from this clock is likely to be server time: a server has told its time, and is not far behind.
+    pub(in crate::remote) fn is_plausible(&self, timestamp: Timestamp, now_us: u64) -> bool {
+        self.is_set.load(Ordering::Relaxed) && timestamp.get() <= self.time_us(now_us) + AHEAD_MAX_MS * 1000
     }
 
     /// Server time when this process's clock reads `now_us`.
@@ -84,6 +91,16 @@ mod tests {
     use super::*;
 
     const NOW: u64 = 1_800_000_000_000_000;
+
+    #[test]
+    fn timestamps_are_not_trusted_before_a_server_has_told_its_time() {
+        let (clock, hour_us) = (Clock::default(), 3_600_000_000);
+        let early = clock.stamp(NOW + hour_us);
+        assert!(!clock.is_plausible(early, NOW + hour_us));
+        clock.set(-3_600_000_000);
+        assert!(!clock.is_plausible(early, NOW + hour_us));
+        assert!(clock.is_plausible(clock.stamp(NOW + hour_us), NOW + hour_us));
+    }
 
     #[test]
     fn timestamps_increase_and_exceed_observed_ones() {

@@ -48,11 +48,7 @@ impl<B: Backend> Client<B> {
             {
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
-                    // Without a reply, it is unknown which unit the key's timestamps have.
-                    None if write.by_clock && write.value.is_none() => {
-                        Invalidation::RemoveCurrent { timestamp, written_ms: self.written_ms() }
-                    }
-                    None => invalidation,
+                    None => self.invalidation_for(timestamp, write.by_clock, write.value.is_some()),
                 };
                 return self.retry_later(write.key, invalidation);
             }
@@ -60,6 +56,20 @@ impl<B: Backend> Client<B> {
         };
         if is_acknowledged {
             self.backend.shared().journal.acknowledged(write.key.bytes(), invalidation, epoch, self.backend.now_us());
+        }
+    }
+
+    /// The invalidation that stands for a failed put or remove.
+    fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, is_put: bool) -> Invalidation {
+        match (by_clock, is_put) {
+            // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
+            (true, _) if !self.backend.shared().clock.is_plausible(timestamp, self.backend.now_us()) => {
+                Invalidation::RemoveOther { written_ms: u64::MAX, known: None }
+            }
+            (_, true) => Invalidation::Put(timestamp),
+            // Without a reply, it is unknown which unit the key's timestamps have.
+            (true, false) => Invalidation::RemoveCurrent { timestamp, written_ms: self.written_ms() },
+            (false, false) => Invalidation::Remove(timestamp),
         }
     }
 
@@ -81,6 +91,12 @@ impl<B: Backend> Client<B> {
     /// Removes a key as soon as its server can be reached, unless it has the timestamp `known` or was written after this call.
     pub fn remove_later_unless(&self, key: Key<'_>, known: Option<Timestamp>) {
         self.retry_later(key, Invalidation::RemoveOther { written_ms: self.written_ms(), known });
+        self.invalidate(key);
+    }
+
+    /// Treats a put or remove that was not sent like one that failed.
+    pub fn invalidate_later(&self, key: Key<'_>, timestamp: Timestamp, by_clock: bool, is_put: bool) {
+        self.retry_later(key, self.invalidation_for(timestamp, by_clock, is_put));
         self.invalidate(key);
     }
 

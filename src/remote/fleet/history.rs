@@ -60,8 +60,8 @@ impl<T: Transport> Fleet<T> {
 
     /// A full server may evict its metadata key like any other. If it held no hints, nothing is lost and no resync is needed.
     fn restore_evicted_sync_state(&self, before: &MemberState, now: &mut Heartbeat, link: u64) {
-        // A flushed server has room, and no membership record.
-        let is_evicted = now.filled.is_none() && !now.has_room && now.topology.0 > 0 && link == before.link;
+        // A flushed server has room. One that was filled again since the last heartbeat is like one that evicted everything.
+        let is_evicted = now.filled.is_none() && !now.has_room && link == before.link;
         if !is_evicted
             || before.state != State::Live
             || !before.heartbeat.missed.is_empty()

@@ -90,11 +90,14 @@ impl Reconciliation {
     }
 
     /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner has no
-    /// record, and every holder may have old data.
-    fn is_deleted(&self, view: &View) -> bool {
+    /// record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server is full.
+    fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
+        let is_old = self.newest.is_some_and(|newest| newest.written_ms + view.topology.remember_ms <= now_ms);
+        let may_forget = |id| is_old || view.member(id).is_some_and(|member| !member.heartbeat.has_room);
         let is_present_owner = |id| view.present_owners(KeyHash::of(&self.key)).any(|owner| owner == id);
-        let is_trusted_miss =
-            |&(id, held): &(NodeId, Option<Header>)| held.is_none() && is_present_owner(id) && !view.may_be_old(id);
+        let is_trusted_miss = |&(id, held): &(NodeId, Option<Header>)| {
+            held.is_none() && is_present_owner(id) && !view.may_be_old(id) && may_forget(id)
+        };
         self.newest.is_some_and(|newest| !newest.is_remove())
             && !self.was_missed
             && self.headers.iter().any(is_trusted_miss)
@@ -118,7 +121,7 @@ impl Reconciliation {
             return;
         };
         let keep_ms = newest.keep_ms(now_ms, view.topology.remember_ms);
-        let (is_deleted, is_settled) = (self.is_deleted(view), self.is_settled());
+        let (is_deleted, is_settled) = (self.is_deleted(view, now_ms), self.is_settled());
         let record = self.record.take().filter(|_| keep_ms != Some(0) && !is_deleted);
         for &(id, held) in &self.headers {
             let is_older = held.is_some_and(|held| held.version < newest.version);
@@ -213,7 +216,7 @@ impl<T: Transport> Fleet<T> {
             let Some(newest) = item.newest else { continue };
             let is_wanted = item.headers.iter().any(|&replica| item.wants_copy(replica, newest, view))
                 && newest.keep_ms(now_ms, view.topology.remember_ms) != Some(0)
-                && !item.is_deleted(view);
+                && !item.is_deleted(view, now_ms);
             if newest.is_remove() {
                 item.record = Some(Record::without_value(newest));
             } else if let Some(holder) = item.holders().next().filter(|_| is_wanted) {

@@ -45,6 +45,7 @@ impl Process {
             self.network.borrow_mut().oracle.connect(self.number);
             listeners::follow(&self.network, self.number, &self.client);
             listeners::trust_near(&self.network, self.number, &self.client);
+            self.client.recover().await;
             if last_repair_us.is_none_or(|at_us| self.now_us() >= at_us + HEARTBEAT_MS * 1000) {
                 backend.repair_tick().await;
                 last_repair_us = Some(self.now_us());
@@ -82,9 +83,13 @@ impl Process {
     }
 
     fn report_read(&self, key: Key<'_>, lookup: Option<Lookup>, is_near: bool, began_us: u64) {
+        let backend = &self.client.backend;
         let found = match lookup {
             Some(Lookup::Hit(record)) => {
                 Found::Value(Value::stored(&record.value, record.header.form).whole().into_owned())
+            }
+            Some(Lookup::Miss(Miss::ServerDown)) if backend.shared().history.has_suspects(backend.now_us()) => {
+                Found::Quarantined
             }
             Some(Lookup::Miss(Miss::ServerDown)) | None => Found::Failure,
             Some(Lookup::Miss(_)) => Found::Miss { is_near },

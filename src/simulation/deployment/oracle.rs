@@ -7,10 +7,10 @@
 //! |---|---|
 //! | D1 | A read returns only a value that was put under its key. |
 //! | D2 | A read returns no value that a due change supersedes. |
-//! | D3 | A read reports no miss if due puts supersede every remove and clear. |
+//! | D3 | A read reports no miss if due puts supersede every remove, clear and failed put. |
 //! | D4 | No call fails on slots whose shards had no fault. Migrations, or one planned failover in a cluster, are no fault. |
 //! | D5 | No such call takes as long as the timeout, so it has not waited for another shard. |
-//! | D6 | Every call succeeds from 2 s after the last fault. |
+//! | D6 | Every call succeeds from 2 s after the last fault. A quarantine ends at most 1.5 s later. |
 
 use super::event::Event;
 use super::nodes::Kind;
@@ -19,6 +19,9 @@ use crate::near;
 use crate::remote::protocol::request::AHEAD_MAX_MS;
 use crate::simulation::Violation;
 use crate::simulation::fleet::network::TIMEOUT_US;
+
+/// The longest quarantine of a server.
+const QUARANTINE_US: u64 = 1_500_000;
 
 /// Who made a call, and when.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +40,8 @@ pub(super) enum Found {
     },
     /// An error, or a miss because no server answered.
     Failure,
+    /// A miss because the server may have lost invalidations.
+    Quarantined,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -215,7 +220,10 @@ impl Oracle {
 
     pub(super) fn check_read(&mut self, read: Span, key: &[u8], found: &Found) {
         let problem = match *found {
-            Found::Failure => return self.check_failure(read, key),
+            Found::Quarantined if (self.recovered_us..self.recovered_us + QUARANTINE_US).contains(&read.began_us) => {
+                None
+            }
+            Found::Failure | Found::Quarantined => return self.check_failure(read, key),
             Found::Value(ref value) => self.judge_value(read, key, value),
             Found::Miss { is_near } => self.judge_miss(read, key, is_near),
         };
@@ -270,7 +278,9 @@ impl Oracle {
         };
         let put = self.due(read, key).rfind(|entry| entry.change == Change::Put)?;
         let is_superseded = |other: &Entry| match other.change {
-            Change::Put => true,
+            // A put that fails invalidates its key later. One that is replayed hides the value that it replaces.
+            Change::Put if self.has_faults && other.span.ended_us >= read.began_us => false,
+            Change::Put => other.outcome != Outcome::Unknown || self.disturbed == 0 && !self.has_faults,
             Change::Remove => put.supersedes(other, 0),
             Change::Clear => put.supersedes(other, clear_grace_us),
         };

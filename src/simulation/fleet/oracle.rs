@@ -216,7 +216,9 @@ impl Oracle {
             !all.filter(|known| !stays(known)).any(|known| known.version > last.version && known.at_us > last.at_us)
         };
         let acknowledged = last.filter(survives).filter(is_there).map(|known| known.version).filter(has_not_ended);
-        if newest_held < acknowledged && !is_forgotten {
+        // A full owner may have evicted a tombstone, so a value that only a server out of sync holds is dropped.
+        let may_be_dropped = owners.len() > 1 && owners.iter().any(|&owner| network.servers[owner].was_full);
+        if newest_held < acknowledged && !is_forgotten && !may_be_dropped {
             self.fail("F5", at_us, format!("{} was acknowledged as {acknowledged:?}, and is {all:?}", name(key)));
         }
     }

@@ -333,7 +333,7 @@ impl World {
                 network.servers[server].changed.0 = true;
                 oracle.lose(server, now_us);
             }
-            Fault::Full(server, is_full) => network.servers[server].is_full = is_full,
+            Fault::Full(server, is_full) => network.servers[server].set_full(is_full),
             Fault::Slow(server, us) => {
                 disturb(server);
                 network.slow_us.insert(server, us);

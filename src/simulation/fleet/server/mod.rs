@@ -85,6 +85,8 @@ pub struct Server {
     pub is_up: bool,
     /// It refuses what takes more memory.
     pub is_full: bool,
+    /// It has been full at some time.
+    pub was_full: bool,
     /// It keeps so many hints for another.
     pub hints_max: u64,
     /// How far its clock is ahead, in microseconds.
@@ -100,6 +102,12 @@ pub struct Server {
 }
 
 impl Server {
+    /// Fills the server, or gives it room again.
+    pub const fn set_full(&mut self, is_full: bool) {
+        self.is_full = is_full;
+        self.was_full |= is_full;
+    }
+
     /// What a key has at this time.
     pub fn held(&self, key: &[u8], now_us: u64) -> Option<&Record<'static>> {
         let is_kept = |entry: &&Entry| entry.1.is_none_or(|until_us| until_us > now_us);

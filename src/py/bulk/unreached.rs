@@ -1,0 +1,65 @@
+//! A bulk call stops at the first write that the servers fail. The keys that it did not reach still have their old values, so
+//! they go to the invalidation journal, like the key of a failed single call.
+
+use std::sync::Arc;
+
+use pyo3::prelude::*;
+use pyo3::types::{PyIterator, PyTuple};
+
+use super::batches::Tried;
+use crate::model::error::Error;
+use crate::model::version::Timestamp;
+use crate::py::convert;
+use crate::py::engine::Engine;
+use crate::py::runtime::unwinding::{Run, next};
+use crate::remote::engine::Servers;
+
+/// Records the keys that a failed bulk call did not reach.
+pub(super) struct Unreached {
+    /// Nodes have no journal.
+    servers: Option<Arc<Servers>>,
+    /// The argument of the call.
+    source: Py<PyAny>,
+    timestamp: Option<Timestamp>,
+    is_put: bool,
+}
+
+impl Unreached {
+    pub(super) fn new(engine: &Engine, source: &Bound<'_, PyAny>, timestamp: Option<Timestamp>, is_put: bool) -> Self {
+        let servers = if let Engine::Servers(servers) = engine { Some(Arc::clone(servers)) } else { None };
+        Self { servers, source: source.clone().unbind(), timestamp, is_put }
+    }
+
+    /// Does nothing unless the servers failed a write of `batch`. `rest` is read only if it comes from a collection: a
+    /// generator may be endless, and its owner may want to go on with it.
+    pub(super) fn record<'a, 'py: 'a>(
+        &self,
+        batch: impl Iterator<Item = &'a Bound<'py, PyAny>>,
+        outcomes: &[Tried],
+        rest: &Bound<'py, PyIterator>,
+    ) {
+        let has_failed =
+            |tried: &Tried| matches!(tried, Some(Err(Error::NoLiveNode | Error::Quorum { .. } | Error::Server { .. })));
+        let Some(servers) = self.servers.as_ref().filter(|_| outcomes.iter().any(has_failed)) else { return };
+        let record = |key: &Bound<'_, PyAny>, own: Option<Timestamp>| {
+            // An invalid key has no stored value.
+            if let Ok(key) = convert::key(key) {
+                servers.invalidate_later(key, own.or(self.timestamp), self.is_put);
+            }
+        };
+        let is_skipped = |at: usize| outcomes.get(at).is_none_or(Option::is_none);
+        batch.enumerate().filter(|(at, _)| is_skipped(*at)).for_each(|(_, key)| record(key, None));
+        if self.source.bind(rest.py()).run_method("__len__", ()).is_err() {
+            return;
+        }
+        while let Some(Ok(entry)) = next(rest) {
+            match entry.cast::<PyTuple>().ok().filter(|_| self.is_put) {
+                Some(row) => {
+                    let own = row.get_item(2).and_then(|own| convert::timestamp(&own)).ok();
+                    row.get_item(0).iter().for_each(|key| record(key, own));
+                }
+                None => record(&entry, None),
+            }
+        }
+    }
+}
