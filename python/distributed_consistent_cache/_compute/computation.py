@@ -1,6 +1,6 @@
 """Stampede protection.
 
-One call gets values for the keys that it has missed, and computes only those that nobody else does.
+One call gets values for the keys that it has missed, and computes only those that no other caller does.
 
   per process        the first waiter of a key leads; the others take its outcome (singleflight.py)
   across processes   a leader needs the key's lease; without it, it polls for the value

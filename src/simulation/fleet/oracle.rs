@@ -217,7 +217,8 @@ impl Oracle {
         };
         let acknowledged = last.filter(survives).filter(is_there).map(|known| known.version).filter(has_not_ended);
         // A full owner may have evicted a tombstone, so a value that only a server out of sync holds is dropped.
-        let may_be_dropped = owners.len() > 1 && owners.iter().any(|&owner| network.servers[owner].was_full);
+        // That owner may have left since.
+        let may_be_dropped = network.servers.len() > 1 && network.servers.iter().any(|server| server.was_full);
         if newest_held < acknowledged && !is_forgotten && !may_be_dropped {
             self.fail("F5", at_us, format!("{} was acknowledged as {acknowledged:?}, and is {all:?}", name(key)));
         }
