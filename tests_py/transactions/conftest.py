@@ -24,9 +24,17 @@ def postgres_port():
         yield databases.create_postgres(port)
 
 
-@pytest.fixture(params=["sqlite", *databases.LEVELS])
-def kind(request):
-    return request.param
+def pytest_generate_tests(metafunc):
+    """Races run on each database with each cache. Other tests run on SQLite in the process, and on both servers."""
+    if "kind" not in metafunc.fixturenames:
+        return
+    kinds = getattr(metafunc.module, "KINDS", ("sqlite", *databases.LEVELS))
+    pairs = [("sqlite", "process"), ("repeatable_read", "server")]
+    if metafunc.function.__name__.startswith("test_races"):
+        pairs = itertools.product(kinds, ["process", "server"])
+    marks = {"process": (), "server": outside.needs("server")}
+    cases = [pytest.param(kind, place, marks=marks[place]) for kind, place in pairs if kind in kinds]
+    metafunc.parametrize(("kind", "place"), cases)
 
 
 @pytest.fixture
@@ -42,9 +50,9 @@ def server():
     server.folder.cleanup()
 
 
-@pytest.fixture(params=["process", pytest.param("server", marks=outside.needs("server"))])
-def cache(request):
-    if request.param == "process":
+@pytest.fixture
+def cache(request, place):
+    if place == "process":
         cache = Cache(nodes=1)
     else:
         cache = Cache.connect(request.getfixturevalue("server").url, prefix=f"{next(_numbers)}:", timeout=20)

@@ -39,9 +39,9 @@ def _site(tmp_path_factory):
     django.setup()
 
 
-@pytest.fixture(params=KINDS)
-def db(request):
-    with contextlib.closing(Django(request.param)) as db:
+@pytest.fixture
+def db(kind, cache):
+    with contextlib.closing(Django(kind)) as db:
         yield db
 
 

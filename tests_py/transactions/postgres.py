@@ -38,7 +38,7 @@ def running():
         initdb = [programs() / "initdb", "-D", "data", "-U", "tests", "-A", "trust", "-E", "UTF8", "--no-locale", "-N"]
         subprocess.run(initdb, check=True, timeout=120, **options)
         port = servers.free_port()
-        settings = ["--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--log_min_messages=fatal"]
+        settings = ["--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--log_min_messages=panic"]
         process = subprocess.Popen([programs() / "postgres", "-D", "data", "-F", "-p", str(port), *settings], **options)
         try:
             _wait_for(process, port)
