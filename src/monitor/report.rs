@@ -17,7 +17,7 @@ use crate::observe::Observe;
 use crate::observe::explained::{Explanation, OwnerReport};
 use crate::telemetry::counters::Call;
 use crate::telemetry::near::{NearReport, Staleness};
-use crate::telemetry::servers::{FleetReport, ServerReport};
+use crate::telemetry::servers::{FleetReport, JournalReport, ServerReport};
 use crate::telemetry::stats::{Figure, Gauges, Latency, NodeReport, ValueStats, figures};
 
 /// What has a name each, such as what was done and is held on a node.
@@ -94,6 +94,7 @@ struct Stats {
     /// Whose cache it is: each process has its own.
     process: Process,
     /// What was done beside calls for a cache on servers.
+    journal: Option<JournalReport>,
     fleet: Option<FleetReport>,
     /// What this process keeps of what it read from them, and how stale its answers were.
     near: Option<NearReport>,
@@ -140,6 +141,7 @@ pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &
         epoch: report.epoch,
         replicas: engine.replicas(),
         process: Process::this(),
+        journal: report.fleet.as_ref().map(|fleet| fleet.journal),
         fleet: report.fleet,
         near: report.near,
         staleness: report.near.map(|near| near.staleness),

@@ -93,7 +93,9 @@ impl Reconciliation {
     /// record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server is full.
     fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
         let is_old = self.newest.is_some_and(|newest| newest.written_ms + view.topology.remember_ms <= now_ms);
-        let may_forget = |id| is_old || view.member(id).is_some_and(|member| !member.heartbeat.has_room);
+        // During a rebalance, a full owner also lacks the records that it has handed over.
+        let is_full = |id| view.member(id).is_some_and(|member| !member.heartbeat.has_room);
+        let may_forget = |id| is_old || !view.topology.is_moving() && is_full(id);
         let is_present_owner = |id| view.present_owners(KeyHash::of(&self.key)).any(|owner| owner == id);
         let is_trusted_miss = |&(id, held): &(NodeId, Option<Header>)| {
             held.is_none() && is_present_owner(id) && !view.may_be_old(id) && may_forget(id)
