@@ -254,7 +254,11 @@ class AsyncCache(Generic[_Value]):
         driver = self._drivers.current()
         from asyncio import CancelledError, ensure_future, shield
 
-        begun = ensure_future(driver.wait(driver.native.begin_fills(self.cache, keys)))
+        async def begin() -> list[_Fill]:
+            # Start the request and wait for it in one step of the loop. A poll in between would drop its reply.
+            return await driver.wait(driver.native.begin_fills(self.cache, keys))
+
+        begun = ensure_future(begin())
         try:
             fills: list[_Fill] = await shield(begun)
         except CancelledError:
