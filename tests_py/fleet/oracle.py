@@ -17,6 +17,8 @@ from .client import RANKS, STALE
 FOREVER: Final = 1 << 60
 # No call takes longer, also in a process that was stopped in the middle of it.
 CALL_MAX: Final = 10_000_000
+# After an outage of a server, its older entries may count as misses for this long.
+QUARANTINE: Final = 1_500_000
 
 
 class Fault(NamedTuple):
@@ -122,13 +124,25 @@ class Oracle:
                     self.tell("F2", f"{read} is older than {write}", write, read)
                 # It was the newest long before, and nobody can have removed it.
                 is_value = known.rank > history.highest_remove(read.ended)
-                if not read.rank and is_value and self.has(known, read.began, read.ended, read.client):
+                is_wrong_miss = not read.rank and is_value and not self.may_be_quarantined(read)
+                if is_wrong_miss and self.has(known, read.began, read.ended, read.client):
                     self.tell("nothing is lost", f"{read} misses {known}", known, read)
             for late in writes:
                 if late.has and not late.timed and (write := self.newer(history, late, 0)):
                     self.tell("newest wins", f"{late} was taken after {write}", write, late)
         self.counts += Counter(reads=len(self.reads), hits=sum(read.rank > 0 for read in self.reads))
         self.counts += Counter(writes=sum(write.has > 0 for write in self.writes))
+
+    def may_be_quarantined(self, read: Read) -> bool:
+        """Whether an owner of the key has just come back to this client."""
+        owners = self.owners.get(read.key, range(self.servers))
+        return any(
+            fault.server in owners
+            and fault.client in (None, read.client)
+            and fault.ended <= read.ended
+            and read.began <= fault.ended + QUARANTINE
+            for fault in self.faults
+        )
 
     def stale(self) -> list[Stale]:
         """All answers that were stale, also where no promise was broken. A miss shows nothing, so nothing old."""
