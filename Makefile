@@ -5,6 +5,9 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
+# constraints.txt pins every tool, so that a new release cannot break a check. Most modules are never imported, so
+# compiling them all at installation is wasted time.
+INSTALL := $(PIP) install --constraint constraints.txt --no-compile
 STAGE := tools/stage
 
 # What the wheel is made of. A stamp newer than all of it means that there is nothing to build.
@@ -23,8 +26,8 @@ ifndef PARALLEL
 endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 IN_ORDER := --no-print-directory
-.PHONY: help demo check test bench beside simulate faults collide mutants fuzz docs wheel release-check clean tools \
-  lint lint-python lint-rust clippy check-python test-rust test-python test-simulators build-rust-tests
+.PHONY: help demo check test bench beside simulate faults collide mutants fuzz docs wheel release-check constraints clean tools \
+  lint lint-python lint-rust clippy check-python test-rust test-timing test-python test-simulators build-rust-tests
 
 help:
 	@echo "make demo      build the package, install it into .venv and run it on real input"
@@ -41,6 +44,7 @@ help:
 	@echo "make docs      build the documentation site into target/site; it can be read offline"
 	@echo "make wheel     build the release wheel into dist"
 	@echo "make release-check  build the release files and test them on every CPython found"
+	@echo "make constraints  pin the newest versions of the test, lint and docs tools in constraints.txt"
 	@echo "make clean     remove everything that was built, including .venv"
 	@echo "To use another Python than python3:  make clean demo PYTHON=python3.12"
 
@@ -62,11 +66,17 @@ check: | tools
 	@cat $(VENV)/left-out
 	@echo "== the quick check passed; make test runs the slow tests too"
 
+# Runs a command on idle CPU time only. Empty where the system cannot do that.
+IDLE := $(shell setsid chrt --idle 0 true 2>/dev/null && echo tools/idle)
+
 # The release build ends with minutes of link-time optimisation on one core. The other builds use the idle cores.
+# The timing tests mostly wait, and the simulators use that time.
 test: | tools
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) dist/.built lint-python lint-rust build-rust-tests
-	@$(MAKE) $(IN_ORDER) test-rust test-simulators test-python
+	@$(MAKE) $(IN_ORDER) $(VENV)/installed test-rust
+	@$(MAKE) $(if $(IDLE),$(IN_PARALLEL) --output-sync=target,$(IN_ORDER)) test-simulators test-timing
+	@$(MAKE) $(IN_ORDER) test-python
 	@$(STAGE) --report
 	@cat $(VENV)/left-out
 	@echo "== all checks and tests passed"
@@ -170,11 +180,11 @@ test-rust: | tools
 	fi
 	@$(STAGE) "cargo test: examples in the Rust documentation" cargo test --quiet --doc
 
-# $(call simulators,SEEDS)
+# $(call simulators,SEEDS,WRAPPER)
 define simulators
-	@$(STAGE) "simulator: $(1) seeds of nodes" $(BIN)/python -m distributed_consistent_cache simulate --seeds $(1)
-	@$(STAGE) "simulator: $(1) seeds of servers" $(BIN)/python -m distributed_consistent_cache simulate --fleet --seeds $(1)
-	@$(STAGE) "simulator: $(1) seeds of deployments" $(BIN)/python -m distributed_consistent_cache simulate --deployment --seeds $(1)
+	@$(STAGE) "simulator: $(1) seeds of nodes" $(2) $(BIN)/python -m distributed_consistent_cache simulate --seeds $(1)
+	@$(STAGE) "simulator: $(1) seeds of servers" $(2) $(BIN)/python -m distributed_consistent_cache simulate --fleet --seeds $(1)
+	@$(STAGE) "simulator: $(1) seeds of deployments" $(2) $(BIN)/python -m distributed_consistent_cache simulate --deployment --seeds $(1)
 endef
 
 # Many tests wait for a server or a timer, so one worker per core would leave the cores idle.
@@ -182,31 +192,48 @@ WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 # Without cached bytecode, each worker and each program that a test starts would compile its modules again.
 PYTEST := PYTHONDONTWRITEBYTECODE= LEFT_OUT=$(VENV)/left-out $(BIN)/python -m pytest --durations=10
 
-# $(call python-tests,CONDITION): the tests whose markers meet the condition. Those marked `timing` have the machine alone.
-define python-tests
-	@$(STAGE) "stubtest: _core.pyi matches the native module" $(BIN)/python -m mypy.stubtest distributed_consistent_cache._core
+# $(call timing-tests,CONDITION) and $(call other-tests,CONDITION): the Python tests whose markers meet the condition.
+define timing-tests
 	@rm -f $(VENV)/left-out
 	@$(STAGE) "pytest: timing tests, one at a time" env $(PYTEST) -m "timing $(1)"
+endef
+
+define other-tests
+	@$(STAGE) "stubtest: _core.pyi matches the native module" $(BIN)/python -m mypy.stubtest distributed_consistent_cache._core
 	@$(STAGE) "pytest: other tests, $(WORKERS) workers" env $(PYTEST) -m "not timing $(1)" --numprocesses $(WORKERS)
 endef
 
 check-python: export PYTHONPATH := $(abspath $(QUICK)/site)
 check-python: $(QUICK)/installed $(VENV)/dev-tools
 	$(call simulators,$(SEEDS_CHECKED))
-	$(call python-tests,and not slow)
+	$(call timing-tests,and not slow)
+	$(call other-tests,and not slow)
 
 test-simulators: $(VENV)/installed
-	$(call simulators,$(SEEDS_TESTED))
+	$(call simulators,$(SEEDS_TESTED),$(IDLE))
+
+test-timing: $(VENV)/installed $(VENV)/dev-tools
+	$(call timing-tests)
 
 test-python: $(VENV)/installed $(VENV)/dev-tools
-	$(call python-tests)
+	$(call other-tests)
 
 release-check: $(VENV)/build-tools
-	@$(PIP) install --group release && $(BIN)/python tools/release_check.py
+	@$(INSTALL) --group release && $(BIN)/python tools/release_check.py
 
 docs: $(VENV)/docs-tools
 	@echo "== mkdocs: target/site/index.html"
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --quiet
+
+# One resolution for every supported Python and platform. uv does not reuse the old pins, because it writes to stdout.
+RESOLVE := $(BIN)/uv pip compile --quiet --system-certs --universal --python-version 3.11 --no-header --no-annotate
+
+constraints: $(VENV)/made
+	@$(PIP) install --upgrade uv
+	@echo "# The versions of the tools that build, test and check the project. Generated by: make constraints" >$(VENV)/constraints
+	@$(RESOLVE) --group pinned >>$(VENV)/constraints
+	@$(RESOLVE) --group suites --no-deps >>$(VENV)/constraints
+	@mv $(VENV)/constraints constraints.txt
 
 clean:
 	rm -rf target fuzz/target dist $(VENV) .hypothesis .mypy_cache .pytest_cache .ruff_cache
@@ -222,9 +249,9 @@ tools:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "$(PYTHON) is too old. Python 3.11 or newer is needed: make PYTHON=/path/to/python3.11" >&2; exit 1; }
 
-$(VENV)/docs-tools: $(VENV)/made pyproject.toml
+$(VENV)/docs-tools: $(VENV)/made pyproject.toml constraints.txt
 	@echo "== .venv: the tools that build the documentation site"
-	@$(PIP) install --group docs
+	@$(INSTALL) --group docs
 	@touch $@
 
 $(VENV)/made: | tools
@@ -232,17 +259,17 @@ $(VENV)/made: | tools
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV)
 	@# Dependency groups came with pip 25.1.
-	@$(PIP) install --upgrade 'pip>=25.1'
+	@$(PIP) install --constraint constraints.txt 'pip>=25.1'
 	@touch $@
 
-$(VENV)/build-tools: $(VENV)/made pyproject.toml
+$(VENV)/build-tools: $(VENV)/made pyproject.toml constraints.txt
 	@echo "== .venv: the tools that build the wheel"
-	@$(PIP) install --group build
+	@$(INSTALL) --group build
 	@touch $@
 
 $(VENV)/dev-tools: $(VENV)/build-tools
-	@$(STAGE) ".venv: the tools that test and check" $(PIP) install --group dev
-	@$(STAGE) ".venv: uwsgi, if it compiles here" sh -c '$(PIP) install --group uwsgi >$(VENV)/uwsgi.log 2>&1 || true'
+	@$(STAGE) ".venv: the tools that test and check" $(INSTALL) --group dev
+	@$(STAGE) ".venv: uwsgi, if it compiles here" sh -c '$(INSTALL) --group uwsgi >$(VENV)/uwsgi.log 2>&1 || true'
 	@touch $@
 
 $(BESIDE)/made: pyproject.toml | tools

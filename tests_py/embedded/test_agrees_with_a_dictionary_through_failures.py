@@ -144,7 +144,7 @@ def live_through(steps: Iterable[Step], start: int, replicas: int) -> None:
 def test_any_writes_and_any_failures_agree_with_a_dictionary(
     data: st.DataObject, start: int, steps: list[Step]
 ) -> None:
-    live_through(steps, start, data.draw(st.integers(1, start), "replicas"))
+    live_through(steps, start, data.draw(st.integers(1, start), label="replicas"))
 
 
 @pytest.mark.parametrize("seed", [*range(25), 90, 146, 261, 309, 376, 1796])

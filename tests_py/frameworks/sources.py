@@ -17,6 +17,7 @@ import pytest
 import outside
 
 PLACE = Path(__file__).parents[2] / "target" / "frameworks"
+CONSTRAINTS = Path(__file__).parents[2] / "constraints.txt"
 # A test that takes longer than 180 ends the whole run.
 FETCH_SECONDS = 100
 PLACES = pytest.mark.parametrize("place", ["", pytest.param("local:", marks=outside.needs("server"))])
@@ -39,7 +40,8 @@ def released(name: str) -> Path:
     folder = PLACE / f"{name}-{version}"
     if not folder.is_dir():
         download = [sys.executable, "-m", "pip", "--disable-pip-version-check", "download", "--quiet", "--no-deps"]
-        download += ["--no-binary", ":all:", "--dest", str(PLACE), f"{name}=={version}"]
+        # With ":all:", pip would also build the package's build tools from source.
+        download += ["--no-binary", name, "--dest", str(PLACE), f"{name}=={version}"]
         fetch(download, f"the sources of {name} {version}")
         with tarfile.open(PLACE / f"{name}-{version}.tar.gz") as archive:
             # Older Pythons know no filters.
@@ -53,6 +55,7 @@ def beside(name: str, *packages: str) -> Path:
     if not folder.is_dir():
         made = folder.with_suffix(".new")
         install = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps"]
+        install += ["--constraint", str(CONSTRAINTS), "--no-compile"]
         fetch([*install, "--target", str(made), *packages], ", ".join(packages))
         made.rename(folder)
     return folder

@@ -104,6 +104,7 @@ def prepared(folder: Path, port: int) -> tuple[str, dict[str, str]]:
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
     if HAS_WHEEL:
         environment.pop("PYTHONPATH", None)
+        environment["PIP_CONSTRAINT"] = (ROOT / "constraints.txt").as_uri()
     else:
         # The package is taken as it is installed.
         page = re.sub(r"^\$ (python3 -m venv|\. |pip install).*\n", "", page, flags=re.MULTILINE)
