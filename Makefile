@@ -69,6 +69,10 @@ check: | tools
 # Runs a command on idle CPU time only. Empty where the system cannot do that.
 IDLE := $(shell setsid chrt --idle 0 true 2>/dev/null && echo tools/idle)
 
+# `make test` builds each crate once, so incremental state and debug information would only cost time.
+test: export CARGO_INCREMENTAL := 0
+test: export CARGO_PROFILE_DEV_DEBUG := false
+
 # The release build ends with minutes of link-time optimisation on one core. The other builds use the idle cores.
 # The timing tests mostly wait, and the simulators use that time.
 test: | tools
@@ -188,7 +192,7 @@ define simulators
 endef
 
 # Many tests wait for a server or a timer, so one worker per core would leave the cores idle.
-WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
+WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 3)))
 # Without cached bytecode, each worker and each program that a test starts would compile its modules again.
 PYTEST := PYTHONDONTWRITEBYTECODE= LEFT_OUT=$(VENV)/left-out $(BIN)/python -m pytest --durations=10
 

@@ -29,6 +29,13 @@ settings.load_profile("tests")
 # background, and a program that is started inherits that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# These files take a minute or more each. In alphabetical order they would come last, and run while other workers idle.
+START_FIRST = ("tests_py/transactions/", "tests_py/served/test_dashboard.py")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    items.sort(key=lambda item: not item.nodeid.startswith(START_FIRST))
+
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List the tests that were skipped because something is not installed. For `make`, append them to $LEFT_OUT."""
