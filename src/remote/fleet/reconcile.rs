@@ -90,12 +90,11 @@ impl Reconciliation {
     }
 
     /// Whether the value may have been invalidated by a write that has since expired or been evicted: an in-sync owner has no
-    /// record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server is full.
+    /// record, and every holder may have old data. A tombstone is gone only if it was old enough, or its server evicts.
     fn is_deleted(&self, view: &View, now_ms: u64) -> bool {
         let is_old = self.newest.is_some_and(|newest| newest.written_ms + view.topology.remember_ms <= now_ms);
         // During a rebalance, a full owner also lacks the records that it has handed over.
-        let is_full = |id| view.member(id).is_some_and(|member| !member.heartbeat.has_room);
-        let may_forget = |id| is_old || !view.topology.is_moving() && is_full(id);
+        let may_forget = |id| is_old || !view.topology.is_moving() && view.is_evicting(id);
         let is_present_owner = |id| view.present_owners(KeyHash::of(&self.key)).any(|owner| owner == id);
         let is_trusted_miss = |&(id, held): &(NodeId, Option<Header>)| {
             held.is_none() && is_present_owner(id) && !view.may_be_old(id) && may_forget(id)
@@ -112,7 +111,10 @@ impl Reconciliation {
         // is not the cause if the owner missed the write, if a rebalance is running, or if no holder is an owner.
         let is_moved = view.topology.is_moving() || !self.holders().any(|id| self.owners.contains(id));
         let has_room = view.member(id).is_some_and(|member| member.heartbeat.has_room);
-        let may_add = self.was_missed || is_moved || newest.is_remove() || has_room;
+        // A full server that does not evict refuses the record, and so stays out of sync. If it counted as in sync without the
+        // record, it would accept an older write, and readers would trust that.
+        let must_have = view.may_be_old(id) && !view.is_evicting(id);
+        let may_add = self.was_missed || is_moved || newest.is_remove() || has_room || must_have;
         self.owners.contains(id) && held.map_or(may_add, |held| held.version < newest.version)
     }
 

@@ -166,6 +166,13 @@ impl View {
         self.state(id) <= State::Cold || self.missed(id).any(|(_, keys)| keys.is_none())
     }
 
+    /// Whether a server is nearly full, and has a policy that evicts keys.
+    pub(super) fn is_evicting(&self, id: NodeId) -> bool {
+        self.member(id).is_some_and(|MemberState { heartbeat, .. }| {
+            !heartbeat.has_room && heartbeat.memory.as_ref().is_none_or(|memory| memory.policy != "noeviction")
+        })
+    }
+
     /// The members and their state, in the form that all backends report.
     pub(super) fn roster(&self) -> Roster {
         let server = |(member, known): (&Member, &MemberState)| ServerState {

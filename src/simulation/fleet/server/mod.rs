@@ -18,7 +18,7 @@ use crate::remote::protocol::durability::{Persistence, Replication};
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{
-    ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
+    self, ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
 };
 
 /// Keys in one answer to a walk, and hints in one answer: few, so that much happens between two of them.
@@ -304,7 +304,7 @@ impl Server {
             caught_up: member_ids.iter().filter_map(|id| Some((*id, *metadata.caught_up.get(id)?))).collect(),
             has_no_touch: true,
             has_room: !self.is_full,
-            memory: None,
+            memory: self.is_full.then(|| request::Memory { bytes_used: 1, bytes_max: 1, policy: "noeviction".into() }),
         }
     }
 
