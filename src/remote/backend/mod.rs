@@ -120,7 +120,7 @@ pub trait Backend {
     ///
     /// # Errors
     /// [`Error::NoLiveNode`] if no server stored the marker, so nothing was cleared. [`Error::Quorum`] if other clients may
-    /// never see it.
+    /// not see it yet.
     fn clear(&self) -> impl Future<Output = Result<(), Error>>;
 
     /// Asks every server for its state. Call it every [`HEARTBEAT_MS`].

@@ -171,11 +171,10 @@ impl<B: Backend> Client<B> {
     /// [`Error::Closed`], and those of [`Backend::clear`].
     pub async fn clear(&self) -> Result<(), Error> {
         self.backend.ready().await?;
-        let (journal, began_us, before) =
-            (&self.backend.shared().journal, self.backend.now_us(), self.backend.last_clear());
+        let (journal, began_us) = (&self.backend.shared().journal, self.backend.now_us());
         let result = self.backend.clear().await;
         // A marker that one server has stored is spread to the others.
-        if result.is_ok() || self.backend.last_clear() != before {
+        if let Ok(()) | Err(Error::Quorum { reached: 1.., .. }) = result {
             journal.cleared(began_us);
         } else {
             journal.request_clear(began_us);

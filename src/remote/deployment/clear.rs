@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use super::Deployment;
-use super::route::Mode;
+use super::route::{Mode, Reply};
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::remote::backend::{Backend, writes};
@@ -26,32 +26,33 @@ const SWEEP_US: u64 = 100_000;
 const SWEEP_PAGES: usize = 20;
 
 impl<T: Transport> Deployment<T> {
-    /// Stores a new clear marker on every live primary. Other primaries get it later from any client.
+    /// Stores a new clear marker on every primary. If only some store it, the call fails, because a client that reaches only the
+    /// others still reads the cleared records. [`Deployment::maintain`] then copies the marker to them.
     pub(super) async fn store_clear(&self) -> Result<(), Error> {
-        for _ in 0..writes::CLEAR_TRIES {
+        for tries_left in (0..writes::CLEAR_TRIES).rev() {
             let clear = self.next_clear();
             let numbers: Vec<_> = self.layout.load().primaries.iter().filter_map(|primary| primary.metadata).collect();
-            let replies = self
-                .route(numbers.into_iter().map(|number| Request::Clear(number, clear)).collect(), Mode::Plain)
-                .await;
-            let mut stored = Err(Error::NoLiveNode);
-            for reply in replies {
-                stored = match (stored, reply.response) {
-                    (Ok(latest), Ok(Response::Cleared(marker))) if marker.clears(&latest) => Ok(marker),
-                    (Ok(latest), _) | (Err(_), Ok(Response::Cleared(latest))) => Ok(latest),
-                    (_, Ok(Response::Failed(error))) => {
-                        Err(Error::Server { server: reply.server, why: error.to_string() })
-                    }
-                    (_, Err(TransportError::Silent)) => Err(Error::Quorum { required: 1, reached: 0 }),
-                    (error, _) => error,
-                };
+            let replies =
+                self.route(numbers.iter().map(|&number| Request::Clear(number, clear)).collect(), Mode::Plain).await;
+            let (mut markers, mut error) = (Vec::new(), Error::NoLiveNode);
+            for Reply { server, response, .. } in replies {
+                match response {
+                    Ok(Response::Cleared(marker)) => markers.push(marker),
+                    Ok(Response::Failed(why)) => error = Error::Server { server, why: why.to_string() },
+                    Err(TransportError::Silent) => error = Error::Quorum { required: numbers.len(), reached: 0 },
+                    _ => {}
+                }
             }
-            let latest = stored?;
+            let latest = *markers.iter().max_by_key(|marker| marker.written_ms).ok_or(error)?;
             self.update(|layout| layout.note_clear(latest));
-            // Otherwise a concurrent clear won, and writes since then must be cleared too.
-            if latest == clear {
-                break;
+            if latest != clear && tries_left > 0 {
+                // A concurrent clear won, and writes since then must be cleared too.
+                continue;
             }
+            if markers.len() < numbers.len() {
+                return Err(Error::Quorum { required: numbers.len(), reached: markers.len() });
+            }
+            break;
         }
         Ok(())
     }
