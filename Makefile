@@ -26,7 +26,7 @@ ifndef PARALLEL
 endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 IN_ORDER := --no-print-directory
-.PHONY: help demo check test bench beside simulate faults collide mutants fuzz docs wheel release-check constraints clean tools \
+.PHONY: help demo check test bench bench-nodes beside simulate faults collide mutants fuzz docs wheel release-check constraints clean tools \
   lint lint-python lint-rust clippy check-python test-rust test-timing test-python test-simulators build-rust-tests
 
 help:
@@ -34,8 +34,9 @@ help:
 	@echo "make check     for everyday work: lints, types, Rust tests, fast Python tests and $(SEEDS_CHECKED) seeds, on a quick build"
 	@echo "make test      what CI runs: every lint, every test and $(SEEDS_TESTED) seeds, on the release build"
 	@echo "make lint      formatting, lints and types only"
-	@echo "make bench     compare the speed with a dict and with other caches; BENCH=--quick for a short run"
-	@echo "make beside    only the comparison with other caches: lru_cache, cachetools, diskcache, Redis"
+	@echo "make bench     compare the speed with the fastest Python peers; BENCH=--quick for a short run"
+	@echo "make bench-nodes  measure in-process nodes: threads, compression, snapshots, whole-cache calls"
+	@echo "make beside    compare with lru_cache, cachetools, diskcache and Redis clients, also under load"
 	@echo "make simulate  run the seeded fault simulation; SEEDS=1000000 for a long run"
 	@echo "make faults    inject faults into real servers (kill, pause, flush, network partition); MINUTES=30"
 	@echo "make collide   run Rust tests and the simulator with 3-bit key hashes, so that keys collide"
@@ -85,16 +86,22 @@ test: | tools
 	@cat $(VENV)/left-out
 	@echo "== all checks and tests passed"
 
+# The peers have an environment of their own. Some need Python 3.14, on which the abi3 wheel runs too.
+PEERS := target/peers
+
+bench: dist/.built $(PEERS)/made
+	@$(PEERS)/venv/bin/python -m pip --quiet --disable-pip-version-check install --force-reinstall --no-deps dist/*.whl
+	@PATH="$$PATH:$(abspath $(PEERS))/conda/bin" $(PEERS)/venv/bin/python benches/peers.py $(BENCH)
+
 # The same extension without statistics, to measure what they cost.
 WITHOUT_STATISTICS := target/without-statistics/release/libdistributed_consistent_cache
 
-bench: $(VENV)/installed
+bench-nodes: $(VENV)/installed
 	@cargo build --quiet --release --no-default-features --features python --target-dir target/without-statistics
 	@for end in so dylib; do if [ -e "$(WITHOUT_STATISTICS).$$end" ]; then \
 	  cp -f "$(WITHOUT_STATISTICS).$$end" target/without-statistics/_core.abi3.so; fi; done
 	@WITHOUT_STATISTICS=target/without-statistics/_core.abi3.so $(BIN)/python benches/bench.py $(BENCH)
 	@$(BIN)/python benches/holds.py
-	@$(MAKE) --no-print-directory beside
 
 # What it is measured beside has an environment of its own: none of that is needed to build or to test.
 BESIDE := target/beside
@@ -102,13 +109,11 @@ BESIDE := target/beside
 beside: $(VENV)/installed $(BESIDE)/made
 	@$(BESIDE)/bin/python -m pip --quiet --disable-pip-version-check install --force-reinstall --no-deps dist/*.whl
 	@$(BESIDE)/bin/python benches/beside.py $(if $(findstring --quick,$(BENCH)),--quick)
-	@$(BESIDE)/bin/python benches/fleet.py
 	@$(BESIDE)/bin/python benches/cluster.py $(if $(findstring --quick,$(BENCH)),--quick)
 	@$(BESIDE)/bin/python benches/fleet_load.py
 	@$(BESIDE)/bin/python benches/awaited.py
 	@$(BESIDE)/bin/python benches/near.py
-	@$(BESIDE)/bin/python benches/memoized.py
-	@$(BESIDE)/bin/python benches/django_pages.py
+	@$(BESIDE)/bin/python benches/fanout.py
 
 simulate: $(VENV)/installed
 	@$(BIN)/python -m distributed_consistent_cache simulate --seeds $(or $(SEEDS),10000) --first-seed $(or $(FIRST_SEED),0)
@@ -274,6 +279,20 @@ $(VENV)/build-tools: $(VENV)/made pyproject.toml constraints.txt
 $(VENV)/dev-tools: $(VENV)/build-tools
 	@$(STAGE) ".venv: the tools that test and check" $(INSTALL) --group dev
 	@$(STAGE) ".venv: uwsgi, if it compiles here" sh -c '$(INSTALL) --group uwsgi >$(VENV)/uwsgi.log 2>&1 || true'
+	@touch $@
+
+# Uses an installed Python 3.14, or else one from conda-forge with Valkey, or else $(PYTHON) with fewer peers.
+$(PEERS)/made: pyproject.toml | tools
+	@echo "== $(PEERS): the peers of make bench"
+	@rm -rf $(PEERS)
+	@if python3.14 --version >/dev/null 2>&1; then python=python3.14; \
+	elif command -v micromamba >/dev/null && \
+	  micromamba create -y -q -p $(abspath $(PEERS))/conda -c conda-forge python=3.14 valkey-server; then \
+	  python=$(PEERS)/conda/bin/python; \
+	else python=$(PYTHON); fi; \
+	$$python -m venv $(PEERS)/venv
+	@$(PEERS)/venv/bin/python -m pip --quiet --disable-pip-version-check install --upgrade 'pip>=25.1'
+	@$(PEERS)/venv/bin/python -m pip --quiet --disable-pip-version-check install --group peers
 	@touch $@
 
 $(BESIDE)/made: pyproject.toml | tools

@@ -317,7 +317,7 @@ def measure_statistics(effort: Effort, results: Results) -> None:
     """What counting, sampling and timing add to a get: beside the same cache built without."""
     bare = without_statistics()
     if bare is None:
-        print("left out: a get without statistics, which `make bench` builds", file=sys.stderr)
+        print("left out: a get without statistics, which `make bench-nodes` builds", file=sys.stderr)
         return
     values = [f"{index:0100d}".encode() for index in range(KEYS)]
     fastest = [float("inf")] * 2

@@ -3,12 +3,11 @@
 make beside        builds the environment that this needs, and runs it
 
 All servers listen on TCP loopback. Calls come from one thread, in interleaved rounds, and the figures are medians.
-The near cache is off, so every get reaches a server; the idle client and `connect` use the defaults. The cache signs
+The near cache is off, so every get reaches a server; `connect` uses the defaults. The cache signs
 and verifies every value, and redis-py does not.
 """
 
 import argparse
-import asyncio
 import contextlib
 import importlib
 import itertools
@@ -16,9 +15,8 @@ import os
 import pickle
 import statistics
 import tempfile
-import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -27,11 +25,11 @@ from distributed_consistent_cache import Cache
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import program
 from distributed_consistent_cache._text import duration, table
+from proxy import delaying_proxy
 
 VALUE: Final = {"a": 1, "b": "two", "c": 3.0, "d": None, "e": [1, 2]}
 KEYS: Final = [f"key {number}" for number in range(100)]
 SIGNING_KEY: Final = os.urandom(32)
-IDLE_KEYS: Final = 20_000
 # The round-trip time through a proxy: long enough that the work of a call hardly counts.
 DELAY_SECONDS: Final = 0.1
 # Nodes exchange their addresses every half of this.
@@ -45,12 +43,11 @@ class Effort:
     """The size of a run."""
 
     rounds: int
-    idle_seconds: float
     connect_keys: int
 
 
-FULL: Final = Effort(rounds=60, idle_seconds=10, connect_keys=1_000_000)
-QUICK: Final = Effort(rounds=5, idle_seconds=4, connect_keys=20_000)
+FULL: Final = Effort(rounds=60, connect_keys=1_000_000)
+QUICK: Final = Effort(rounds=5, connect_keys=20_000)
 
 
 def connect(url: str, **options: Any) -> Cache[Any]:
@@ -138,42 +135,10 @@ def print_limit(what: str, figure: float, limit: float) -> None:
     print(f"{what:54}{figure:>7.2f}  at most {limit:g}{'' if figure <= limit else ': MISSED'}")
 
 
-@contextlib.contextmanager
-def delaying_proxy(port: int) -> Iterator[int]:
-    """Forward connections to a port, and delay requests by `DELAY_SECONDS`. Yields the proxy's port."""
-    loop, stop = asyncio.new_event_loop(), asyncio.Event()
-
-    async def forward(source: asyncio.StreamReader, target: asyncio.StreamWriter, delay: float) -> None:
-        # Each chunk has its own timer, so a pipeline is delayed once however it is split.
-        with contextlib.suppress(ConnectionError):
-            while chunk := await source.read(1 << 16):
-                loop.call_later(delay, target.write, chunk)
-        loop.call_later(delay, target.close)
-
-    async def serve(client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
-        server, to_server = await asyncio.open_connection(loopback.HOST, port)
-        await asyncio.gather(forward(client, to_server, DELAY_SECONDS), forward(server, to_client, 0))
-
-    async def run() -> None:
-        async with listener:
-            await stop.wait()
-            # The clients have disconnected, so each connection ends after its delay.
-            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
-
-    listener = loop.run_until_complete(asyncio.start_server(serve, loopback.HOST, 0))
-    thread = threading.Thread(target=loop.run_until_complete, args=(run(),), daemon=True)
-    thread.start()
-    try:
-        yield listener.sockets[0].getsockname()[1]
-    finally:
-        loop.call_soon_threadsafe(stop.set)
-        thread.join(loopback.WAIT_SECONDS_MAX)
-
-
 def count_round_trips(cluster: loopback.Cluster) -> None:
     """Put each primary behind a delaying proxy, and print the time of a `get_many` in round trips."""
     with contextlib.ExitStack() as stack:
-        ports = [stack.enter_context(delaying_proxy(primary.port)) for primary in cluster.primaries]
+        ports = [stack.enter_context(delaying_proxy(primary.port, DELAY_SECONDS)) for primary in cluster.primaries]
         for primary, port in zip(cluster.primaries, ports, strict=True):
             primary.command(f"CONFIG SET cluster-announce-port {port}")
         assert loopback.eventually(
@@ -193,20 +158,6 @@ def fill(server: loopback.Server, count: int) -> None:
         for first in range(0, count, 10_000):
             cache.put_many({f"entry {number}": number for number in range(first, min(first + 10_000, count))})
     assert int(server.command("DBSIZE")) >= count
-
-
-def count_idle_commands(server: loopback.Server, effort: Effort) -> None:
-    """Print the commands per second that one idle client causes, including those inside scripts."""
-    fill(server, IDLE_KEYS)
-    with connect(server.url) as cache:
-        assert cache.get("entry 0")[0] == 0
-        time.sleep(3)  # Its background connections are opened once, in the first seconds.
-        before, began = int(server.info("total_commands_processed")), time.perf_counter()
-        time.sleep(effort.idle_seconds)
-        # The first INFO is counted too.
-        commands = int(server.info("total_commands_processed")) - before - 1
-        rate = commands / (time.perf_counter() - began)
-    print_limit(f"commands per second of an idle client, {IDLE_KEYS:,} keys", rate, 8)
 
 
 def time_connect(empty: loopback.Server, full: loopback.Server, effort: Effort) -> None:
@@ -244,7 +195,6 @@ def main() -> None:
             compare_calls(single, cluster, effort)
             count_round_trips(cluster)
         with loopback.server(found, folder / "empty") as empty, loopback.server(found, folder / "full") as full:
-            count_idle_commands(full, effort)
             time_connect(empty, full, effort)
 
 

@@ -1,0 +1,140 @@
+"""Rows for Django's cache API: this backend and its peers, on one server over loopback TCP.
+
+Each backend has its default options, so this one signs its values and has a near cache. django-cachex has tracking on.
+Rows that read from the server turn both client-side caches off. Each side of each row has its own key prefix, so that
+no side receives the invalidations of another.
+"""
+
+import asyncio
+import contextlib
+import importlib
+import itertools
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from distributed_consistent_cache._cli import loopback
+from server_load import cpu_seconds
+
+from .rows import THIS, Row, Sides, Turn, timed
+from .values import PAGE, RECORD
+
+VCACHE: Final = "django-vcache"
+CACHEX: Final = "django-cachex"
+REDIS: Final = "django-redis"
+PEERS: Final = (VCACHE, CACHEX, REDIS)
+CLASSES: Final = {
+    THIS: "distributed_consistent_cache.contrib.django.Cache",
+    VCACHE: "django_vcache.backend.ValkeyCache",
+    CACHEX: "django_cachex.cache.RedisCache",
+    REDIS: "django_redis.cache.RedisCache",
+}
+
+MANY: Final = {f"many:{number}": RECORD for number in range(100)}
+TASKS: Final = 200
+REQUESTS_PER_TASK: Final = 2
+# Enough that the INFO around them hardly counts.
+BATCHES_PER_CPU_TURN: Final = 20
+
+_numbers = itertools.count()
+
+
+def rows(installed: set[str], server: loopback.Server) -> Iterator[Row]:
+    """Return the rows."""
+
+    def row(
+        name: str, turn: Callable[[Any], Turn], ratio_max: float | None, *peers: str, client_side: bool = True
+    ) -> Row:
+        chosen = installed.intersection(peers or PEERS)
+        return Row(name, partial(sides, turn, chosen, server.url, client_side=client_side), ratio_max=ratio_max)
+
+    def call(statement: str, setup: str = "") -> Callable[[Any], Turn]:
+        return partial(_timed_call, statement, setup)
+
+    fresh_keys = "keys = iter(new_keys(calls))"
+    stored_keys = "stored = new_keys(calls); cache.set_many(dict.fromkeys(stored, RECORD)); keys = iter(stored)"
+    get = call('assert cache.get("record")')
+    yield row("Django `get`, hot key", get, None)
+    yield row("Django `get` from the server", get, None, client_side=False)
+    get_many = call("assert len(cache.get_many(keys)) == 100", "keys = list(MANY)")
+    yield row("Django `get_many` of 100 from the server", get_many, 1.0, client_side=False)
+    yield row("Django `set`", call('cache.set("written", RECORD)'), 1.0)
+    yield row("Django `set_many` of 100", call("assert not cache.set_many(MANY)"), 1.5)
+    yield row("Django `add`", call("assert cache.add(next(keys), RECORD)", fresh_keys), 1.0)
+    yield row("Django `incr`", call('cache.incr("counter")'), 1.1)
+    yield row("Django `delete`", call("assert cache.delete(next(keys))", stored_keys), 1.1)
+    yield row("Django `get_or_set`, a miss", call("cache.get_or_set(next(keys), RECORD.copy)", fresh_keys), 1.0)
+    with asyncio.Runner() as runner:
+        yield row(f"Django mixed request, {TASKS} tasks", partial(_mixed_request, runner), 0.7, VCACHE)
+    yield row("Django `set_many`, server CPU per key", partial(_server_cpu, server), 1.6, REDIS)
+
+
+def new_keys(count: int) -> list[str]:
+    """Return keys that have never been used."""
+    return [f"new:{number}" for number in itertools.islice(_numbers, count)]
+
+
+@contextlib.contextmanager
+def sides(turn: Callable[[Any], Turn], peers: set[str], url: str, *, client_side: bool) -> Iterator[Sides]:
+    """Open this backend and the peers, each with the entries that the rows read, and make a turn for each."""
+    backends = {name: _open(name, url, client_side=client_side) for name in CLASSES if name == THIS or name in peers}
+    try:
+        for cache in backends.values():
+            cache.set_many({"record": RECORD, "page": PAGE, "counter": 0, **MANY})
+        yield {name: turn(cache) for name, cache in backends.items()}
+        # This backend logs errors and goes on, and a failed call may be faster than a real one.
+        assert not backends[THIS].failures, f"calls failed: {backends[THIS].failures}"
+    finally:
+        backends[THIS].cache.close()
+
+
+def _open(name: str, url: str, *, client_side: bool) -> Any:
+    settings = importlib.import_module("django.conf").settings
+    if not settings.configured:
+        settings.configure(SECRET_KEY="the secret key of a benchmark")
+    prefix = f"{next(_numbers)}"
+    parameters: dict[str, Any] = {"KEY_PREFIX": prefix}
+    if name == THIS:
+        # A busy machine must not cause timeouts.
+        parameters = {"OPTIONS": {"prefix": f"{prefix}:", "timeout": 20, **({} if client_side else {"near": None})}}
+    elif name == CACHEX:
+        parameters["OPTIONS"] = {"tracking": client_side}
+    module, _, backend = CLASSES[name].rpartition(".")
+    return getattr(importlib.import_module(module), backend)(url, parameters)
+
+
+def _timed_call(statement: str, setup: str, cache: Any) -> Turn:
+    return timed(statement, setup=setup, cache=cache, new_keys=new_keys, RECORD=RECORD, MANY=MANY)
+
+
+def _mixed_request(runner: asyncio.Runner, cache: Any) -> Turn:
+    """Microseconds of wall time per request, while all tasks run. They increment one shared counter."""
+    five = list(MANY)[:5]
+
+    async def task(own_key: str) -> None:
+        for _ in range(REQUESTS_PER_TASK):
+            assert await cache.aget("record")
+            assert len(await cache.aget_many(five)) == len(five)
+            assert await cache.aget("page")
+            await cache.aset(own_key, RECORD)
+            await cache.aincr("counter")
+
+    async def turn() -> float:
+        began = time.perf_counter()
+        await asyncio.gather(*(task(f"task:{number}") for number in range(TASKS)))
+        return (time.perf_counter() - began) / (TASKS * REQUESTS_PER_TASK) * 1e6
+
+    return lambda: runner.run(turn())
+
+
+def _server_cpu(server: loopback.Server, cache: Any) -> Turn:
+    """Microseconds of the server's user and system time per key written."""
+
+    def turn() -> float:
+        before = cpu_seconds(server)
+        for _ in range(BATCHES_PER_CPU_TURN):
+            cache.set_many(MANY)
+        return (cpu_seconds(server) - before) / (BATCHES_PER_CPU_TURN * len(MANY)) * 1e6
+
+    return turn

@@ -1,0 +1,107 @@
+"""Rows for hits that need no server call: memoized functions against their peers, and features against a plain hit."""
+
+import contextlib
+import importlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from distributed_consistent_cache import Cache
+from distributed_consistent_cache._cli import loopback
+
+from .rows import THIS, Row, Sides, timed
+from .values import PAGE, SHORT, SIGNING_KEY
+
+ENTRIES_MAX: Final = 10_000
+TTL_SECONDS: Final = 3600
+
+# The decorator of each peer, from its module. They run without a TTL, which is their fastest setting.
+PEERS: Final[dict[str, Callable[[Any], Any]]] = {
+    "warp_cache": lambda module: module.cache(max_size=ENTRIES_MAX),
+    "cachebox": lambda module: module.cached(module.LRUCache(ENTRIES_MAX)),
+    "moka-py": lambda module: module.cached(maxsize=ENTRIES_MAX),
+}
+
+CALLS: Final = ('f("user:1")', "f(1)", 'f("user:1", 2025)', 'f(user="user:1")', 'f("Zoë")')
+
+
+def rows(installed: set[str], server: loopback.Server | None) -> Iterator[Row]:
+    """Return the rows. Those on the near cache need a server."""
+    for call in CALLS:
+        yield Row(f"memoized `{call}`", partial(_against_peers, installed, call, SHORT), ratio_max=1.5)
+    yield Row("memoized 11 kB `str`", partial(_against_peers, installed, CALLS[0], PAGE), ratio_max=3)
+    places: dict[str, Callable[[], Cache[Any]]] = {"": _in_process}
+    if server is not None:
+        places[", near cache"] = partial(Cache.connect, server.url, prefix="hits:", signing_key=SIGNING_KEY, timeout=20)
+    for place, open_cache in places.items():
+        yield Row(f"namespace `get`{place}", partial(_namespace, open_cache), ratio_max=1.3)
+        yield Row(f"`get_or_compute` hit{place}", partial(_get_or_compute, open_cache), ratio_max=1.3)
+        yield Row(f"memoized, two tags and `stale`{place}", partial(_tags_and_stale, open_cache), ratio_max=1.5)
+
+
+def _in_process() -> Cache[Any]:
+    return Cache(nodes=1, node_capacity="64MiB")
+
+
+@contextlib.contextmanager
+def _memoized(decorators: dict[str, Any], call: str, result: str) -> Iterator[Sides]:
+    """Time a call under each decorator, and check afterwards that only the first call missed."""
+    misses = []
+
+    def side(name: str) -> Callable[..., str]:
+        def report(user: object, year: int = 2024) -> str:
+            misses.append(name)
+            return result
+
+        # The name is part of this cache's key, and two sides may share a cache.
+        report.__qualname__ = f"report_{list(decorators).index(name)}"
+        return decorators[name](report)  # type: ignore[no-any-return]
+
+    yield {name: timed(call, f=side(name)) for name in decorators}
+    assert misses == list(decorators), f"{call} was not always a hit: {misses[:10]}"
+
+
+@contextlib.contextmanager
+def _against_peers(installed: set[str], call: str, result: str) -> Iterator[Sides]:
+    peers = {
+        name: decorator(importlib.import_module(name.replace("-", "_")))
+        for name, decorator in PEERS.items()
+        if name in installed
+    }
+    with _in_process() as cache, _memoized({THIS: cache.memoize(ttl=TTL_SECONDS), **peers}, call, result) as sides:
+        yield sides
+
+
+@contextlib.contextmanager
+def _tags_and_stale(open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
+    with open_cache() as cache:
+        decorators = {
+            THIS: cache.memoize(ttl=TTL_SECONDS, tags=["users", "reports"], stale=60),
+            "without": cache.memoize(ttl=TTL_SECONDS),
+        }
+        with _memoized(decorators, CALLS[0], SHORT) as sides:
+            yield sides
+
+
+@contextlib.contextmanager
+def _namespace(open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
+    with open_cache() as cache:
+        users = cache.namespace("users")
+        for place in (cache, users):
+            place.put("user:1", SHORT)
+            assert place.get("user:1")[0] == SHORT
+        yield {THIS: timed('cache.get("user:1")', cache=users), "`get`": timed('cache.get("user:1")', cache=cache)}
+
+
+@contextlib.contextmanager
+def _get_or_compute(open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
+    def miss() -> str:
+        raise AssertionError("get_or_compute missed")
+
+    with open_cache() as cache:
+        cache.put("user:1", SHORT)
+        cache.get_or_compute("user:2", lambda: SHORT, ttl=TTL_SECONDS)
+        yield {
+            THIS: timed(f'cache.get_or_compute("user:2", miss, ttl={TTL_SECONDS})', cache=cache, miss=miss),
+            "`get`": timed('cache.get("user:1")', cache=cache),
+        }
