@@ -17,6 +17,7 @@ use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::connect::Options;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit};
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{
@@ -104,6 +105,10 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 keep_ms: None,
                 only,
                 guard: None,
+                removes_current: header.is_remove()
+                    && only == Condition::Always
+                    && !uses_metadata
+                    && chance.permille(700),
                 by_clock: chance.permille(200),
                 cleared,
                 uses_metadata,
@@ -111,6 +116,18 @@ fn ask(chance: &mut Chance) -> Request<'static> {
             })
         }
     }
+}
+
+fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mut Chance) -> Request<'static> {
+    let claim = Claim {
+        print: KeyPrint::of(&key),
+        slot: chance.permille(900).then_some(7),
+        holder: 1 + chance.below(2),
+        ms: chance.below(2) * 100_000,
+        placeholder: chance.permille(700).then_some(placeholder),
+        is_only_for_miss: chance.permille(300),
+    };
+    Request::Edit(key.into(), Box::new(Edit { change: Change::Claim(claim), cleared, now_ms: 1 << 40 }))
 }
 
 /// An answer as text, without what differs between a server and its model.
@@ -137,9 +154,11 @@ fn scripts_do_what_their_model_does_also_where_numbers_are_large() {
             if let Some(Request::Put(put)) = requests.last() {
                 let (key, held) = (put.key.clone(), put.record.header);
                 let mut fill = PutRequest { guard: Some(held), only: Condition::Always, ..put.clone() };
+                fill.removes_current = false;
                 fill.record.header.version = Version::put(Timestamp::MAX, 1);
                 let placeholder = Header::placeholder(chance.bits(), chance.below(1 << 48));
-                requests.push(match chance.below(4) {
+                requests.push(match chance.below(6) {
+                    4 | 5 => claim(key.into_owned(), placeholder, fill.cleared, &mut chance),
                     0 => Request::Guard(key, placeholder, fill.cleared),
                     1 if chance.permille(100) => Request::Put(fill),
                     _ => Request::Renew { key, held, header: Header { written_ms: 1, ..held }, keep_ms: None },

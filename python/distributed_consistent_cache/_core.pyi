@@ -267,6 +267,10 @@ class _Fill:
         """Serializes the value to store. Each tag is a name and the timestamp of
         its marker. Raises as `Cache.put` does.
         """
+    def extend_marker(self, key: str, least: float, ttl: float) -> bool:
+        """When the value is stored, gives a marker the TTL `ttl` if it has less
+        than `least`. Returns False if the caller must do that.
+        """
     def abandon(self) -> None:
         """Ends the fill without storing a value and without waiting for a server.
         Does nothing if it has ended.
@@ -284,6 +288,10 @@ class _Answer(Generic[_Default]):
         """Returns the call's result or raises its error. A bulk call may
         return another _Answer for its remaining entries. Call it once,
         after the call has finished.
+        """
+    def discard(self) -> None:
+        """Drops the call's result, now or when it arrives. A fill in it
+        releases its lease.
         """
 
 @final
@@ -872,6 +880,30 @@ class Cache(Generic[_Value]):
     def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
         """Stores the values that were set, and ends the fills. Returns for each
         whether a value was stored, or the exception that prevented it.
+        """
+    def _increment(
+        self, key: str, by: int, ttl: _Seconds | None, creates: bool, executor: _Conversations | None = None
+    ) -> Any:
+        """Adds to a counter on its server. Returns the sum in a tuple, which
+        holds None for a missing key unless `creates` is set.
+        """
+    def _read_and_apply(
+        self,
+        keys: list[str],
+        verb: Literal["add", "touch", "remove"],
+        value: Any,
+        ttl: _Seconds | None,
+        decodes: bool,
+        executor: _Conversations | None = None,
+    ) -> Any:
+        """Reads keys and applies "add", "touch" or "remove" to each. Returns for
+        each whether that was done, and the value and timestamp that it
+        met. An unreadable value is its SerializationError. After a
+        successful add, the timestamp is the new one.
+        """
+    def _get_or_begin_fill(self, key: str, markers: list[str], executor: _Conversations | None = None) -> Any:
+        """Reads a key from its server. Returns what `get` does, and a fill if it
+        missed and got the lease. `markers` are read into the near cache.
         """
     def _call_memoized_in_python(self) -> None:
         """Makes every memoized call of this cache go through Python from now on."""

@@ -248,6 +248,9 @@ class AsyncCache(Generic[_Value]):
 
         return async_driver.AsyncDriver(self)
 
+    async def _on_server(self, method: Callable[..., Any], *args: Any) -> Any:
+        return None if self._drivers is None else await self._drivers.current().call(method, *args)
+
     async def _begin_fills(self, keys: list[str]) -> list[_Fill]:
         if self._drivers is None:
             return self.cache._begin_fills(keys)

@@ -84,6 +84,20 @@ impl Fill {
         Ok(())
     }
 
+    /// When the value is stored, gives a marker the TTL `ttl` if it has less
+    /// than `least`. Returns False if the caller must do that.
+    fn extend_marker(
+        &self,
+        key: &Bound<'_, PyAny>,
+        least: &Bound<'_, PyAny>,
+        ttl: &Bound<'_, PyAny>,
+    ) -> PyResult<bool> {
+        let (key, least, ttl) = (convert::key(key)?, convert::ttl(Some(least))?, convert::ttl(Some(ttl))?);
+        let mut state = self.state.lock();
+        let Some((Open::Server(fill), _)) = &mut *state else { return Ok(false) };
+        Ok(fill.extend_marker(key, least, ttl))
+    }
+
     /// Ends the fill without storing a value and without waiting for a server.
     /// Does nothing if it has ended.
     fn abandon(&self) {

@@ -13,6 +13,7 @@ mod compared;
 mod connect;
 mod convert;
 mod credentials;
+mod edits;
 mod engine;
 mod errors;
 mod events;

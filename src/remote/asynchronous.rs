@@ -2,15 +2,15 @@
 //!
 //! Methods that take `Arc<Self>` own their arguments, because a write runs to its end even if its task is cancelled.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
-use super::backend::{Backend, WriteOptions};
+use super::backend::{Backend, Lookup, WriteOptions};
 use super::client::single;
+use super::deployment::Deployment;
 use super::engine::Servers;
-use super::protocol::record::Header;
+use super::protocol::record::{Header, Record};
+use super::transport::RespTransport;
 use crate::model::config::Quorum;
 use crate::model::error::{Error, short};
 use crate::model::key::Key;
@@ -165,10 +165,43 @@ impl Servers {
     /// # Errors
     /// Those of a read and of a write.
     pub async fn set_ttl(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
+        if let Some(deployment) = self.deployment_without_doubts().await? {
+            let (_, is_touched) = deployment.read_and_touch(&[], key, self.lifetime_from_now(ttl)).await;
+            self.client.invalidate(key);
+            if let Some(is_touched) = is_touched {
+                return Ok(is_touched);
+            }
+        }
         match self.current_header(key).await? {
             Some(header) => self.client.touch_held(key, header, self.lifetime_from_now(ttl)).await,
             None => Ok(false),
         }
+    }
+
+    /// The deployment, if its scripts may decide from the stored records. While some of those may be stale, the client must look
+    /// at a record first.
+    pub(super) async fn deployment_without_doubts(&self) -> Result<Option<&Deployment<RespTransport>>, Error> {
+        self.backend().ready().await?;
+        Ok(self.backend().deployment().filter(|_| !self.client.has_doubts()))
+    }
+
+    /// Counts a read, and returns its record unless a tag has invalidated it.
+    pub(super) async fn current_record(
+        &self,
+        key: Key<'_>,
+        read: Result<Lookup, Error>,
+    ) -> Result<Option<Record<'static>>, Error> {
+        let Ok(Lookup::Hit(record)) = read else {
+            return self.count_read(key, true, read, &mut |_, _| {}).map(|_| None);
+        };
+        self.count_read(key, true, Ok(Lookup::Hit(Record::without_value(record.header))), &mut |_, _| {})?;
+        Ok(self.unless_invalidated(key, record).await)
+    }
+
+    /// A record, unless one of its tags was invalidated. It is removed then.
+    pub(super) async fn unless_invalidated(&self, key: Key<'_>, record: Record<'static>) -> Option<Record<'static>> {
+        let (seen, value) = (record.header.version.timestamp, Value::stored(&record.value, record.header.form));
+        (!record.header.has_tags || self.keep_if_current(key, seen, value).await).then_some(record)
     }
 
     /// The header of a key's valid value. The value itself is read only if it has tags to check.
@@ -280,28 +313,45 @@ impl Servers {
         all
     }
 
-    /// Removes a key if it is not newer than `timestamp`. Without a timestamp, removes its current value.
-    ///
-    /// # Errors
-    /// Those of [`Store::write`](crate::store::Store::write).
-    pub async fn remove_awaited(
-        self: Arc<Self>,
-        key: Vec<u8>,
+    /// Removes keys that are not newer than `timestamp`, with one message per server. Without a timestamp, removes their current
+    /// values.
+    pub async fn remove_all(
+        &self,
+        keys: &[Key<'_>],
         timestamp: Option<Timestamp>,
         quorum: Option<Quorum>,
-    ) -> Result<Written, Error> {
-        let (key, by_clock) = (Key::new(&key)?, timestamp.is_none());
-        let timestamp = timestamp.unwrap_or_else(|| self.backend().stamp());
-        let write = Write::remove(key, timestamp);
-        let written = match by_clock {
-            true => self.client.remove_by_clock(key, quorum).await,
-            false => self.client.write(write, &WriteOptions { quorum, ..WriteOptions::default() }).await,
-        };
-        let attempt = Attempt { timestamp, by_clock, outcome: self.count_write(&write, written)? };
-        if attempt.outcome.newest {
-            return Ok((attempt, None));
+    ) -> Vec<Result<Outcome, Error>> {
+        let removes: Vec<_> = keys.iter().map(|&key| Write::remove(key, timestamp.unwrap_or_default())).collect();
+        if timestamp.is_some() {
+            return self.write_all(&removes, quorum).await;
         }
-        Ok((attempt, Some(self.client.why_refused(key, timestamp, by_clock).await)))
+        match self.client.remove_many_by_clock(keys, quorum).await {
+            Ok(all) => removes.iter().zip(all).map(|(remove, written)| self.count_write(remove, written)).collect(),
+            Err(error) => keys.iter().map(|_| Err(error.clone())).collect(),
+        }
+    }
+
+    /// [`Servers::remove_all`], with the reason of each rejection.
+    ///
+    /// # Errors
+    /// [`Error::KeyTooLarge`]. Per key, those of [`Store::write`](crate::store::Store::write).
+    pub async fn remove_awaited(
+        self: Arc<Self>,
+        keys: Vec<Vec<u8>>,
+        timestamp: Option<Timestamp>,
+        quorum: Option<Quorum>,
+    ) -> Result<Vec<Result<Written, Error>>, Error> {
+        let keys = keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?;
+        let (by_clock, stamp) = (timestamp.is_none(), timestamp.unwrap_or_else(|| self.backend().stamp()));
+        let mut all = Vec::with_capacity(keys.len());
+        for (&key, result) in keys.iter().zip(self.remove_all(&keys, timestamp, quorum).await) {
+            let reason = match result {
+                Ok(Outcome { newest: false, .. }) => Some(self.client.why_refused(key, stamp, by_clock).await),
+                _ => None,
+            };
+            all.push(result.map(|outcome| (Attempt { timestamp: stamp, by_clock, outcome }, reason)));
+        }
+        Ok(all)
     }
 
     /// Removes a key on a condition. `stamp` makes the tombstone's timestamp from the one that the key is expected to have,
@@ -335,27 +385,5 @@ impl Servers {
         ms: u64,
     ) -> Result<(bool, Option<Option<Duration>>), Error> {
         self.client.lease_fill(key, holder, ms).await
-    }
-
-    /// Removes keys concurrently, each as [`Servers::remove_awaited`] does.
-    pub async fn remove_all_awaited(
-        self: Arc<Self>,
-        keys: Vec<Vec<u8>>,
-        timestamp: Option<Timestamp>,
-        quorum: Option<Quorum>,
-    ) -> Vec<Result<Written, Error>> {
-        let remove = |key| Box::pin(Arc::clone(&self).remove_awaited(key, timestamp, quorum));
-        let (mut left, mut all) = (Vec::from_iter(keys.into_iter().map(remove).map(Some)), Vec::new());
-        all.resize_with(left.len(), || Err(Error::Closed));
-        poll_fn(|task| {
-            for (at, one) in left.iter_mut().enumerate() {
-                if let Some(Poll::Ready(ended)) = one.as_mut().map(|one| one.as_mut().poll(task)) {
-                    (all[at], *one) = (ended, None);
-                }
-            }
-            if left.iter().all(Option::is_none) { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
-        all
     }
 }

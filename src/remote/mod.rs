@@ -22,6 +22,7 @@ pub(crate) mod background;
 pub mod client;
 pub mod connect;
 pub mod deployment;
+pub mod edits;
 pub mod engine;
 mod events;
 pub mod executor;

@@ -16,7 +16,8 @@ use crate::model::config::Config;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::key::Key;
-use crate::model::value::Value;
+use crate::model::value::{Form, Value};
+use crate::model::version::Version;
 use crate::snapshot::block::{BLOCK_BYTES, Builder};
 use crate::snapshot::output::Output;
 use crate::snapshot::{Header, record};
@@ -135,7 +136,9 @@ impl Saving<'_> {
                 self.seal()?;
             }
             let value = (!header.is_remove()).then(|| Value::stored(&value, header.form));
-            self.builder.push(key.bytes(), header.version, value);
+            // A server cannot compute the digest of a counter that it has added to, and a snapshot checks it.
+            let digest = value.filter(|value| value.form() == Form::Raw).map_or(header.version.digest, Value::digest);
+            self.builder.push(key.bytes(), Version { digest, ..header.version }, value);
             bytes_all += bytes + record::HEAD_BYTES_MAX;
         }
         self.entry_bytes = bytes_all / count;

@@ -72,6 +72,11 @@ impl Selection {
         (self.is_fleet() || self.deployment.is_single_server()).then_some(&self.fleet)
     }
 
+    /// The deployment, unless this is a fleet.
+    pub(super) fn deployment(&self) -> Option<&Deployment<RespTransport>> {
+        (!self.is_fleet()).then_some(&self.deployment)
+    }
+
     /// Whether the servers hold a cache with this prefix.
     pub(super) fn exists(&self) -> bool {
         if self.is_fleet() { self.fleet.roster().epoch > 0 } else { self.deployment.has_metadata() }
@@ -149,6 +154,10 @@ impl Backend for Selection {
 
     fn replicas(&self) -> u8 {
         chosen!(self, backend => backend.replicas())
+    }
+
+    fn decides_on_server(&self) -> bool {
+        !self.is_fleet()
     }
 
     fn partition_of(&self, key: Key<'_>) -> PartitionId {

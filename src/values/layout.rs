@@ -2,7 +2,7 @@
 //!   [ flag | signature? | tags? | length | dictionary? | packed bytes ]      compressed
 //!   [ flag | signature? | tags? | bytes ]                                    only signed, or only with tags
 //!
-//!   flag   0 0 0 | with tags | signed | unframed | codec: none, LZ4, zstd, zstd with a dictionary
+//!   flag   0 0 | counter | with tags | signed | unframed | codec: none, LZ4, zstd, zstd with a dictionary
 //! ```
 //! A packed value, taken apart: the one description of its layout. `values` makes and reads them; whoever keeps dictionaries
 //! asks which one a value needs.
@@ -25,6 +25,11 @@ pub const UNFRAMED: u8 = 1 << 2;
 pub const SIGNED: u8 = 1 << 3;
 /// Tags follow, and their length before them.
 pub const TAGGED: u8 = 1 << 4;
+/// A signed counter follows: see [`counter`](super::counter).
+pub const COUNTER: u8 = 1 << 5;
+
+/// How the pickle of a counter starts: `PROTO 5`, and `LONG1` of 8 bytes.
+pub const COUNTER_START: [u8; 4] = [0x80, 5, 0x8A, 8];
 
 /// What a value may take unpacked, in bytes of the largest node: 64 nodes full of it. A few bytes say "a gigabyte of zeros",
 /// and who gets them takes memory for it.
@@ -110,7 +115,12 @@ impl<'a> Parts<'a> {
     /// Why it cannot be a packed value.
     pub fn read(stored: &'a [u8]) -> Result<Self, &'static str> {
         let (&flag, mut rest) = stored.split_first().ok_or(BROKEN)?;
-        if flag & !(CODEC_BITS | UNFRAMED | SIGNED | TAGGED) != 0 {
+        // The signature of a counter does not cover its pickle, so that must hold a number and nothing else.
+        let is_counter = || {
+            let number = rest.get(SIGNATURE_BYTES..).and_then(|pickle| pickle.strip_prefix(&COUNTER_START));
+            flag == COUNTER | SIGNED && matches!(number, Some([_, _, _, _, _, _, _, _, b'.']))
+        };
+        if flag & !(CODEC_BITS | UNFRAMED | SIGNED | TAGGED) != 0 && !is_counter() {
             return Err("it is packed in a way that is not known here");
         }
         let codec = Codec::from_bits(flag);

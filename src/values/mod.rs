@@ -12,6 +12,7 @@
 //! of the version, which was made of the bytes before they were packed.
 
 mod codec;
+pub mod counter;
 mod dictionaries;
 pub mod layout;
 pub mod lent;

@@ -11,8 +11,8 @@
 //! keys can be exchanged one after the other. What was signed and is sent again is not told apart from the first time.
 
 use crate::model::config::SigningKey;
-use crate::model::version::{Kind, Version};
-use crate::values::layout::SIGNATURE_BYTES;
+use crate::model::version::{Kind, Timestamp, Version};
+use crate::values::layout::{COUNTER, SIGNATURE_BYTES, SIGNED};
 
 /// What sets these keys apart from others that are derived from the same secret.
 const CONTEXT: &str = "distributed-consistent-cache 2026-11 signatures of values";
@@ -30,6 +30,19 @@ pub(super) struct Signed<'a> {
     /// The hash of the dictionary that the body was packed with. The flag says whether there is one.
     pub(super) dictionary: Option<&'a [u8; 32]>,
     pub(super) body: &'a [u8],
+}
+
+impl<'a> Signed<'a> {
+    /// What is signed of a counter. No other value has its flag.
+    pub(super) fn counter(key: &'a [u8]) -> Self {
+        Self {
+            key,
+            version: Version::put(Timestamp::default(), 0),
+            flag: COUNTER | SIGNED,
+            dictionary: None,
+            body: &[],
+        }
+    }
 }
 
 /// The keys.

@@ -15,7 +15,7 @@ use crate::model::key::Key;
 use crate::model::shown::Quoted;
 use crate::model::value::{Form, Value};
 use crate::model::version::Version;
-use crate::values::layout::{BROKEN, Codec, Parts};
+use crate::values::layout::{BROKEN, COUNTER, Codec, Parts};
 use std::borrow::Cow;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -152,7 +152,10 @@ impl ValueCodec {
         parts: &Parts<'_>,
     ) -> Result<(), Error> {
         let (Some(signer), Some(signature)) = (&self.signer, parts.signature) else { return Ok(()) };
-        let signed = Signed { key: key.bytes(), version, flag: parts.flag, dictionary, body: parts.body };
+        let signed = match parts.flag & COUNTER {
+            0 => Signed { key: key.bytes(), version, flag: parts.flag, dictionary, body: parts.body },
+            _ => Signed::counter(key.bytes()),
+        };
         if signer.verifies(&signed, signature) {
             return Ok(());
         }

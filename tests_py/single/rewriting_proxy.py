@@ -4,6 +4,7 @@ import contextlib
 import re
 import socket
 import threading
+from pathlib import Path
 
 
 class RewritingProxy:
@@ -25,6 +26,7 @@ class RewritingProxy:
         with contextlib.suppress(OSError):
             self.listener.shutdown(socket.SHUT_RDWR)
         self.listener.close()
+        Path(f"{self.server.socket}-proxy").unlink(missing_ok=True)
 
     def _accept(self):
         with contextlib.suppress(OSError):
@@ -36,8 +38,12 @@ class RewritingProxy:
             upstream.connect(self.server.socket)
             replies = threading.Thread(target=self._copy, args=(upstream, client, self._rewrite), daemon=True)
             replies.start()
-            self._copy(client, upstream, bytes)
+            self._copy(client, upstream, self.forward)
             replies.join()
+
+    def forward(self, data):
+        """Called with each piece that a client sends."""
+        return data
 
     def _rewrite(self, data):
         data, count = self.pattern.subn(self.replacement, data)

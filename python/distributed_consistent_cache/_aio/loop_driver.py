@@ -12,9 +12,12 @@ import contextlib
 import sys
 import weakref
 from asyncio import AbstractEventLoop, Future, get_running_loop
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .._core import Cache, _Answer, _Conversations
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
 
 if sys.platform == "win32":
     from .thread_fallback import ThreadFallback
@@ -38,14 +41,18 @@ class LoopDriver:
         """Wait for a request to finish, and return its result."""
         while True:
             if answer.number is not None:
-                await self._wait_for_reply(answer.number)
+                await self._wait_for_reply(answer, answer.number)
             result = answer.take()
             if not isinstance(result, _Answer):
                 return result
             # A bulk call has finished one batch; wait for the next.
             answer = result
 
-    async def _wait_for_reply(self, number: int) -> None:
+    def call(self, method: Callable[..., Any], *args: Any) -> Awaitable[Any]:
+        """Call a native method of the cache that takes an executor as its last argument."""
+        return self.wait(method(*args, self.native))
+
+    async def _wait_for_reply(self, answer: _Answer[Any], number: int) -> None:
         loop = self.loop()
         assert loop is not None, "the loop is running"
         if not self._is_poll_scheduled:
@@ -58,6 +65,7 @@ class LoopDriver:
         except BaseException:
             self._waiting.pop(number, None)
             self.native.leave(number)
+            answer.discard()
             raise
 
     def _poll(self) -> None:

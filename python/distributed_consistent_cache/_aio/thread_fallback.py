@@ -4,7 +4,7 @@ Each request is a blocking `Cache` call in a thread of the loop's executor.
 """
 
 from asyncio import to_thread
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Any, Self
 
 from .._core import Cache
@@ -65,6 +65,10 @@ class ThreadFallback:
     async def wait(self, answer: Awaitable[Any]) -> Any:
         """Wait for a request to finish, and return its result."""
         return await answer
+
+    async def call(self, method: Callable[..., Any], *args: Any) -> Any:
+        """Call a native method of the cache."""
+        return await to_thread(method, *args)
 
     def detach(self) -> None:
         """Do nothing: no loop has a registration."""

@@ -1,7 +1,8 @@
 """Compare-and-swap loops: `add`, `replace`, `incr` and `pop`, for threads and tasks (see driver.py).
 
 Each reads a key, writes only if the key has not changed since, and otherwise retries. After a conflict, the calls of
-one process queue up. Without that, n concurrent calls could need n attempts each.
+one process queue up. Without that, n concurrent calls could need n attempts each. Where a server can decide
+`add` and `incr` by itself, it does (see single_trip.py).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from .._core import CacheError
 from .._text import quoted
 from .._transactions.view import note_remove
+from . import single_trip
 from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
@@ -53,8 +55,16 @@ async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awa
     )
 
 
+def _is_any_quorum(quorum: Any) -> bool:
+    """Return whether one replica can meet a write quorum. The general path reports an invalid one."""
+    return quorum is None or (type(quorum) in (str, int) and quorum in ("one", "majority", "all", 1))
+
+
 async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
     """See `Cache.add`."""
+    met = await single_trip.add(driver, key, value, ttl, decodes=False) if _is_any_quorum(quorum) else None
+    if met is not None and met[2] != _MISS:
+        return met[0]
     if await driver.compare_and_put(key, value, -1, ttl, quorum):
         return True
     # `contains` removes a value whose tag was cleared, but no later write. So try once more.
@@ -76,6 +86,9 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -
 async def incr(driver: Driver, key: str, by: Any, ttl: Any, quorum: Any) -> int:
     """See `Cache.incr`."""
     by = index(by)
+    total = await single_trip.incr(driver, key, by, ttl, creates=True) if _is_any_quorum(quorum) else None
+    if total is not None and total[0] is not None:
+        return total[0]
 
     async def attempt() -> int | None:
         number, timestamp = await driver.get(key)

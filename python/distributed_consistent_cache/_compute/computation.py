@@ -27,6 +27,7 @@ from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
+    from .._core import _Fill
     from .driver import Driver
     from .policy import Policy
 
@@ -57,7 +58,7 @@ class Raised(NamedTuple):
 class Wanted:
     """A key that a call needs computed."""
 
-    __slots__ = ("fallback", "has_polled", "has_waited", "is_refresh", "key", "waiter")
+    __slots__ = ("fallback", "fill", "has_polled", "has_waited", "is_refresh", "key", "waiter")
 
     waiter: Waiter
 
@@ -65,6 +66,8 @@ class Wanted:
         """fallback: an older value that may be served instead, in a 1-tuple. is_refresh: that value is still fresh."""
         self.key, self.fallback, self.is_refresh = key, fallback, is_refresh
         self.has_waited = self.has_polled = False
+        # A fill that began with the read that missed.
+        self.fill: _Fill | None = None
 
 
 def _failing_key(key: str) -> str:
@@ -116,6 +119,10 @@ class Computation:
                 leading = [one for one in pending if self._singleflight.join(one.key, one.waiter, ancestors)]
                 if leading:
                     await self._lead(leading, is_impatient=pause == _POLL_SECONDS_MAX)
+                elif (fill := pending[0].fill) is not None:
+                    # The leader needs the lease.
+                    pending[0].fill = None
+                    await self._driver.end_fills([fill])
                 if self._raised is not None:
                     break
                 pending = [one for one in pending if one.key not in self._results and self._must_wait(one, until)]
@@ -194,7 +201,11 @@ class Computation:
     async def _lead(self, leading: list[Wanted], *, is_impatient: bool) -> None:
         """Compute those keys that have no value by now, and whose lease no other process holds."""
         async with Fills(self._driver, self._policy) as fills:
-            await fills.begin([one.key for one in leading])
+            if (fill := leading[0].fill) is None:
+                await fills.begin([one.key for one in leading])
+            else:
+                leading[0].fill = None
+                fills.adopt(leading[0].key, fill)
             if await self._take_stored(leading, fills):
                 # Reading an invalid value has removed it, which cancels a fill.
                 await fills.end()

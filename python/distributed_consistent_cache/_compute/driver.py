@@ -59,6 +59,9 @@ class Driver(Protocol):
     async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
         """See `Cache._end_fills`."""
 
+    async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
+        """Call a native method that a server decides in one round trip: see single_trip.py."""
+
     async def in_thread(self, call: Callable[[], int]) -> int:
         """Make a slow call without blocking an event loop."""
 

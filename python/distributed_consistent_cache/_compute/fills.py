@@ -60,6 +60,10 @@ class Fills:
         if keys and self._policy.path.is_writable:
             self._open = dict(zip(keys, await self._driver.begin_fills(keys), strict=True))
 
+    def adopt(self, key: str, fill: _Fill) -> None:
+        """Take over a fill that began with the read of its key."""
+        self._open[key] = fill
+
     async def end(self, keep: Container[str] = ()) -> dict[str, bool | Exception]:
         """End all fills except those to `keep`. Returns whether each stored a value, or its error."""
         ending = {key: fill for key, fill in self._open.items() if key not in keep}
@@ -113,18 +117,13 @@ class Fills:
 
     async def read_markers(self) -> None:
         """Read the markers of all tags. Call this before the factory reads its source."""
-        known: dict[str, int] = {}
-        for key in self._open:
-            tags = [markers.stored_tag(tag) for tag in self._policy.tags_of(key)]
-            for tag in tags:
-                if tag not in known:
-                    known[tag] = _MISS
-                    with contextlib.suppress(CacheError):
-                        is_cleared, known[tag] = await markers.tag_stamp(self._driver, tag)
-                        if is_cleared:
-                            self._cleared_tags.add(tag)
-            if all(known[tag] != _MISS for tag in tags):
-                self._stamps[key] = [(tag, known[tag]) for tag in tags]
+        tags_by_key = {key: [markers.stored_tag(tag) for tag in self._policy.tags_of(key)] for key in self._open}
+        all_tags = dict.fromkeys(tag for tags in tags_by_key.values() for tag in tags)
+        known = await markers.tag_stamps(self._driver, all_tags) if all_tags else {}
+        self._cleared_tags.update(tag for tag, (is_cleared, _) in known.items() if is_cleared)
+        for key, tags in tags_by_key.items():
+            if all(tag in known for tag in tags):
+                self._stamps[key] = [(tag, known[tag][1]) for tag in tags]
 
     async def store(self, values: Mapping[str, Any]) -> tuple[set[str], list[str]]:
         """Store values and end all fills.
@@ -152,7 +151,7 @@ class Fills:
         with contextlib.suppress(CacheError):
             for marker, all_ttls in outlasting.items():
                 for ttl in {max((ttl for ttl in all_ttls if ttl is not None), default=None)} | (all_ttls & {None}):
-                    await markers.outlast(self._driver, marker, ttl)
+                    await markers.outlast(self._driver, marker, ttl, next(iter(self._open.values())))
         stored = set()
         for key, result in (await self.end()).items():
             if isinstance(result, Exception):

@@ -10,14 +10,19 @@ last value.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import math
 from typing import TYPE_CHECKING, Final
 
-from .._core import SerializationError
+from .._core import CacheError, SerializationError
 from .._transactions.state import repeat_at_end, suspended
+from . import single_trip
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from .._core import _Fill
     from .driver import Driver
 
 # The value that `clear_tag` writes to a marker. It is a str, which almost every serializer accepts.
@@ -57,12 +62,20 @@ def ttl_outlasting(seconds: float) -> float:
     return ttl if ttl <= _TTL_SECONDS_MAX else math.inf
 
 
-async def outlast(driver: Driver, key: str, ttl: float | None) -> None:
-    """Make a marker outlive a value that is about to be stored with this TTL. None is the cache's default."""
+async def outlast(driver: Driver, key: str, ttl: float | None, fill: _Fill | None = None) -> None:
+    """Make a marker outlive a value that is about to be stored with this TTL. None is the cache's default.
+
+    fill: the value's. It may take the marker's new TTL along, which saves a round trip.
+    """
     seconds = (driver.cache._default_ttl or math.inf) if ttl is None else ttl
+    extended = ttl_outlasting(seconds)
+    if fill is not None and fill.extend_marker(
+        key, extended if extended == math.inf else seconds + _MARGIN_SECONDS, extended
+    ):
+        return
     remaining = await driver.ttl(key)
     if remaining is not None and 0 <= remaining < seconds + _MARGIN_SECONDS:
-        await driver.touch(key, ttl_outlasting(seconds))
+        await driver.touch(key, extended)
 
 
 async def overwrite(driver: Driver, key: str, value: str, ttl: float = NEW_SECONDS) -> None:
@@ -92,3 +105,28 @@ async def tag_stamp(driver: Driver, tag: str) -> tuple[bool, int]:
         await driver.compare_and_put(key, "", -1, NEW_SECONDS, None)
         found = await driver.get(key)
     return bool(found[0]), found[1]
+
+
+async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, tuple[bool, int]]:
+    """Return `tag_stamp` for each tag, in one round trip at most. A tag whose marker cannot be stored is left out."""
+    stamps: dict[str, tuple[bool, int]] = {}
+    unknown = []
+    for tag in tags:
+        with contextlib.suppress(CacheError):
+            found = driver.cache._get_here(tag_key(tag), None, None)
+            if found is not None and found[1] >= 0:
+                stamps[tag] = bool(found[0]), found[1]
+                continue
+        unknown.append(tag)
+    with contextlib.suppress(CacheError):
+        all_met = (
+            await single_trip.add_markers(driver, list(map(tag_key, unknown)), "", NEW_SECONDS) if unknown else None
+        )
+        for tag, (_, value, timestamp) in zip(unknown, all_met or (), strict=False):
+            if timestamp >= 0 and not isinstance(value, SerializationError):
+                stamps[tag] = bool(value), timestamp
+    for tag in unknown:
+        with contextlib.suppress(CacheError):
+            if tag not in stamps and (stamp := await tag_stamp(driver, tag))[1] >= 0:
+                stamps[tag] = stamp
+    return stamps

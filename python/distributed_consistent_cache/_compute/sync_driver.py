@@ -79,6 +79,9 @@ class SyncDriver:
     async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
         return self.cache._end_fills(fills)
 
+    async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
+        return method(*args)
+
     async def in_thread(self, call: Callable[[], int]) -> int:
         return call()
 

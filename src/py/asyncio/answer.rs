@@ -36,6 +36,13 @@ impl PendingCall {
         let finish = self.finish.lock().take();
         finish.map_or_else(|| Err(raise(Error::Closed)), |finish| finish(py))
     }
+
+    /// Drops the call's result, now or when it arrives. A fill in it
+    /// releases its lease.
+    fn discard(&self) {
+        let finish = self.finish.lock().take();
+        drop(finish);
+    }
 }
 
 /// Records a call's latency when it finishes or is cancelled.

@@ -45,7 +45,7 @@ use crate::values::lent::BorrowedValue;
 /// Runs the server calls of one event loop. Only the loop's thread may use
 /// it.
 #[pyclass(frozen, name = "_Conversations", module = "distributed_consistent_cache")]
-pub(in crate::py) struct LoopExecutor(Arc<LocalExecutor>);
+pub(in crate::py) struct LoopExecutor(pub(in crate::py) Arc<LocalExecutor>);
 
 /// The cache's servers and the key's bytes.
 fn servers_and_key(cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<(Arc<Servers>, Vec<u8>)> {
@@ -229,7 +229,8 @@ impl LoopExecutor {
         let (servers, key) = servers_and_key(cache, key)?;
         let timestamp = timestamp.map(convert::timestamp).transpose()?;
         let timed = Timed::begin(&servers, Call::Remove);
-        let result = Arc::clone(&servers).remove_awaited(key.clone(), timestamp, quorum);
+        let result = Arc::clone(&servers).remove_awaited(vec![key.clone()], timestamp, quorum);
+        let result = async move { result.await?.pop().unwrap_or(Err(Error::Closed)) };
         Ok(begin(&self.0, timed, result, true, move |py, result| {
             let result = result.map_err(raise)?;
             Ok(py_bool(py, written(py, &*servers, &key, &result)? && result.0.outcome.was_live))

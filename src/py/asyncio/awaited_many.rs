@@ -118,8 +118,8 @@ pub(in crate::py) fn remove_next(py: Python<'_>, many: Many, mut removes: Remove
     let keys = removes.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
     let (executor, timestamp) = (Arc::clone(&many.executor), removes.timestamp);
-    let ended = Arc::clone(&many.servers).remove_all_awaited(keys, timestamp, many.quorum);
-    Ok(begin(&executor, None, async { Ok(ended.await) }, true, move |py, ended| {
+    let ended = Arc::clone(&many.servers).remove_awaited(keys, timestamp, many.quorum);
+    Ok(begin(&executor, None, ended, true, move |py, ended| {
         let (batch, ended) = (bound(py, batch), ended.map_err(raise)?);
         let outcomes = ended.iter().map(|ended| Some(ended.clone().map(|(tried, _)| tried.outcome))).collect();
         let refused = |at: usize, _| match &ended[at] {

@@ -1,4 +1,4 @@
-//! `remove_many`. Each batch is removed on all cores without the GIL.
+//! `remove_many`. Each batch is removed without the GIL: on all cores, or with one message per server.
 
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyString};
@@ -14,6 +14,7 @@ use crate::py::engine::Engine;
 use crate::py::errors::raise;
 use crate::py::{convert, timestamps};
 use crate::store::{Outcome, Store};
+use crate::system::block_on::block_on;
 
 /// A `remove_many` in progress.
 pub(in crate::py) struct Removes {
@@ -87,7 +88,12 @@ pub(in crate::py) fn remove_many(
         let (batch, ending) = removes.batch(py);
         let hashed = removes.hashed(py, &batch)?;
         let timestamp = removes.timestamp;
-        let outcomes = py.detach(|| remove_each(store, &hashed, timestamp, quorum));
+        let outcomes = py.detach(|| match engine {
+            Engine::Nodes(_) => remove_each(store, &hashed, timestamp, quorum),
+            Engine::Servers(servers) => {
+                block_on(servers.remove_all(&hashed, timestamp, quorum)).into_iter().map(Some).collect()
+            }
+        });
         let refused = |at: usize, timestamp| timestamps::explain_rejection(py, store, hashed[at], timestamp, false).1;
         if removes.removed(py, &batch, outcomes, refused, ending)? == Ended::All {
             return Ok(removes.removed);

@@ -7,6 +7,7 @@ use smallvec::SmallVec;
 
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
+use crate::model::lifetime::Lifetime;
 use crate::remote::protocol::record::Header;
 use crate::remote::protocol::request::FILL_LEASE_MS;
 use crate::system::lock::{Mutex, RawLock, raw};
@@ -20,6 +21,17 @@ const EXCLUSIVE_US_MAX: u64 = 600_000_000;
 /// The header that a key had on each of its servers when a fill began. The fill is stored only if they are unchanged. A put, a
 /// remove and an eviction all change them.
 pub type Guard = SmallVec<[(NodeId, Header); 2]>;
+
+/// A longer TTL for the marker of a tag or namespace, sent along with a fill's value.
+#[derive(Clone, Debug)]
+pub struct Extension {
+    /// The marker's key.
+    pub key: Vec<u8>,
+    /// It is extended only if it expires before this time.
+    pub before_ms: u64,
+    /// Its new expiry time.
+    pub lifetime: Lifetime,
+}
 
 /// Takes, renews or releases the stampede-protection lease of a key.
 #[derive(Clone, Copy, Debug)]

@@ -61,6 +61,11 @@ pub trait Backend {
     /// How many servers the client writes each entry to.
     fn replicas(&self) -> u8;
 
+    /// Whether one server decides each write alone. The replicas of a fleet may differ, so its client reads them first.
+    fn decides_on_server(&self) -> bool {
+        false
+    }
+
     /// The partition that a key belongs to.
     fn partition_of(&self, key: Key<'_>) -> PartitionId;
 
@@ -170,11 +175,15 @@ pub trait Backend {
         timestamp.get() > self.time_us() + AHEAD_MAX_MS * 1000
     }
 
+    /// A placeholder for a fill that begins now, after this clear.
+    fn placeholder(&self, token: u64, cleared: Option<Header>) -> Header {
+        Header::placeholder(token, writes::written_ms(self.now_ms(), cleared, &WriteOptions::default()))
+    }
+
     /// The request that reads a key's header for a lease. With `guards`, it stores a placeholder if the key has no record.
     fn header_request<'a>(&self, key: Key<'a>, guards: bool, token: u64) -> Request<'a> {
         let (key, cleared) = (key.bytes().into(), self.last_clear());
-        let written_ms = writes::written_ms(self.now_ms(), cleared, &WriteOptions::default());
-        if guards { Request::Guard(key, Header::placeholder(token, written_ms), cleared) } else { Request::Head(key) }
+        if guards { Request::Guard(key, self.placeholder(token, cleared), cleared) } else { Request::Head(key) }
     }
 
     /// The marker for a `clear` that starts now.

@@ -1,6 +1,6 @@
 //! The arguments and results of a backend's operations.
 
-use super::leases::Guard;
+use super::leases::{Extension, Guard};
 use crate::model::config::Quorum;
 use crate::model::error::{Error, short};
 use crate::model::ids::NodeId;
@@ -88,6 +88,12 @@ pub struct WriteOptions {
     pub since_ms: Option<u64>,
     /// For fills, the guard of each write. Otherwise empty.
     pub guards: Vec<Guard>,
+    /// For fills, the holder of each write's lease. Needs [`Backend::decides_on_server`](super::Backend::decides_on_server).
+    pub releases: Vec<u64>,
+    /// For fills, the markers that must outlive their values. Needs the same.
+    pub extensions: Vec<Extension>,
+    /// The writes are removes of whatever their keys hold. Needs the same.
+    pub removes_current: bool,
 }
 
 /// The result of a write.

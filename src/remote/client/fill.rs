@@ -51,20 +51,23 @@ impl<B: Backend> Client<B> {
             // The guards are from before a clear that the client has only now learned of.
             all = backend.lease(&requests).await;
         }
-        let begun = |(&(key, _), leased): (&(Key<'_>, u64), Leased)| {
-            let before = leased.held.into_iter().chain(backend.last_clear()).map(|header| header.version.timestamp);
-            let time_us = before.filter(|&before| backend.follows(before)).fold(time_us, |us, of| us.max(of.get() + 1));
-            let timestamp = Timestamp::new(time_us).unwrap_or(Timestamp::MAX);
-            // Later writes of this process are newer.
-            backend.follows(timestamp);
-            Begun {
-                is_granted: !leased.is_taken,
-                time_left: self.time_left_of(key, &leased),
-                timestamp,
-                guard: leased.guard,
-            }
-        };
-        Ok(fills.iter().zip(all).map(begun).collect())
+        Ok(fills.iter().zip(all).map(|(&(key, _), leased)| self.begun(key, leased, time_us)).collect())
+    }
+
+    /// The fill that began at `time_us` with this lease.
+    pub(in crate::remote) fn begun(&self, key: Key<'_>, leased: Leased, time_us: u64) -> Begun {
+        let backend = &self.backend;
+        let before = leased.held.into_iter().chain(backend.last_clear()).map(|header| header.version.timestamp);
+        let time_us = before.filter(|&before| backend.follows(before)).fold(time_us, |us, of| us.max(of.get() + 1));
+        let timestamp = Timestamp::new(time_us).unwrap_or(Timestamp::MAX);
+        // Later writes of this process are newer.
+        backend.follows(timestamp);
+        Begun {
+            is_granted: !leased.is_taken,
+            time_left: self.time_left_of(key, &leased),
+            timestamp,
+            guard: leased.guard,
+        }
     }
 
     /// Stores computed values, each only if its guard holds.
@@ -77,6 +80,25 @@ impl<B: Backend> Client<B> {
         guards: Vec<Guard>,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.write_many(writes, &WriteOptions { guards, ..WriteOptions::default() }).await
+    }
+
+    /// [`Client::store_fills`] and [`Client::end_fills`] with the guards and releases of `options`, in one round trip where the backend can do that.
+    ///
+    /// # Errors
+    /// Those of [`Client::write_many`].
+    pub async fn store_and_end_fills(
+        &self,
+        writes: &[Write<'_>],
+        options: WriteOptions,
+    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
+        self.backend.ready().await?;
+        if self.backend.decides_on_server() {
+            options.releases.iter().for_each(|&holder| self.backend.shared().leases.remove(holder));
+            return self.write_many(writes, &options).await;
+        }
+        let stored = self.store_fills(writes, options.guards).await;
+        self.end_fills(&writes.iter().map(|write| write.key).zip(options.releases).collect::<Vec<_>>()).await;
+        stored
     }
 
     /// Releases leases. One that cannot be released expires.

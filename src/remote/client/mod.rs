@@ -63,10 +63,19 @@ impl<B: Backend> Client<B> {
         quorum: Option<Quorum>,
     ) -> Result<Vec<Result<Lookup, Error>>, Error> {
         self.backend.ready().await?;
+        Ok(self.read_through(keys, self.backend.read_many(keys, Fetch::Value, quorum)).await)
+    }
+
+    /// Runs a read of these keys, and fills the near cache from its results.
+    pub(super) async fn read_through(
+        &self,
+        keys: &[Key<'_>],
+        read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
+    ) -> Vec<Result<Lookup, Error>> {
         let near = self.near();
         let tokens: Vec<_> = near.iter().flat_map(|near| keys.iter().map(|key| near.begin(*key))).collect();
         self.send_due_touches();
-        let mut outcomes = self.backend.read_many(keys, Fetch::Value, quorum).await;
+        let mut outcomes = read.await;
         self.hide_doubtful(keys, &mut outcomes);
         if let Some(near) = near {
             let (now_ms, now_us) = (self.backend.now_ms(), self.backend.now_us());
@@ -81,12 +90,12 @@ impl<B: Backend> Client<B> {
                 }
             }
         }
-        Ok(outcomes.into_iter().map(|outcome| outcome.map(|outcome| outcome.lookup)).collect())
+        outcomes.into_iter().map(|outcome| outcome.map(|outcome| outcome.lookup)).collect()
     }
 
     /// Turns hits that may be stale into misses.
     #[inline]
-    fn hide_doubtful(&self, keys: &[Key<'_>], outcomes: &mut [Result<ReadOutcome, Error>]) {
+    pub(super) fn hide_doubtful(&self, keys: &[Key<'_>], outcomes: &mut [Result<ReadOutcome, Error>]) {
         if !self.has_doubts() {
             return;
         }
@@ -139,6 +148,16 @@ impl<B: Backend> Client<B> {
         options: &WriteOptions,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
+        Ok(self.write_through(writes, options, || self.backend.write_many(writes, options)).await)
+    }
+
+    /// Runs `send`, which applies these writes, and keeps the journal and the near cache in step with its results.
+    pub(super) async fn write_through<Sent: Future<Output = Vec<Result<WriteOutcome, Error>>>>(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        send: impl FnOnce() -> Sent,
+    ) -> Vec<Result<WriteOutcome, Error>> {
         self.send_due_touches();
         let shared = self.backend.shared();
         for write in writes.iter().filter(|write| write.only.is_condition() && shared.journal.has_work()) {
@@ -146,7 +165,7 @@ impl<B: Backend> Client<B> {
             Box::pin(self.repeat(shared.journal.pending(Some(write.key.bytes())))).await;
         }
         let epoch = shared.journal.epoch();
-        let mut outcomes = self.backend.write_many(writes, options).await;
+        let mut outcomes = send().await;
         for (write, outcome) in writes.iter().zip(&mut outcomes) {
             if write.only.is_condition()
                 && self.has_doubts()
@@ -160,6 +179,10 @@ impl<B: Backend> Client<B> {
                     *outcome = Err(Error::NoLiveNode);
                 }
             }
+            if let (true, Ok(outcome)) = (options.removes_current, &outcome) {
+                // The next put must be newer than a tombstone that has taken the timestamp of a faster clock.
+                self.backend.follows(outcome.version.timestamp);
+            }
             self.record(write, outcome, options, epoch);
             if write.value.is_some() && !write.version.lifetime.expires() {
                 shared.note_write_without_ttl();
@@ -167,7 +190,7 @@ impl<B: Backend> Client<B> {
         }
         // Also after an error: the write may have been applied.
         self.near().inspect(|near| writes.iter().for_each(|write| near.invalidate(write.key)));
-        Ok(outcomes)
+        outcomes
     }
 
     /// Applies one put or remove.

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use super::Client;
+use super::{Client, single};
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
@@ -85,10 +85,32 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// Those of [`Client::write_many`].
     pub async fn remove_by_clock(&self, key: Key<'_>, quorum: Option<Quorum>) -> Result<WriteOutcome, Error> {
-        let own = self.newest_timestamp(key).await.filter(|&timestamp| !self.backend.follows(timestamp));
+        single(self.remove_many_by_clock(&[key], quorum).await?)
+    }
+
+    /// Removes the current values of keys, each as [`Client::remove_by_clock`] does, with one message per server.
+    ///
+    /// # Errors
+    /// Those of [`Client::write_many`].
+    pub async fn remove_many_by_clock(
+        &self,
+        keys: &[Key<'_>],
+        quorum: Option<Quorum>,
+    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
+        self.backend.ready().await?;
+        let (removes_current, mut own) = (self.backend.decides_on_server(), vec![None; keys.len()]);
+        if !removes_current {
+            for (own, replicas) in own.iter_mut().zip(self.backend.inspect(keys).await) {
+                let newest =
+                    replicas.iter().filter_map(|of| of.held.flatten()).map(|held| held.version.timestamp).max();
+                *own = newest.filter(|&timestamp| !self.backend.follows(timestamp));
+            }
+        }
         // Not retried if it loses: the newer value may have been written because the key was already gone.
-        let remove = Write::remove(key, own.unwrap_or_else(|| self.backend.stamp())).by_clock(own.is_none());
-        self.write(remove, &WriteOptions { quorum, ..WriteOptions::default() }).await
+        let stamp = self.backend.stamp();
+        let remove = |(&key, own): (_, Option<_>)| Write::remove(key, own.unwrap_or(stamp)).by_clock(own.is_none());
+        let removes: Vec<_> = keys.iter().zip(own).map(remove).collect();
+        self.write_many(&removes, &WriteOptions { quorum, removes_current, ..WriteOptions::default() }).await
     }
 
     /// What every replica of a key holds.

@@ -36,7 +36,7 @@ impl<B: Backend> Client<B> {
         if options.as_copy || options.since_ms.is_some() || write.only == Condition::Copy {
             return;
         }
-        let timestamp = write.version.timestamp;
+        let timestamp = result.as_ref().map_or(write.version, |outcome| outcome.version).timestamp;
         let invalidation =
             if write.value.is_some() { Invalidation::Put(timestamp) } else { Invalidation::Remove(timestamp) };
         let is_acknowledged = match result {
@@ -102,7 +102,7 @@ impl<B: Backend> Client<B> {
 
     /// Whether [`Client::doubt`] can find anything.
     #[inline]
-    pub(super) fn has_doubts(&self) -> bool {
+    pub(in crate::remote) fn has_doubts(&self) -> bool {
         let shared = self.backend.shared();
         shared.journal.has_work() || shared.history.has_suspects(self.backend.now_us())
     }

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   read.rs, write.rs, clear.rs     the operations
+//!   edit.rs                         leases, touches and counters, which a script decides
 //!   route.rs                        sends each request to its slot's owner; follows redirects
 //!   layout.rs, slot_map.rs          the primaries and their slots
 //!   heartbeat.rs                    every second: role, slots, clear marker, clock
@@ -14,6 +15,7 @@
 
 mod clear;
 mod cluster;
+mod edit;
 mod heartbeat;
 mod layout;
 mod read;
@@ -174,6 +176,10 @@ impl<T: Transport> Backend for Deployment<T> {
         1
     }
 
+    fn decides_on_server(&self) -> bool {
+        true
+    }
+
     fn partition_of(&self, key: Key<'_>) -> PartitionId {
         self.config.keyspace.slot(key.bytes())
     }
@@ -221,12 +227,8 @@ impl<T: Transport> Backend for Deployment<T> {
         self.inspect_keys(keys)
     }
 
-    fn write_many(
-        &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
-        self.write_keys(writes, options)
+    async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
+        self.read_and_write(&[], writes, options).await.1
     }
 
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {

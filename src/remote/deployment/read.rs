@@ -1,17 +1,15 @@
-//! A deployment's reads: values, headers, and the stampede-protection lease, which is read together with a header.
+//! A deployment's reads: values and headers.
 
 use std::borrow::Cow;
 
 use super::Deployment;
 use super::route::{Mode, Reply};
 use crate::model::error::Error;
-use crate::model::hash::KeyPrint;
 use crate::model::key::Key;
-use crate::remote::backend::leases::{LeaseRequest, Leased};
 use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, Replica, foreign_key};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{LeaseKind, Request, Response};
+use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::Transport;
 use crate::telemetry::counters::Miss;
 
@@ -53,7 +51,10 @@ impl<T: Transport> Deployment<T> {
     }
 
     pub(super) async fn read_keys(&self, keys: &[Key<'_>], fetch: Fetch) -> Vec<Result<ReadOutcome, Error>> {
-        let replies = self.fetch(keys, fetch, false).await;
+        self.read_outcomes(keys, self.fetch(keys, fetch, false).await)
+    }
+
+    pub(super) fn read_outcomes(&self, keys: &[Key<'_>], replies: Vec<Reply>) -> Vec<Result<ReadOutcome, Error>> {
         let (now_ms, cleared) = (self.now_ms(), self.last_clear());
         let outcome = |(key, reply): (&Key<'_>, Reply)| {
             // No listener may be connected yet to a node that is still importing the slot.
@@ -87,30 +88,5 @@ impl<T: Transport> Deployment<T> {
             vec![Replica::new(server, state, reply.response.as_ref().ok(), cleared)]
         };
         replies.into_iter().map(replica).collect()
-    }
-
-    pub(super) async fn lease_keys(&self, leases: &[LeaseRequest<'_>]) -> Vec<Leased> {
-        let is_cluster = self.layout.load().is_cluster;
-        let requests = leases.iter().flat_map(|&LeaseRequest { key, holder, ms, guards }| {
-            let print = KeyPrint::of(key.bytes());
-            let kind =
-                if is_cluster { LeaseKind::FillInSlot(print, self.partition_of(key)) } else { LeaseKind::Fill(print) };
-            // In this order: the previous holder stores its value before it releases the lease.
-            [Request::Lease { kind, holder, ms }, self.header_request(key, guards, self.transport.ticket())]
-        });
-        let mode = if leases.iter().any(|lease| lease.guards) { Mode::ReadsClear } else { Mode::Plain };
-        let replies = self.route(requests.collect(), mode).await;
-        let leased = |(lease, replies): (&LeaseRequest<'_>, &[Reply])| {
-            let guard = match replies[1].response {
-                Ok(Response::Head(Some(header))) if lease.guards => Some((replies[1].server, header)),
-                _ => None,
-            };
-            Leased {
-                is_taken: matches!(replies[0].response, Ok(Response::Lease(false))),
-                held: Held::of(replies[1].clone(), self.last_clear()).record().flatten().map(|record| record.header),
-                guard: guard.into_iter().collect(),
-            }
-        };
-        leases.iter().zip(replies.chunks_exact(2)).map(leased).collect()
     }
 }

@@ -188,7 +188,7 @@ impl<T: Transport> Deployment<T> {
             Ok(reply) => {
                 // Writes have a connection of their own.
                 if layout.primary(server).is_some_and(|of| of.link != reply.link)
-                    && !requests.iter().any(Request::is_write)
+                    && (requests.iter().any(Request::reads_value) || !requests.iter().any(Request::is_write))
                 {
                     routing.reconnected.push(server);
                 }
@@ -211,13 +211,14 @@ impl<T: Transport> Deployment<T> {
         if let Some(cleared) = marker.flatten().filter(|cleared| !layout.is_cleared(cleared)) {
             self.update(|layout| layout.note_clear(cleared));
         }
-        for ((&index, request), response) in indexes.iter().zip(requests).zip(responses) {
+        for ((&index, mut request), response) in indexes.iter().zip(requests).zip(responses) {
             let asking = match response {
                 Response::Moved(slot, address) => {
                     self.follow_redirect(server, &address, |layout, id| layout.set_slots(layout.slots.with(slot, id)));
                     None
                 }
                 Response::Ask(address) => self.follow_redirect(server, &address, |_, _| {}),
+                Response::Retry(error) if error.said.starts_with("TRYAGAIN") && request.drop_second_key() => None,
                 Response::Retry(_) => {
                     self.shared.request_heartbeat();
                     routing.busy.push(server);

@@ -13,8 +13,9 @@ use super::route::{Mode, Reply};
 use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::write::{Condition, Write};
+use crate::remote::backend::leases::{Extension, LeaseRequest};
 use crate::remote::backend::writes::{self, RETRIES_MAX};
-use crate::remote::backend::{Backend, WriteOptions, WriteOutcome, foreign_key, skew};
+use crate::remote::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key, skew};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
 use crate::remote::protocol::transport::{Transport, TransportError};
@@ -67,7 +68,7 @@ impl Writing<'_> {
             PutResult::Unmet(held) => return Some(Ok(self.rejected(held.is_some()))),
             PutResult::Before(stored) => stored,
         };
-        let version = self.write.version;
+        let version = if options.removes_current { self.header.removing(stored).version } else { self.write.version };
         if let Some(newer) = stored.filter(|stored| stored.version > version) {
             let is_retried = may_retry && writes::outrank(&mut self.write, newer, options);
             return (!is_retried).then(|| Ok(self.rejected(!newer.is_over(now_ms))));
@@ -78,11 +79,13 @@ impl Writing<'_> {
 }
 
 impl<T: Transport> Deployment<T> {
-    pub(super) async fn write_keys(
+    /// Reads keys and then applies writes, in one pipeline per primary.
+    pub async fn read_and_write<'a>(
         &self,
-        writes: &[Write<'_>],
-        options: &WriteOptions,
-    ) -> Vec<Result<WriteOutcome, Error>> {
+        keys: &[Key<'a>],
+        writes: &[Write<'a>],
+        options: &'a WriteOptions,
+    ) -> (Vec<Result<ReadOutcome, Error>>, Vec<Result<WriteOutcome, Error>>) {
         let now_ms = self.now_ms();
         let mut all = SmallVec::<[Writing<'_>; 1]>::with_capacity(writes.len());
         for (index, &write) in writes.iter().enumerate() {
@@ -101,16 +104,32 @@ impl<T: Transport> Deployment<T> {
             }
             all.push(writing);
         }
-        while all.iter().any(|writing| writing.result.is_none()) {
-            let requests = self.put_requests(&mut all, now_ms, options);
-            let replies = self.route(requests, Mode::ReadsClear).await;
+        let (mut unread, mut reads, mut ending) = (keys, Vec::new(), self.end_of_fills(writes, options));
+        while all.iter().any(|writing| writing.result.is_none()) || !unread.is_empty() || !ending.is_empty() {
+            let mut requests = self.put_requests(&mut all, now_ms, options);
+            requests.splice(..0, unread.iter().map(|key| Request::Read(Cow::Borrowed(key.bytes()))));
+            requests.append(&mut ending);
+            let mut replies = self.route(requests, Mode::ReadsClear).await;
+            if !unread.is_empty() {
+                reads = self.read_outcomes(unread, replies.drain(..unread.len()).collect());
+                unread = &[];
+            }
             let layout = self.layout.load();
             for (writing, reply) in all.iter_mut().filter(|writing| writing.result.is_none()).zip(replies) {
                 writing.result = writing.judge(reply, &layout, now_ms, options);
                 self.shared.counts.retried(writing.result.is_none().into());
             }
         }
-        all.iter_mut().filter_map(|writing| writing.result.take()).collect()
+        (reads, all.iter_mut().filter_map(|writing| writing.result.take()).collect())
+    }
+
+    /// The requests that follow the values of fills. If one fails, a marker expires early, or a lease late.
+    fn end_of_fills<'a>(&self, writes: &[Write<'a>], options: &'a WriteOptions) -> Vec<Request<'a>> {
+        let extend = |of: &'a Extension| Some(self.touch_request(Key::new(&of.key).ok()?, of.lifetime, of.before_ms));
+        let release = |(write, &holder): (&Write<'a>, &u64)| {
+            self.claim(LeaseRequest { key: write.key, holder, ms: 0, guards: false }, false)
+        };
+        options.extensions.iter().filter_map(extend).chain(writes.iter().zip(&options.releases).map(release)).collect()
     }
 
     /// The requests for the writes that have no result yet.
@@ -131,6 +150,7 @@ impl<T: Transport> Deployment<T> {
                 keep_ms: header.keep_ms(now_ms, self.config.tombstone_ms).map(|ms| ms.max(1)),
                 only: if is_copy { Condition::Copy } else { write.only },
                 guard: writing.guard,
+                removes_current: options.removes_current,
                 by_clock: write.by_clock && !is_slow(write.key),
                 cleared: layout.cleared,
                 uses_metadata: false,

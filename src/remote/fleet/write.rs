@@ -144,6 +144,7 @@ impl<'a> PendingWrite<'a> {
                 keep_ms: header.keep_ms(self.now_ms, view.topology.remember_ms).map(|ms| ms.max(1)),
                 only,
                 guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
+                removes_current: false,
                 by_clock: is_checked && !view.is_slow(server),
                 cleared: view.cleared,
                 uses_metadata: true,

@@ -4,9 +4,11 @@
 //! Invariant: key names and record bytes are a released format (`docs/compatibility.md`).
 
 pub mod durability;
+pub mod edit;
 pub mod keyspace;
 pub mod member;
 pub mod record;
+mod reports;
 pub mod request;
 pub(super) mod script;
 pub mod slot;

@@ -54,6 +54,9 @@ const EXPIRED_GRACE_MS: u64 = 10_000;
 
 const WRITTEN_MAX: u64 = (1 << 48) - 1;
 
+/// The upper half of a stored timestamp is at least this if a clock made it: September 2001 in microseconds.
+const CLOCK_HIGH: u64 = 465_662;
+
 /// A flag in the form byte.
 const HAS_TAGS: u8 = 0x80;
 
@@ -78,6 +81,15 @@ impl Header {
     /// Whether it is a [`Header::placeholder`].
     pub const fn is_placeholder(&self) -> bool {
         self.version.timestamp.get() == 0 && self.version.lifetime.expires_at_ms() == 1
+    }
+
+    /// This tombstone, which has the clock's timestamp, as it replaces `held`. If that has a user's version number or a later
+    /// timestamp, the tombstone takes it. So the remove always wins, and the user's next version is not rejected.
+    #[must_use]
+    pub fn removing(self, held: Option<Self>) -> Self {
+        let keeps = |held: &Self| held.version.timestamp.get() >> 31 < CLOCK_HIGH || held.version > self.version;
+        let held = held.filter(|held| !held.is_placeholder() && keeps(held));
+        Self { version: held.map_or(self.version, |held| Version::remove(held.version.timestamp)), ..self }
     }
 
     /// Whether this clear marker covers the record with header `other`.

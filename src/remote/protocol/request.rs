@@ -6,8 +6,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::durability::{Persistence, Replication};
-use super::member::{MemberId, Rank};
+use super::edit::{Change, Edit, Edited};
+use super::member::MemberId;
 use super::record::{Header, Record};
+pub use super::reports::{ClearState, Heartbeat, Hello, Memory, Missed, SlotReport, Sweep};
 use super::slot::Slot;
 use crate::model::hash::KeyPrint;
 use crate::model::write::Condition;
@@ -44,6 +46,8 @@ pub struct PutRequest<'a> {
     pub only: Condition,
     /// For a fill: the exact header that the key must have.
     pub guard: Option<Header>,
+    /// For a remove without a timestamp: the server stores [`Header::removing`].
+    pub removes_current: bool,
     /// The timestamp is a clock's, so the server rejects it if it is more than [`AHEAD_MAX_MS`] ahead.
     pub by_clock: bool,
     /// The latest clear that the client knows of.
@@ -65,6 +69,7 @@ impl<'a> PutRequest<'a> {
             keep_ms,
             only,
             guard: None,
+            removes_current: false,
             by_clock: false,
             cleared,
             uses_metadata: true,
@@ -145,6 +150,8 @@ pub enum Request<'a> {
     /// Fleet: stores a membership record if it is newer. [`Response::Topology`] with the one that is stored afterwards.
     StoreTopology(Arc<str>),
 
+    /// Deployment: changes a record in place. [`Response::Edited`].
+    Edit(Bytes<'a>, Box<Edit>),
     /// Deployment: the server's mode and role. [`Response::Hello`].
     Hello,
     /// Deployment: the server's clock. [`Response::Time`].
@@ -175,7 +182,7 @@ pub enum Request<'a> {
 pub enum LeaseKind {
     /// Computing the value of a key.
     Fill(KeyPrint),
-    /// Computing the value of a key in a cluster. The lease is stored in the key's slot.
+    /// Computing the value of a key in a deployment. The lease is stored in the key's slot.
     FillInSlot(KeyPrint, Slot),
     /// Repairing replicas, or sweeping after a clear.
     Repair,
@@ -207,98 +214,6 @@ pub enum PutResult {
     Cleared(Header),
 }
 
-/// The writes that a member missed, as another server reports them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Missed {
-    /// The member.
-    pub member_id: MemberId,
-    /// The number of hints, or `None` if hints were lost.
-    pub keys: Option<u64>,
-}
-
-/// A fleet member's answer to a heartbeat.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Heartbeat {
-    /// Its clock, in microseconds since 1970.
-    pub time_us: u64,
-    /// A hash of its `run_id`. It changes with a restart, after which the data may be older.
-    pub run: u64,
-    /// The run and member id under which it last completed a resync.
-    pub filled: Option<(u64, MemberId)>,
-    /// When it completed that resync, in seconds since 1970 by its own clock.
-    pub whole_since_s: u64,
-    /// The writes that it took and other members missed.
-    pub missed: Vec<Missed>,
-    /// When it last finished delivering missed writes to each member, in milliseconds since 1970.
-    pub caught_up: Vec<(MemberId, u64)>,
-    /// Its clear marker.
-    pub cleared: Option<Header>,
-    /// The rank of its membership record, or zeros if it has none.
-    pub topology: Rank,
-    /// It can store more without evicting.
-    pub has_room: bool,
-    /// It can be read without affecting its eviction order.
-    pub has_no_touch: bool,
-    /// Its memory, unless `INFO` is refused.
-    pub memory: Option<Memory>,
-}
-
-/// A server's memory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Memory {
-    /// `used_memory`, in bytes.
-    pub bytes_used: u64,
-    /// `maxmemory`, in bytes. 0 means no limit.
-    pub bytes_max: u64,
-    /// `maxmemory-policy`.
-    pub policy: String,
-}
-
-impl Memory {
-    /// Whether at least 5 % is free.
-    pub const fn has_room(&self) -> bool {
-        self.bytes_max == 0 || self.bytes_used <= self.bytes_max - self.bytes_max / 20
-    }
-}
-
-/// What a server says about itself in `HELLO`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hello {
-    /// It is a node of a cluster.
-    pub is_cluster: bool,
-    /// It is not a replica.
-    pub is_primary: bool,
-    /// A hash of its `run_id`, or 0 if that is unavailable.
-    pub run: u64,
-}
-
-/// The progress of deleting the records that a clear invalidated on one server. Any client can continue it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sweep {
-    /// The `written_ms` of the clear.
-    pub cleared_ms: u64,
-    /// The `SCAN` cursor to continue from. 0 when the sweep is complete.
-    pub cursor: u64,
-}
-
-/// The contents of a metadata key that a deployment uses.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClearState {
-    /// The clear marker.
-    pub cleared: Option<Header>,
-    /// The latest sweep.
-    pub sweep: Option<Sweep>,
-}
-
-/// A node's answer to `CLUSTER SLOTS`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SlotReport {
-    /// The first slot, the last slot and the primary's address of each range.
-    pub ranges: Vec<(Slot, Slot, Arc<str>)>,
-    /// The addresses of the replicas.
-    pub replicas: Vec<Arc<str>>,
-}
-
 /// A server's response to one request.
 #[derive(Clone, Debug)]
 pub enum Response {
@@ -308,6 +223,8 @@ pub enum Response {
     Head(Option<Header>),
     /// The result of a put.
     Put(PutResult),
+    /// The result of an edit.
+    Edited(Box<Edited>),
     /// A fleet member's state.
     Heartbeat(Box<Heartbeat>),
     /// A page of keys and the next cursor, which is 0 at the end. A key may be returned twice.
@@ -366,7 +283,23 @@ impl Request<'_> {
             Self::Put(put) => !put.only.is_condition() && put.guard.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
             Self::Guard(..) | Self::SetHistory(..) => true,
+            Self::Edit(_, edit) => !matches!(edit.change, Change::Increment { .. }),
             other => !other.is_write(),
+        }
+    }
+
+    /// Makes a request name only one key, as a cluster demands while a slot migrates. Returns whether it named two.
+    pub fn drop_second_key(&mut self) -> bool {
+        let Self::Edit(_, edit) = self else { return false };
+        let Change::Claim(claim) = &mut edit.change else { return false };
+        claim.slot.take().is_some()
+    }
+
+    /// Whether the response depends on a stored value, which a server that has just restarted may have in an old version.
+    pub fn reads_value(&self) -> bool {
+        match self {
+            Self::Edit(_, edit) => matches!(edit.change, Change::Increment { .. }),
+            other => matches!(other, Self::Read(_)),
         }
     }
 
@@ -402,10 +335,33 @@ impl Request<'_> {
         match self {
             Self::Read(key) => Request::Read(own(key)),
             Self::Head(key) => Request::Head(own(key)),
-            Self::Put(PutRequest { key, record, keep_ms, only, guard, by_clock, cleared, uses_metadata, missed }) => {
+            Self::Put(PutRequest {
+                key,
+                record,
+                keep_ms,
+                only,
+                guard,
+                removes_current,
+                by_clock,
+                cleared,
+                uses_metadata,
+                missed,
+            }) => {
                 let (key, record) = (own(key), record.into_owned());
-                Request::Put(PutRequest { key, record, keep_ms, only, guard, by_clock, cleared, uses_metadata, missed })
+                Request::Put(PutRequest {
+                    key,
+                    record,
+                    keep_ms,
+                    only,
+                    guard,
+                    removes_current,
+                    by_clock,
+                    cleared,
+                    uses_metadata,
+                    missed,
+                })
             }
+            Self::Edit(key, edit) => Request::Edit(own(key), edit),
             Self::Renew { key, held, header, keep_ms } => Request::Renew { key: own(key), held, header, keep_ms },
             Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
             Self::Clear(metadata, header) => Request::Clear(metadata, header),

@@ -31,6 +31,12 @@ pub(in crate::remote) enum Script {
     Purge,
     /// Reads a header for a fill, and stores a placeholder if there is none.
     Guard,
+    /// Takes or releases the lease of a fill, and reads the header for it.
+    Claim,
+    /// Gives a value a new expiry time.
+    Touch,
+    /// Adds to a counter.
+    Increment,
 }
 
 macro_rules! text {
@@ -40,7 +46,7 @@ macro_rules! text {
 }
 
 /// The text of each.
-pub(in crate::remote) const TEXTS: [&str; 12] = [
+pub(in crate::remote) const TEXTS: [&str; 15] = [
     text!("put"),
     text!("forget"),
     text!("heartbeat"),
@@ -53,4 +59,7 @@ pub(in crate::remote) const TEXTS: [&str; 12] = [
     text!("sweep"),
     text!("purge"),
     text!("guard"),
+    text!("claim"),
+    text!("touch"),
+    text!("increment"),
 ];

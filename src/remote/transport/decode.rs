@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use super::info;
 use super::peers::NOT_LOCAL;
 use super::{RespTransport, run_of};
+use crate::remote::protocol::edit::Edited;
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
@@ -104,7 +105,16 @@ impl Decoder<'_> {
             (Request::Head(_) | Request::Guard(..), Reply::Bytes(bytes)) => {
                 Header::parse(bytes).map_or(Response::NotOurs, |header| Response::Head(Some(header)))
             }
-            (Request::Forget(..), Reply::Bytes(b"foreign")) => Response::NotOurs,
+            (Request::Forget(..) | Request::Edit(..), Reply::Bytes(b"foreign")) => Response::NotOurs,
+            (Request::Edit(..), Reply::Bytes([done, record @ ..])) => {
+                match Some(record).filter(|record| !record.is_empty()).map(Record::parse).transpose() {
+                    Ok(record) => Response::Edited(Box::new(Edited {
+                        is_done: *done == b'1',
+                        record: record.map(Record::into_owned),
+                    })),
+                    Err(_) => Response::NotOurs,
+                }
+            }
             (Request::Clear(..), Reply::Bytes(bytes)) => Response::Cleared(Header::parse(bytes).ok()?),
             (
                 Request::Sweep(_) | Request::Forget(..) | Request::Brought(..) | Request::Begin(..) | Request::End(..),

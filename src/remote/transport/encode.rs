@@ -6,11 +6,13 @@ use smallvec::SmallVec;
 
 use crate::model::version::Timestamp;
 use crate::model::write::Condition;
+use crate::remote::protocol::edit::{Change, Claim, Edit};
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::MemberId;
-use crate::remote::protocol::record::{HEADER_BYTES, MARK};
-use crate::remote::protocol::request::{HINTS_MAX, PutRequest, Request, Subject};
+use crate::remote::protocol::record::{HEADER_BYTES, Header, MARK};
+use crate::remote::protocol::request::{HINTS_MAX, LeaseKind, PutRequest, Request, Subject};
 use crate::remote::protocol::script::Script;
+use crate::remote::protocol::slot::slot_of;
 use crate::remote::protocol::transport::ServerBatch;
 use crate::resp::Commands;
 
@@ -103,7 +105,9 @@ impl Encoder<'_> {
     fn puts(&mut self, first: &PutRequest<'_>, puts: &[&PutRequest<'_>]) {
         let member_ids = &first.missed;
         let keys = usize::from(first.uses_metadata) + member_ids.len() + puts.len();
-        self.begin(Script::Put, keys, 4 + member_ids.len() + 3 * puts.len());
+        let options = |put: &PutRequest<'_>| (put.keep_ms, put.only, put.guard, put.removes_current);
+        let with_options = if puts.iter().all(|put| options(put) == options(first)) { &puts[..1] } else { puts };
+        self.begin(Script::Put, keys, 4 + member_ids.len() + puts.len() + 2 * with_options.len());
         if first.uses_metadata {
             self.into.argument(&self.keyspace.metadata(0));
         }
@@ -115,24 +119,21 @@ impl Encoder<'_> {
         }
         self.into.number(if first.uses_metadata { member_ids.len() as i64 } else { -1 }).number(HINTS_MAX as i64);
         self.into.argument(if first.by_clock { b"1" } else { b"" });
-        match first.cleared {
-            Some(cleared) => self.into.argument(&cleared.to_bytes()),
-            None => self.into.argument(b""),
-        };
+        self.header_or_none(first.cleared);
         for member_id in member_ids {
             self.into.argument(member_id.to_string().as_bytes());
         }
         for put in puts {
             self.into.argument_of(&[&put.record.header.to_bytes(), &put.record.value]);
-            match put.keep_ms {
-                Some(ms) => self.into.number(ms.clamp(1, KEEP_MS_MAX) as i64),
-                None => self.into.argument(b""),
-            };
+        }
+        for put in with_options {
+            self.keep(put.keep_ms);
             if let Some(guard) = put.guard {
                 self.into.argument_of(&[b"guard ", &guard.to_bytes()]);
                 continue;
             }
             match if self.is_repeat { put.only.again() } else { put.only } {
+                Condition::Always if put.removes_current => self.into.argument(b"current"),
                 Condition::Always => self.into.argument(b""),
                 Condition::Copy => self.into.argument(b"copy"),
                 Condition::IfAbsent => self.into.argument(b"absent"),
@@ -140,6 +141,63 @@ impl Encoder<'_> {
                 Condition::IfNothingSince(seen) => self.into.argument(&newest_of_puts(seen)),
                 Condition::IfNothingSinceAgain(seen) => self.into.argument_of(&[b"again ", &newest_of_puts(seen)]),
             };
+        }
+    }
+
+    fn header_or_none(&mut self, header: Option<Header>) {
+        self.into.argument(header.map(Header::to_bytes).as_ref().map_or(&[], |bytes| bytes));
+    }
+
+    /// A server-side TTL.
+    fn keep(&mut self, keep_ms: Option<u64>) {
+        match keep_ms {
+            Some(ms) => self.into.number(ms.clamp(1, KEEP_MS_MAX) as i64),
+            None => self.into.argument(b""),
+        };
+    }
+
+    fn edit(&mut self, key: &[u8], Edit { change, cleared, now_ms }: &Edit) {
+        let (script, lease) = match change {
+            Change::Claim(Claim { print, slot: Some(slot), .. }) => {
+                // An open brace in the prefix defeats the lease's hash tag.
+                let name = self.keyspace.lease(LeaseKind::FillInSlot(*print, *slot));
+                (Script::Claim, Some(name).filter(|name| !self.is_single_key || slot_of(&[name]) == *slot))
+            }
+            Change::Claim(_) => (Script::Claim, None),
+            Change::Touch { .. } => (Script::Touch, None),
+            Change::Increment { .. } => (Script::Increment, None),
+        };
+        self.begin(script, 1 + usize::from(lease.is_some()), 5);
+        self.into.argument_of(&self.keyspace.of(key));
+        if let Some(lease) = lease {
+            self.into.argument(&lease);
+        }
+        self.header_or_none(*cleared);
+        match change {
+            Change::Claim(claim) => {
+                if claim.is_only_for_miss {
+                    self.into.number(*now_ms as i64)
+                } else {
+                    self.into.argument(b"")
+                };
+                self.into.argument(claim.holder.to_string().as_bytes()).number(claim.ms as i64);
+                self.header_or_none(claim.placeholder);
+            }
+            Change::Touch { lifetime, tombstone_ms, before_ms } => {
+                self.into.number(*now_ms as i64).number(lifetime.expires_at_ms() as i64).number(*tombstone_ms as i64);
+                self.into.number(before_ms.min(&(1 << 48)).cast_signed());
+            }
+            Change::Increment { counter, creates, verified } => {
+                self.into.number(*now_ms as i64).argument_of(&[&counter.header.to_bytes(), &counter.value]);
+                match creates {
+                    Some(keep_ms) => self.keep(*keep_ms),
+                    None => _ = self.into.argument(b"no"),
+                }
+                match verified {
+                    Some((header, number)) => self.into.argument_of(&[&header.to_bytes(), &number.to_le_bytes()]),
+                    None => self.into.argument(b""),
+                };
+            }
         }
     }
 
@@ -157,10 +215,7 @@ impl Encoder<'_> {
             Request::Renew { key, held, header, keep_ms } => {
                 let command = self.call(Script::Renew, &[&keyspace.of(key).concat()], 3);
                 command.argument(&held.to_bytes()).argument(&header.to_bytes());
-                match keep_ms {
-                    Some(ms) => command.number((*ms).clamp(1, KEEP_MS_MAX) as i64),
-                    None => command.argument(b""),
-                };
+                self.keep(*keep_ms);
             }
             Request::Clear(number, header) => {
                 self.call(Script::Clear, &[&keyspace.metadata(*number)], 1).argument(&header.to_bytes());
@@ -178,9 +233,8 @@ impl Encoder<'_> {
                 command.number(*ms as i64);
             }
             Request::Guard(key, placeholder, cleared) => {
-                let command =
-                    self.call(Script::Guard, &[&keyspace.of(key).concat()], 2).argument(&placeholder.to_bytes());
-                command.argument(cleared.map(|cleared| cleared.to_bytes()).as_ref().map_or(&[], |bytes| bytes));
+                self.call(Script::Guard, &[&keyspace.of(key).concat()], 2).argument(&placeholder.to_bytes());
+                self.header_or_none(*cleared);
             }
             Request::ReadHistory(number) => {
                 self.into.command(b"HGET", 2).argument(&keyspace.metadata(*number)).argument(b"history");
@@ -204,6 +258,7 @@ impl Encoder<'_> {
     fn for_deployment(&mut self, request: &Request<'_>) {
         let keyspace = self.keyspace;
         match request {
+            Request::Edit(key, edit) => self.edit(key, edit),
             Request::ReadClear(number) => {
                 self.into
                     .command(b"HMGET", 3)

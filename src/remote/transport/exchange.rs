@@ -145,6 +145,11 @@ impl Exchange {
             let (missing_before, mut loads_scripts) = (self.missing(), false);
             match self.receive(transport, batch, deadline).await {
                 Ok((info, findings)) => {
+                    // A server process has one identity, whichever connection carried the requests.
+                    let main = || transport.peers.get(batch.server)?.main.facts().filter(|of| of.run_id == info.run_id);
+                    let is_mixed =
+                        batch.requests.iter().any(Request::is_write) && batch.requests.iter().any(Request::reads_value);
+                    let info = is_mixed.then(main).flatten().unwrap_or(info);
                     link = (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1;
                     loads_scripts = findings.lacks_script;
                     // Bounds the tries if a server keeps answering NOSCRIPT or CROSSSLOT.

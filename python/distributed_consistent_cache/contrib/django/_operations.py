@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
+from ..._compute import single_trip
 from ..._compute.async_driver import AsyncDriver
 from ..._compute.cas import _retry_on_conflict
 from ..._compute.sync_driver import SyncDriver
@@ -63,6 +64,10 @@ async def read(cache: AnyCache, key: str, quorum: Literal["one"] | None = "one")
 
 def _driver(cache: AnyCache) -> Driver:
     return SyncDriver(cache.cache) if isinstance(cache, Blocking) else AsyncDriver(cache)
+
+
+def _is_present(met: single_trip.Met) -> bool:
+    return met[2] != MISS and not isinstance(met[1], SerializationError)
 
 
 async def get(cache: AnyCache, key: str, default: Any) -> Any:
@@ -119,8 +124,12 @@ async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str
 
 
 async def add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
-    if ttl > 0 and await cache.compare_and_put(key, value, MISS, ttl=ttl):
-        return True
+    if ttl > 0:
+        met = await single_trip.add(_driver(cache), key, value, ttl, decodes=True)
+        if met is not None and (met[0] or _is_present(met)):
+            return met[0]
+        if met is None and await cache.compare_and_put(key, value, MISS, ttl=ttl):
+            return True
     entry = await read(cache, key)
     return not entry.is_present and (ttl <= 0 or await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl))
 
@@ -138,6 +147,8 @@ async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
 
 async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | None:
     """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
+    if (counted := await single_trip.incr(_driver(cache), key, delta, math.inf, creates=creates)) is not None:
+        return counted[0]
 
     async def attempt() -> tuple[int | None] | None:
         entry = await read(cache, key)
@@ -159,6 +170,8 @@ async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | No
 async def touch(cache: AnyCache, key: str, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
+    if (met := await single_trip.touch(_driver(cache), key, ttl)) is not None:
+        return met[0] and _is_present(met)
     return (await read(cache, key)).is_present and await cache.touch(key, ttl)
 
 
@@ -184,6 +197,8 @@ async def delete_many(cache: AnyCache, keys: Collection[str]) -> int | None:
     """Remove keys, and return how many were present. Unreadable values go too, since another process may read them."""
     if not keys:
         return None
+    if (all_met := await single_trip.remove(_driver(cache), keys)) is not None:
+        return sum(met[0] and _is_present(met) for met in all_met)
     try:
         found = await cache.get_many(keys, on_error="return")
     finally:

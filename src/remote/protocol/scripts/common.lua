@@ -19,7 +19,8 @@ end
 
 -- A key's header: nil if the key is missing, false if it holds something other than a record.
 local function header_of(key)
-  local header = redis.pcall('GETRANGE', key, 0, HEADER - 1)
+  -- Numbers are passed as text, because converting them takes as long as the command.
+  local header = redis.pcall('GETRANGE', key, '0', '30')
   if header == '' then
     -- The key is missing, or holds another program's empty string.
     if redis.call('EXISTS', key) == 1 then return false end
@@ -40,6 +41,21 @@ end
 local function is_cleared(header, cleared)
   return cleared and written_ms(header) <= written_ms(cleared)
 end
+
+-- When a value expires. That is the lower 43 of 64 bits; all ones mean never.
+local NEVER_MS = 8796093022207
+local function expires_ms(header)
+  local high, low = struct.unpack('>I4I4', header, 11)
+  return high % 2048 * 4294967296 + low
+end
+
+-- Whether a record is a tombstone or has expired.
+local function is_over(header, now_ms)
+  return header:byte(10) % 2 == 1 or expires_ms(header) <= math.min(now_ms, NEVER_MS - 1)
+end
+
+-- The upper half of a stored timestamp is at least this if a clock made it: September 2001 in microseconds.
+local CLOCK_HIGH = 465662
 
 -- The expected number of hints for a member, and the state of its full resync if it needs one.
 local function missed(metadata, member)

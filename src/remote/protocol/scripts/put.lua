@@ -2,12 +2,13 @@
 --
 --   KEYS  in a fleet: the metadata key and the hints of each member that misses the records; then the key of each record
 --   ARGV  the number of those members, or -1 without a metadata key; the limit on hints; '1' if a clock made the timestamps or '';
---         the latest clear that the client knows or ''; the member ids;
---         then for each record: the record, its TTL in milliseconds or '', a condition
+--         the latest clear that the client knows or ''; the member ids; the records;
+--         then a TTL in milliseconds or '' and a condition, either once or for each record
 --
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'absent', or the start of a header that the stored one must
 -- not exceed. With the prefix 'again ', it also holds if the key has this very write, from an earlier try.
--- For a fill it is 'guard ' and the exact header that the key must have.
+-- For a fill it is 'guard ' and the exact header that the key must have. 'current' is for a remove without a timestamp: see
+-- `Header::removing`.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- or 'cleared' and the marker, if the record or its clock timestamp is from before the latest clear.
 
@@ -61,14 +62,6 @@ local function note(place, key, header)
   redis.call('HSET', metadata, 'hints ' .. member, count)
 end
 
--- Whether a record is a tombstone or has expired. The expiry time is the lower 43 of 64 bits; all ones mean never.
-local function is_over(held, new)
-  if held:byte(10) % 2 == 1 then return true end
-  local high, low = struct.unpack('>I4I4', held, 11)
-  local ends_ms = high % 2048 * 4294967296 + low
-  return ends_ms ~= 8796093022207 and ends_ms <= now_us(new) / 1000
-end
-
 local function put(key, record, keep_ms, condition)
   local held, new = header_of(key), record:sub(1, HEADER)
   if held == false then return 'foreign' end
@@ -80,6 +73,16 @@ local function put(key, record, keep_ms, condition)
     if is_late and not is_ahead(cleared) or is_cleared(new, cleared) then return 'cleared' .. cleared end
     if held and is_cleared(held, cleared) then held = nil end
   end
+  if condition == 'current' then
+    condition = ''
+    -- A placeholder has timestamp 0 and expired at 1.
+    local is_record = held and (timestamp_us(held) > 0 or expires_ms(held) ~= 1)
+    if is_record and (struct.unpack('>I4', held, 3) < CLOCK_HIGH or above(held, new)) then
+      local last = held:byte(10)
+      new = held:sub(1, 9) .. string.char(last - last % 2 + 1) .. new:sub(11)
+      record = new
+    end
+  end
   if condition:byte(1) == 103 then
     -- 103 is the 'g' of 'guard '.
     if held ~= condition:sub(7) then return 'unmet' .. (held or '') end
@@ -90,7 +93,7 @@ local function put(key, record, keep_ms, condition)
       is_met = is_met or held:sub(1, 24) == new:sub(1, 24)
     end
     if not is_met and condition == 'absent' then
-      is_met = is_over(held, new)
+      is_met = is_over(held, now_us(new) / 1000)
     elseif not is_met then
       is_met = not above(held, condition)
     end
@@ -130,9 +133,36 @@ local function put(key, record, keep_ms, condition)
   return held or ''
 end
 
-local answers = {}
-for place = 1, #KEYS - keys_before do
-  local from = arguments_before + 3 * (place - 1)
-  answers[place] = put(KEYS[keys_before + place], ARGV[from + 1], ARGV[from + 2], ARGV[from + 3])
+-- The usual put in the fewest steps: it has no condition, is later than the clear, and replaces nothing or an earlier record.
+-- Returns nil, and changes nothing, in any other case.
+local TIMES = '>I2I4I4xxxxxxxxxxxxxxI2I4'
+local unpack, call = struct.unpack, redis.pcall
+local cleared_us, cleared_ms = cleared and timestamp_us(cleared) or -1, cleared and written_ms(cleared) or -1
+local function put_usual(key, record, keep_ms)
+  local _, high, low, ms_high, ms_low = unpack(TIMES, record)
+  local us, ms = high * 2147483648 + low / 2, ms_high * 4294967296 + ms_low
+  if us < cleared_us + 1 or ms <= cleared_ms or by_clock and us > (time_us or now_us(record)) + 5000000 then return end
+  local held, only = call('GETRANGE', key, '0', '30'), 'NX'
+  if held ~= '' then
+    if #held ~= HEADER then return end
+    local mark, held_high, held_low, held_ms_high, held_ms_low = unpack(TIMES, held)
+    local held_ms = held_ms_high * 4294967296 + held_ms_low
+    if mark ~= 0xDCC1 or held_ms > ms or held_high > high or held_high == high and held_low >= low then return end
+    if held_ms <= cleared_ms then held = '' end
+    only = 'XX'
+  end
+  local done
+  if keep_ms == '' then done = call('SET', key, record, only) else done = call('SET', key, record, only, 'PX', keep_ms) end
+  if done and not done.err then return held end
+end
+
+local answers, count, keys, arguments = {}, #KEYS - keys_before, KEYS, ARGV
+local options = arguments_before + count + 1
+local step = #arguments == options + 1 and 0 or 2
+for place = 1, count do
+  local key, record = keys[keys_before + place], arguments[arguments_before + place]
+  local keep_ms, condition = arguments[options], arguments[options + 1]
+  answers[place] = condition == '' and members <= 0 and put_usual(key, record, keep_ms) or put(key, record, keep_ms, condition)
+  options = options + step
 end
 return answers

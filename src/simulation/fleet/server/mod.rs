@@ -4,6 +4,7 @@
 //! ```
 //! A server as the fleet sees it, without a socket. What it does with an ask is what `fleet/scripts` do, step for step.
 
+mod edits;
 mod migration;
 mod writes;
 
@@ -234,6 +235,7 @@ impl Server {
                 let cleared = self.memory.metadata(number).and_then(|metadata| metadata.cleared);
                 return Response::ClearState(ClearState { cleared, sweep: None });
             }
+            Request::Edit(key, edit) => return Response::Edited(Box::new(self.edit(&key, &edit, now_us))),
             Request::Replication => return Response::Replication(self.replication),
             Request::Persistence => return Response::Persistence(self.persistence),
             Request::ClientLimit | Request::KeysWithoutTtl => return Response::Number(None),

@@ -42,6 +42,10 @@ impl Server {
             }
         }
         let held = held.filter(|held| !cleared.is_some_and(|cleared| cleared.clears(held)));
+        if put.removes_current {
+            put.record.header = new.removing(held);
+        }
+        let version = put.record.header.version;
         let known = match held {
             None => Known::Nothing,
             Some(held) if held.is_remove() => Known::Marker(held.version),

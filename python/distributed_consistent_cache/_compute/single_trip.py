@@ -1,0 +1,73 @@
+"""Calls that a single server, Sentinel or a Cluster decides in one round trip.
+
+Each returns None if it does not apply: in the process, in a fleet, just after a failover, or for a key that the
+caller's transaction has changed. Nothing has happened then, and the caller reads first and writes on a condition.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from .._transactions.state import open_for
+from .._transactions.view import is_hidden, note_remove, note_swap
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from .driver import Driver
+
+# Whether the call changed the key, and the value and timestamp that it met: (None, -1) for a miss. An unreadable value
+# is its SerializationError. After a successful `add`, the timestamp is the new one.
+Met: TypeAlias = tuple[bool, Any, int]
+
+# One reply holds the values of all keys.
+_KEYS_MAX: Final = 1_000
+
+
+def _may_swap(driver: Driver, key: str) -> bool:
+    cache = driver.cache
+    return not open_for(cache) or (note_swap(cache, key) is None and not is_hidden(cache, key))
+
+
+async def incr(driver: Driver, key: str, by: Any, ttl: Any, *, creates: bool) -> tuple[int | None] | None:
+    """Add to a counter. Returns the sum in a tuple, which holds None for a missing key unless `creates` is set."""
+    if type(by) is not int or not _may_swap(driver, key):
+        return None
+    total: tuple[int | None] | None = await driver.on_server(driver.cache._increment, key, by, ttl, creates)
+    return total
+
+
+async def add(driver: Driver, key: str, value: Any, ttl: Any, *, decodes: bool) -> Met | None:
+    """Store a value if the key has none. Without `decodes`, the value that it met is given as None."""
+    if not _may_swap(driver, key):
+        return None
+    met = await driver.on_server(driver.cache._read_and_apply, [key], "add", value, ttl, decodes)
+    return None if met is None else met[0]
+
+
+async def add_markers(driver: Driver, keys: list[str], value: str, ttl: float) -> list[Met] | None:
+    """Store a value under each key that has none, outside any transaction."""
+    met: list[Met] | None = await driver.on_server(driver.cache._read_and_apply, keys, "add", value, ttl, True)
+    return met
+
+
+async def touch(driver: Driver, key: str, ttl: Any) -> Met | None:
+    """Give a value a new TTL."""
+    if is_hidden(driver.cache, key):
+        return None
+    met = await driver.on_server(driver.cache._read_and_apply, [key], "touch", None, ttl, True)
+    return None if met is None else met[0]
+
+
+async def remove(driver: Driver, keys: Collection[str]) -> list[Met] | None:
+    """Remove keys."""
+    cache = driver.cache
+    if len(keys) > _KEYS_MAX:
+        return None
+    if open_for(cache):
+        if any(is_hidden(cache, key) for key in keys):
+            return None
+        for key in keys:
+            note_remove(cache, key)
+    met: list[Met] | None = await driver.on_server(cache._read_and_apply, list(keys), "remove", None, None, True)
+    return met

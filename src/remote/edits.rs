@@ -1,0 +1,160 @@
+//! Calls that depend on a key's value and still take one round trip to a deployment: `incr`, and writes that also return the value
+//! that they met.
+//!
+//! Each returns `None` if it does not apply: in a fleet, while records may be stale, or for an unusual value. Nothing has changed
+//! then, and the caller reads the key first and writes on a condition.
+
+use std::sync::Arc;
+
+use super::backend::{Backend, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
+use super::client::single;
+use super::engine::Servers;
+use super::protocol::record::{Header, Record};
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::lifetime::Ttl;
+use crate::model::value::{Form, Value};
+use crate::model::version::Timestamp;
+use crate::model::write::{Condition, Write};
+use crate::values::{Packed, ValueCodec, counter};
+
+/// How often `incr` tries to turn a value into a counter while others replace it or clear the cache.
+const INCREMENT_TRIES: u32 = 8;
+
+/// A write that also returns the value that it met.
+pub enum Verb {
+    /// Stores this encoded value if the key has none.
+    Add(Vec<u8>, Form, Ttl),
+    /// Gives the value a new TTL.
+    Touch(Ttl),
+    /// Removes the value.
+    Remove,
+}
+
+/// What a [`Verb`] did to one key.
+pub struct Met {
+    /// Whether it added, touched or removed a value.
+    pub is_done: bool,
+    /// The timestamp of the value that it added.
+    pub added: Option<Timestamp>,
+    /// The value that the key had.
+    pub before: Option<Record<'static>>,
+}
+
+impl Servers {
+    /// Reads keys and applies a verb to each. A touch is for one key.
+    ///
+    /// # Errors
+    /// The first error of a write.
+    pub async fn read_and_apply(
+        self: Arc<Self>,
+        codec: Arc<ValueCodec>,
+        keys: Vec<Vec<u8>>,
+        verb: Verb,
+    ) -> Result<Option<Vec<Met>>, Error> {
+        let Some(deployment) = self.deployment_without_doubts().await? else { return Ok(None) };
+        let keys = keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?;
+        let stamp = deployment.stamp();
+        let pack = |&key| match &verb {
+            Verb::Add(bytes, form, ttl) => {
+                let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));
+                let packed = codec.pack(put.only(Condition::IfAbsent).by_clock(true))?;
+                self.check_size(key, packed.write().value_bytes()).map(|_| packed)
+            }
+            _ => codec.pack(Write::remove(key, stamp).by_clock(true)),
+        };
+        let (mut reads, mut done) = (Vec::new(), Vec::with_capacity(keys.len()));
+        if let Verb::Touch(ttl) = verb {
+            let [key] = keys[..] else { return Ok(None) };
+            let touched = deployment.read_and_touch(&keys, key, self.lifetime_from_now(ttl)).await;
+            self.client.invalidate(key);
+            let (read, Some(is_touched)) = touched else { return Ok(None) };
+            (reads, done) = (read, vec![is_touched]);
+        } else {
+            let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
+            let writes: Vec<_> = packed.iter().map(Packed::write).collect();
+            let options = WriteOptions { removes_current: matches!(verb, Verb::Remove), ..WriteOptions::default() };
+            let send = async {
+                let written;
+                (reads, written) = deployment.read_and_write(&keys, &writes, &options).await;
+                written
+            };
+            let written = self.client.write_through(&writes, &options, || send).await;
+            for (write, written) in writes.iter().zip(written) {
+                let outcome = self.count_write(write, written)?;
+                done.push(outcome.newest && (outcome.was_live || write.value.is_some()));
+            }
+        }
+        self.client.hide_doubtful(&keys, &mut reads);
+        let mut all = Vec::with_capacity(keys.len());
+        for ((&key, read), is_done) in keys.iter().zip(reads).zip(done) {
+            let before = match read {
+                Ok(ReadOutcome { lookup: Lookup::Hit(record), .. }) => self.unless_invalidated(key, record).await,
+                _ => None,
+            };
+            let added = (is_done && matches!(verb, Verb::Add(..))).then_some(stamp);
+            all.push(Met { is_done, added, before });
+        }
+        Ok(Some(all))
+    }
+
+    /// Adds to a counter on its server, and returns the sum. `creates` is the TTL of a new counter; without it, a missing key gives
+    /// `Some(None)`. An integer that a put has stored is verified here and turned into a counter, in a second round trip.
+    ///
+    /// # Errors
+    /// Those of a write. After [`Error::Quorum`], the number may have been added.
+    pub async fn increment(
+        self: Arc<Self>,
+        codec: Arc<ValueCodec>,
+        key: Vec<u8>,
+        by: i64,
+        creates: Option<Ttl>,
+    ) -> Result<Option<Option<i64>>, Error> {
+        let (key, mut verified) = (Key::new(&key)?, None);
+        let (bytes, form) = codec.counter(key, by);
+        for _ in 0..INCREMENT_TRIES {
+            let Some(deployment) = self.deployment_without_doubts().await? else { break };
+            let (journal, lifetime) =
+                (&deployment.shared().journal, self.lifetime_from_now(creates.unwrap_or_default()));
+            let put = Write::put_expiring(key, deployment.stamp(), Value::stored(&bytes, form), lifetime);
+            let (put, epoch, mut edited) = (put.only(Condition::IfAbsent), journal.epoch(), None);
+            let send = async {
+                let result = deployment.increment(&put, creates.is_some(), verified).await;
+                let sum = result.as_ref().ok().and_then(|of| of.record.as_ref().filter(|_| of.is_done));
+                let (version, newest) = (sum.map_or(put.version, |sum| sum.header.version), sum.is_some());
+                let outcome = WriteOutcome { version, newest, was_live: true, reached: 1 };
+                vec![result.map(|result| edited = result.record).map(|()| outcome)]
+            };
+            let written = single(self.client.write_through(&[put], &WriteOptions::default(), || send).await);
+            if !written.as_ref().is_ok_and(|written| !written.newest) {
+                self.count_write(&put, written.clone())?;
+            }
+            let Some(Record { header, value }) = edited else { return Ok(Some(None)) };
+            deployment.follows(header.version.timestamp);
+            if deployment.last_clear().is_some_and(|cleared| cleared.clears(&header)) {
+                // The script did not know of this clear.
+                continue;
+            }
+            if !written?.newest {
+                verified = self.integer_of(&codec, key, header, &value).map(|number| (header, number));
+                if verified.is_none() {
+                    break;
+                }
+            } else if journal.epoch() == epoch {
+                return Ok(counter::number_of(&value).map(Some));
+            } else {
+                // The server has restarted or failed over, and may have added to a counter that was invalidated.
+                self.client.remove_by_clock(key, None).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// The number in a stored value that is correctly signed and has no tags, if it is an integer of 64 bits.
+    fn integer_of(&self, codec: &ValueCodec, key: Key<'_>, header: Header, value: &[u8]) -> Option<i64> {
+        if value.is_empty() || header.has_tags {
+            return None;
+        }
+        counter::integer_of(&codec.unpack(key, header.version, Value::stored(value, header.form), self).ok()?.0)
+    }
+}

@@ -1,0 +1,69 @@
+//! Requests that a script decides from the stored record, so that the client need not read it first. They are for a deployment,
+//! where one server has the only copy that counts.
+
+use super::record::{Header, Record};
+use super::slot::Slot;
+use crate::model::hash::KeyPrint;
+use crate::model::lifetime::Lifetime;
+
+/// A change of one record.
+#[derive(Clone, Debug)]
+pub struct Edit {
+    /// What to do.
+    pub change: Change,
+    /// The latest clear that the client knows of.
+    pub cleared: Option<Header>,
+    /// The time that TTLs are measured against.
+    pub now_ms: u64,
+}
+
+/// What an [`Edit`] does. The script of the same name has the details.
+#[derive(Clone, Debug)]
+pub enum Change {
+    /// Takes, renews or releases the lease of a fill.
+    Claim(Claim),
+    /// Gives a value a new expiry time.
+    Touch {
+        /// The new expiry time.
+        lifetime: Lifetime,
+        /// The tombstone TTL.
+        tombstone_ms: u64,
+        /// Only a value that expires before this time is touched.
+        before_ms: u64,
+    },
+    /// Adds to a counter.
+    Increment {
+        /// A counter that holds the amount. It is stored if the key has no value.
+        counter: Record<'static>,
+        /// The server-side TTL of a new counter. `None` creates none.
+        creates: Option<Option<u64>>,
+        /// A value that is not a counter yet: its header, and the number that the client has read from it.
+        verified: Option<(Header, i64)>,
+    },
+}
+
+/// The lease of a fill.
+#[derive(Clone, Copy, Debug)]
+pub struct Claim {
+    /// Names the separate lease of a key that has a record.
+    pub print: KeyPrint,
+    /// The slot of the key and of that lease. `None` does without the lease, because a slot is migrating.
+    pub slot: Option<Slot>,
+    /// Identifies the computation.
+    pub holder: u64,
+    /// The lease's duration. 0 releases it.
+    pub ms: u64,
+    /// Stored if the key has no record. `None` once the fill has ended.
+    pub placeholder: Option<Header>,
+    /// Nothing is done if the key has a value.
+    pub is_only_for_miss: bool,
+}
+
+/// The result of an [`Edit`].
+#[derive(Clone, Debug)]
+pub struct Edited {
+    /// Whether the change was made.
+    pub is_done: bool,
+    /// The record that decided, or the new counter. Its value may be left out.
+    pub record: Option<Record<'static>>,
+}

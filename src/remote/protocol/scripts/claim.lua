@@ -1,0 +1,45 @@
+-- Takes, renews or releases the lease of a fill, and returns the header that the fill must find unchanged.
+--
+-- A key without a record gets a placeholder, which is also the lease: its value is the holder's ticket, and its remaining TTL tells
+-- when it was last renewed. So a miss adds no key that every listener would be told about. Other keys have a separate lease.
+--
+--   KEYS  the key; its separate lease, unless the server cannot take both keys. Such a lease is then granted to everyone.
+--   ARGV  the latest clear that the client knows or ''; the time in milliseconds if a value ends the script, or '';
+--         the holder's ticket; the lease's duration, 0 to release it; a placeholder, or '' if the fill has ended
+--
+-- Returns '1' unless another client holds the lease or a value has ended the script, and the header.
+
+local key, lease, holder, ms, placeholder = KEYS[1], KEYS[2], ARGV[3], ARGV[4], ARGV[5]
+local held = header_of(key)
+if held == false then return 'foreign' end
+if held and ARGV[1] ~= '' and is_cleared(held, ARGV[1]) then held = nil end
+if held and ARGV[2] ~= '' and not is_over(held, tonumber(ARGV[2])) then return '0' .. held end
+
+if not held or held:sub(3, 18) == '\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\1' then
+  local other = held and redis.call('GETRANGE', key, '31', '-1') or ''
+  -- PLACEHOLDER_MS - FILL_LEASE_MS
+  if other ~= '' and other ~= holder and redis.call('PTTL', key) > 50000 then return '0' .. held end
+  if placeholder ~= '' or other == holder then
+    local header = held or placeholder
+    if not redis.pcall('SET', key, ms == '0' and header or header .. holder, 'PX', '60000').err then
+      -- Only a release must look for a separate lease too: the holder may have begun on a record that is gone.
+      if ms ~= '0' then return '1' .. header end
+      held = header
+    elseif other == holder and ms == '0' then
+      -- The server is full.
+      redis.call('DEL', key)
+    end
+  end
+elseif placeholder ~= '' then
+  -- The record must outlast the lease: FILL_LEASE_MS. Readers go by its header, so this does not extend a value's life.
+  local left_ms = redis.pcall('PTTL', key)
+  if type(left_ms) == 'number' and left_ms >= 0 and left_ms < 10000 then redis.call('PEXPIRE', key, '10000') end
+end
+
+if not lease then return '1' .. (held or '') end
+local other = redis.call('GET', lease)
+if other and other ~= holder then return '0' .. (held or '') end
+-- After this write, a full server accepts the next one too: see even_if_full.
+if other or ms ~= '0' then redis.call('DEL', lease) end
+if ms ~= '0' then redis.call('SET', lease, holder, 'PX', ms) end
+return '1' .. (held or '')

@@ -1,0 +1,53 @@
+//! Counters: integers that a server adds to, without a signing key and without parsing a pickle.
+//!
+//! ```text
+//!   unsigned   [ 80 05 8A 08 | the number: 8 bytes, little-endian | 2E ]      a pickle
+//!   signed     [ flag | signature | the same pickle ]                         the flag has COUNTER and SIGNED
+//! ```
+//!
+//! The signature covers the key and the fact that it holds a counter. It covers neither the number nor the timestamp, which the
+//! server changes. So whoever can write to the server can set a key on which `incr` was called to any integer.
+//!
+//! Invariant: a counter's signature is valid for no other key, and for no bytes but such a pickle.
+
+use super::ValueCodec;
+use super::layout::{COUNTER, COUNTER_START, SIGNED};
+use super::sign::Signed;
+use crate::model::key::Key;
+use crate::model::value::Form;
+
+/// The last opcode of a pickle.
+const STOP: u8 = b'.';
+
+impl ValueCodec {
+    /// The stored form of a counter.
+    pub fn counter(&self, key: Key<'_>, number: i64) -> (Vec<u8>, Form) {
+        let pickle = [&COUNTER_START[..], &number.to_le_bytes(), &[STOP]].concat();
+        match &self.signer {
+            Some(signer) => {
+                ([&[COUNTER | SIGNED][..], &signer.sign(&Signed::counter(key.bytes())), &pickle].concat(), Form::Packed)
+            }
+            None => (pickle, Form::Raw),
+        }
+    }
+}
+
+/// The number in the stored form of a counter.
+pub fn number_of(stored: &[u8]) -> Option<i64> {
+    stored.strip_suffix(&[STOP])?.last_chunk().copied().map(i64::from_le_bytes)
+}
+
+/// The number in a protocol 5 pickle without its frame, if that holds only an integer of at most 64 bits.
+pub fn integer_of(pickle: &[u8]) -> Option<i64> {
+    match pickle.strip_prefix(&COUNTER_START[..2]).unwrap_or(pickle).strip_suffix(&[STOP])? {
+        [b'K', byte] => Some((*byte).into()),
+        [b'M', bytes @ ..] => Some(u16::from_le_bytes(bytes.try_into().ok()?).into()),
+        [b'J', bytes @ ..] => Some(i32::from_le_bytes(bytes.try_into().ok()?).into()),
+        [0x8A, len @ 1..=8, bytes @ ..] if bytes.len() == usize::from(*len) => {
+            let mut word = [0; 8];
+            word[8 - bytes.len()..].copy_from_slice(bytes);
+            Some(i64::from_le_bytes(word) >> (64 - 8 * bytes.len()))
+        }
+        _ => None,
+    }
+}
