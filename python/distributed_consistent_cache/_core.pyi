@@ -64,11 +64,14 @@ __all__ = [
     "ValueTooLargeError",
     "Violation",
     "_Answer",
+    "_BoundMemo",
     "_Conversations",
     "_CredentialSlot",
     "_Feed",
     "_Fill",
     "_Memo",
+    "_NoHit",
+    "_Scope",
     "__version__",
     "_break_down",
     "_seconds",
@@ -219,12 +222,63 @@ def _break_down(detached: bool) -> None:
 
 @disjoint_base
 class _Memo:
-    """What a memoized function is made of: it finds results that are at hand."""
-    def __new__(cls, cache: Cache[Any], opening: str, ending: str | None, chars_max: int) -> Self: ...
+    """The base class of memoized functions. It builds keys and serves hits."""
+    def __new__(
+        cls,
+        cache: Cache[Any],
+        names: tuple[str, ...],
+        policy: tuple[Any, Any, Any, Any],
+        awaiting: Callable[..., Any] | None,
+        bound_class: type,
+    ) -> Self: ...
     @property
     def _hits(self) -> int:
-        """Calls that were answered here."""
-    def __call__(self, *given: Any, **named: Any) -> Any: ...
+        """The number of calls that were served natively."""
+    def _use_plan(self, plan: tuple[Any, ...]) -> None:
+        """Builds keys natively from now on, by this `KeyPlan`."""
+    def _native_text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
+        """Returns the key of a call if it can be built natively, or None."""
+    def _find(self, text: str) -> Any:
+        """Returns the fresh result with this key, or a `_NoHit`."""
+    def __call__(self, *args: Any, **kwargs: Any) -> Any: ...
+    def __get__(self, instance: Any, owner: type | None = None, /) -> Any: ...
+
+@disjoint_base
+class _BoundMemo:
+    """The base class of memoized methods that are bound to an instance."""
+    def __new__(cls, memoized: _Memo, instance: Any) -> Self: ...
+    @property
+    def __func__(self) -> _Memo: ...
+    @property
+    def __self__(self) -> Any: ...
+    def __call__(self, *args: Any, **kwargs: Any) -> Any: ...
+
+@final
+class _NoHit:
+    """What the native hit path has read for a call that it cannot answer."""
+    @property
+    def found(self) -> tuple[Any, int] | None:
+        """The result of `get` for the key, or None if it was not read."""
+    @property
+    def markers(self) -> tuple[tuple[Any, int], ...]:
+        """The results of `get` for the markers of its namespaces, outermost
+        first, as far as they were read.
+        """
+
+@disjoint_base
+class _Scope:
+    """The base class of namespaces. It serves their hits."""
+    def __new__(cls, cache: Cache[Any], names: tuple[str, ...]) -> Self: ...
+    def get(
+        self, key: str, default: Any = None, *, read_quorum: _Quorum | None = None, copy: bool | None = None
+    ) -> tuple[Any, int]:
+        """See `Cache.get`."""
+    def _get_here(self, key: str, default: Any, read_quorum: _Quorum | None, copy: bool | None) -> Any:
+        """Returns the result of `get` if this process has it, or a `_NoHit`."""
+    def _find_fresh(self, key: str, options: dict[str, Any]) -> Any:
+        """Returns a fresh value if this process has it, or a `_NoHit`. options:
+        the keyword arguments of `get_or_compute`.
+        """
 
 @final
 class _CredentialSlot:
@@ -442,6 +496,10 @@ class Cache(Generic[_Value]):
     clock: a `ManualClock`, so that a test can expire values without
     waiting; None for a monotonic clock.
 
+    copy: with True, each read returns its own copy of a mutable value. With
+    False, reads may return the same object, which is faster; callers must
+    then not modify it. `get`, `get_or_compute` and `memoize` can override it.
+
     Here and in every method, an object with __index__ counts as an int and
     one with __float__ as a float. A bool is neither.
 
@@ -471,6 +529,7 @@ class Cache(Generic[_Value]):
         signing_key: bytes | str | list[bytes] | list[str] | tuple[bytes | str, ...] | None = None,
         default_ttl: _Seconds | None = None,
         clock: ManualClock | None = None,
+        copy: bool = True,
     ) -> Self: ...
     def put(
         self,
@@ -524,6 +583,7 @@ class Cache(Generic[_Value]):
         jitter: float = 0.0,
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] = (),
+        copy: bool | None = None,
     ) -> _Value:
         """Return the value of a key. On a miss, store and return `factory()`.
 
@@ -548,12 +608,13 @@ class Cache(Generic[_Value]):
         jitter: the largest fraction by which
         each TTL is randomly shortened. negative_ttl: the TTL when the value is
         None. tags: names for invalidating values together; see `clear_tag`.
+        copy: as in `get`.
 
         on_error: "raise" propagates the factory's exception; "stale" returns
         the stale value if there is one. After a failure one waiting caller
         tries again. If it fails alike, the others get its exception.
 
-        Returns a copy of the cached value, or the factory's result, even if
+        Returns the cached value, or the factory's result, even if
         that cannot be stored. Raises the factory's exception, TimeoutError,
         RecursionError if the factory needs the same key, and the errors of
         `get` for an invalid key. Nothing is stored in these cases.
@@ -578,6 +639,7 @@ class Cache(Generic[_Value]):
         jitter: float = 0.0,
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+        copy: bool | None = None,
     ) -> MemoizedCoroutine[_Given, _Result]:
         """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
         `@cache.memoize` for the cache's default_ttl.
@@ -632,6 +694,7 @@ class Cache(Generic[_Value]):
         jitter: float = 0.0,
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+        copy: bool | None = None,
     ) -> Memoized[_Given, _Result]: ...
     @overload
     def memoize(
@@ -650,6 +713,7 @@ class Cache(Generic[_Value]):
         jitter: float = 0.0,
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+        copy: bool | None = None,
     ) -> _Memoize: ...
     def set(self, key: str, value: _Value, ttl: _Seconds | None = None) -> bool:
         """Store a value: `put` with the cache's clock as the timestamp.
@@ -965,13 +1029,18 @@ class Cache(Generic[_Value]):
         """
     # Whether it is a hit is what the timestamp says. `| Any`: after a hit nobody has to say that the value is no None.
     @overload
-    def get(self, key: str, default: None = None, *, read_quorum: _Quorum | None = None) -> tuple[_Value | Any, int]:
+    def get(
+        self, key: str, default: None = None, *, read_quorum: _Quorum | None = None, copy: bool | None = None
+    ) -> tuple[_Value | Any, int]:
         """Returns `(value, timestamp)` of the key's newest known write, or
         `(default, -1)` for a miss. The entry becomes the most recently used
         on its node.
 
         read_quorum: how many owners to ask; the newest answer wins. None
         uses the cache's setting.
+
+        copy: with False, a mutable value may be the same object that other
+        reads return, so do not modify it. None uses the cache's setting.
 
         Raises SerializationError if the value cannot be unpickled,
         QuorumError if too few owners responded, and TypeError, ValueError
@@ -983,12 +1052,23 @@ class Cache(Generic[_Value]):
         (None, -1)
         """
     @overload
-    def get(self, key: str, default: _Value, *, read_quorum: _Quorum | None = None) -> tuple[_Value, int]: ...
+    def get(
+        self, key: str, default: _Value, *, read_quorum: _Quorum | None = None, copy: bool | None = None
+    ) -> tuple[_Value, int]: ...
     @overload
     def get(
-        self, key: str, default: _Default, *, read_quorum: _Quorum | None = None
+        self, key: str, default: _Default, *, read_quorum: _Quorum | None = None, copy: bool | None = None
     ) -> tuple[_Value | _Default, int]: ...
-    def _get_here(self, key: str, default: Any, read_quorum: _Quorum | None) -> tuple[Any, int] | Any:
+    @property
+    def _copies(self) -> bool:
+        """The cache's `copy` argument."""
+    def _find_fresh(self, key: str, ttl: Any, stale: Any, refresh_ahead: Any, copy: bool | None) -> Any:
+        """Returns a fresh value if this process has it, or a `_NoHit`. The
+        arguments are those of `get_or_compute`.
+        """
+    def _get_here(
+        self, key: str, default: Any, read_quorum: _Quorum | None, copy: bool | None = None
+    ) -> tuple[Any, int] | Any:
         """Returns the result of `get` if this process has it, or None if the
         servers must be asked.
         """
@@ -1395,6 +1475,7 @@ class Cache(Generic[_Value]):
         clock: ManualClock | None = None,
         credentials: Callable[[], str | tuple[str, str]] | None = None,
         on_data_loss: Literal["replay", "clear"] = "replay",
+        copy: bool = True,
     ) -> Cache[Any]:
         """Connect to running Valkey or Redis servers. All processes that connect
         with the same prefix share one cache.
@@ -1443,7 +1524,7 @@ class Cache(Generic[_Value]):
         "clear" also clears the cache, which covers processes that have ended.
 
         write_quorum, read_quorum, default_ttl, serializer, decode, compression,
-        signing_key, clock: see the class; "zstd-dict" means "zstd" here.
+        signing_key, clock, copy: see the class; "zstd-dict" means "zstd" here.
 
         Unpickling a value from a network can run arbitrary code. So pass
         signing_key, decode="plain", a serializer or unsigned=True, unless all

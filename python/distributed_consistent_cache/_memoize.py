@@ -1,11 +1,12 @@
 """`Cache.memoize`: wrappers that cache the results of a function.
 
-A call builds its key (`_keys/`). A hit returns a copy of the result. A miss goes through
-`get_or_compute`, which gives it stampede protection.
+The native base classes build the key of a usual call and serve its hit. `_keys/` builds the other keys. A miss goes
+through `get_or_compute`, which gives it stampede protection.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import sys
@@ -16,14 +17,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSp
 
 from ._compute.function_results import FunctionResults
 from ._compute.generations import Path, Purpose, find_path
-from ._compute.get_or_compute import recompute, resolve, unwrap
+from ._compute.get_or_compute import read, recompute, resolve, unwrap
 from ._compute.policy import Policy, parse_tags
 from ._compute.refresh import Call
 from ._compute.sync_driver import SyncDriver, run_sync
-from ._core import Cache, CacheError, QuorumError, SerializationError, _Memo
+from ._core import Cache, CacheError, _BoundMemo, _Memo, _NoHit
 from ._hints import unexpected_keyword
 from ._keys.calls import KeyBuilder, parse_ignore
-from ._keys.text import CHARS_MAX
 from ._transactions.state import has_written
 from .aio import AsyncCache
 
@@ -43,7 +43,11 @@ OMITTED: Any = type("Omitted", (), {"__repr__": lambda _: "..."})()
 _POLICY_OPTIONS = frozenset(inspect.signature(Policy.of).parameters)
 
 _ROOT = Path()
-_MISSED = (None, -1)
+
+_FUNCTION_ATTRIBUTES = ("__code__", "__defaults__", "__kwdefaults__", "__globals__", "__closure__")
+# The attributes that a bound method takes from its function: always, and if that is a coroutine function.
+_NAMING = frozenset({"__name__", "__qualname__", "__module__", "__doc__"})
+_OF_COROUTINES = frozenset({*_FUNCTION_ATTRIBUTES, "_is_coroutine", "_is_coroutine_mark", "_is_coroutine_marker"})
 
 
 class MemoizeInfo(NamedTuple):
@@ -70,13 +74,18 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         key_builder: KeyBuilder,
         policy: Policy,
         namespace: tuple[str, ...] = (),
+        copy: bool | None = None,
     ) -> Self:
         """See `memoized`."""
-        is_simple = policy.serves_any_hit and not namespace
-        suffix = key_builder.suffix_of_one_argument if is_simple else None
-        room = CHARS_MAX - 2 - len(suffix or "")
-        # The native base class builds the key for the most common call, which has one short str argument.
-        return super().__new__(cls, cache, key_builder.prefix, None if suffix is None else f"{suffix})", max(0, room))
+        is_async = issubclass(cls, MemoizedCoroutine)
+        return super().__new__(
+            cls,
+            cache,
+            namespace,
+            (policy.ttl, policy.stale or None, policy.refresh_ahead, copy),
+            MemoizedCoroutine._await if is_async else None,
+            BoundMemoized,
+        )
 
     def __init__(
         self,
@@ -85,6 +94,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         key_builder: KeyBuilder,
         policy: Policy,
         namespace: tuple[str, ...] = (),
+        copy: bool | None = None,
     ) -> None:
         functools.update_wrapper(self, function)
         _copy_function_attributes(self, function)
@@ -94,11 +104,28 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         self._calls, self._misses = count(), count()
         # Computes the tags of a result from the arguments of its call.
         self._tags_of: Callable[..., Any] | None = None
+        self._copy, self._is_unplanned = copy, not self._plan_keys()
 
     if TYPE_CHECKING:
 
         def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
             """Return the cached result for these arguments, or call the function."""
+
+        # In order: a class method, a method of a class, a method of an instance, a static method.
+        @overload
+        def __get__(  # type: ignore[misc]
+            self: Callable[Concatenate[type[_Instance], _Rest], _Result], instance: object, owner: type[_Instance]
+        ) -> BoundMemoized[_Rest, _Result]: ...
+        @overload
+        def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+        @overload
+        def __get__(
+            self: Callable[Concatenate[_Instance, _Rest], _Result], instance: _Instance, owner: type | None = None
+        ) -> BoundMemoized[_Rest, _Result]: ...
+        @overload
+        def __get__(self, instance: object, owner: type | None = None) -> Self: ...
+        def __get__(self, instance: Any, owner: type | None = None) -> Any:
+            """Bind the function to an instance."""
 
     else:
 
@@ -118,24 +145,32 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         tags = self._policy.tags if of_call is None else parse_tags(of_call(*factory.args, **factory.keywords))
         return self._results.policy_of(path, tags)
 
-    def _call(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        text, path = self._key_builder.text(args, kwargs), self._sync_path(Purpose.FILL)
+    def _text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key of a call for which the native base class has built none."""
+        text = self._key_builder.text(args, kwargs)
+        if self._is_unplanned:
+            # The first call completes the keys of a closure.
+            self._is_unplanned = False
+            self._plan_keys()
+        return text
+
+    def _plan_keys(self) -> bool:
+        plan = self._key_builder.plan()
+        if plan is not None:
+            # The plan may hold text that is not UTF-8. Calls then report that.
+            with contextlib.suppress(UnicodeEncodeError, TypeError):
+                self._use_plan(plan)
+        return plan is not None
+
+    def _resume(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Continue a call that the native base class could not answer."""
+        return unwrap(run_sync(self._resolve(text, no_hit, args, kwargs)))
+
+    async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        driver, names = self._driver, self._namespace
+        path = await find_path(driver, names, Purpose.FILL, no_hit.markers) if names else _ROOT
         key = path.prefix + text
-        try:
-            found = self._cache.get(key)
-        except (SerializationError, QuorumError):
-            found = _MISSED
-        is_hit = found[1] >= 0 and not has_written(self._cache)
-        if is_hit and self._policy.serves_any_hit and self._results.is_surely_valid(path, found[1]):
-            next(self._calls)
-            return found[0]
-        return unwrap(run_sync(self._resolve(self._driver, path, key, found, Call(self._function, *args, **kwargs))))
-
-    def _missed(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        key, factory = self._key_builder.text(args, kwargs), Call(self._function, *args, **kwargs)
-        return unwrap(run_sync(self._resolve(self._driver, _ROOT, key, _MISSED, factory)))
-
-    async def _resolve(self, driver: Driver, path: Path, key: str, found: tuple[Any, int], factory: Call) -> Any:
+        found = no_hit.found or await read(driver, key, self._copy)
         next(self._calls)
         is_hit, results = found[1] >= 0 and not has_written(self._cache), self._results
         if is_hit and not results.is_surely_valid(path, found[1]):
@@ -144,6 +179,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             next(self._misses)
         elif self._policy.serves_any_hit:
             return found[0]
+        factory = Call(self._function, *args, **kwargs)
         return await resolve(driver, key, factory, self._policy_of(path, factory), found if is_hit else None)
 
     async def _invalidate(self, driver: Driver, text: str) -> bool:
@@ -164,23 +200,6 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     async def _invalidate_all(self, driver: Driver) -> int:
         return await self._results.invalidate(driver, await find_path(driver, self._namespace, Purpose.INVALIDATE))
-
-    # In order: a class method, a method of a class, a method of an instance, a static method.
-    @overload
-    def __get__(  # type: ignore[misc]
-        self: Callable[Concatenate[type[_Instance], _Rest], _Result], instance: object, owner: type[_Instance]
-    ) -> BoundMemoized[_Rest, _Result]: ...
-    @overload
-    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
-    @overload
-    def __get__(
-        self: Callable[Concatenate[_Instance, _Rest], _Result], instance: _Instance, owner: type | None = None
-    ) -> BoundMemoized[_Rest, _Result]: ...
-    @overload
-    def __get__(self, instance: object, owner: type | None = None) -> Self: ...
-    def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        """Bind the function to an instance."""
-        return self if instance is None else BoundMemoized(self, instance)
 
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
         """Return the cache key of a call. It is the same in every process."""
@@ -238,23 +257,16 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
         key_builder: KeyBuilder,
         policy: Policy,
         namespace: tuple[str, ...] = (),
+        copy: bool | None = None,
     ) -> None:
-        super().__init__(cache, function, key_builder, policy, namespace)
+        super().__init__(cache, function, key_builder, policy, namespace, copy)
         self._driver = AsyncCache(cache)._driver()
         _mark_coroutine_function(self)
 
-    def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> Coroutine[Any, Any, _Result]:
-        """Return a coroutine for the result."""
-        return self._await(self._key_builder.text(args, kwargs), Call(self._function, *args, **kwargs))
-
-    async def _await(self, text: str, factory: Call) -> Any:
-        driver = self._driver
-        path = await find_path(driver, self._namespace, Purpose.FILL) if self._namespace else _ROOT
-        try:
-            found = await driver.get(path.prefix + text)
-        except (SerializationError, QuorumError):
-            found = _MISSED
-        return unwrap(await self._resolve(driver, path, path.prefix + text, found, factory))
+    async def _await(self, text: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result of a call. The native base class returns this coroutine from a call."""
+        found = self._find(text)
+        return unwrap(await self._resolve(text, found, args, kwargs)) if type(found) is _NoHit else found
 
     async def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
         """See `Memoized.invalidate`."""
@@ -272,7 +284,7 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
 
 def _copy_function_attributes(wrapper: Any, function: Any) -> None:
     """Make a wrapper look like a function to `inspect`, which on 3.11 finds coroutine functions by their code."""
-    for name in ("__code__", "__defaults__", "__kwdefaults__", "__globals__", "__closure__"):
+    for name in _FUNCTION_ATTRIBUTES:
         if hasattr(function, name):
             setattr(wrapper, name, getattr(function, name))
 
@@ -287,52 +299,58 @@ def _mark_coroutine_function(function: Any) -> None:
         function._is_coroutine = coroutines._is_coroutine  # type: ignore[attr-defined]
 
 
-class BoundMemoized(Generic[_Params, _Result]):
+class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
     """A memoized method bound to an instance. It has the methods of `Memoized`, without the `self` argument."""
 
-    def __init__(self, memoized: Memoized[..., _Result], instance: Any) -> None:
-        self._memoized, self.__self__ = memoized, instance
-        self.__func__ = memoized
-        self.__wrapped__ = MethodType(memoized.__wrapped__, instance)
-        function = memoized.__wrapped__
-        self.__name__, self.__qualname__, self.__module__ = (
-            *(function.__name__, function.__qualname__),
-            function.__module__,
-        )
-        self.__doc__ = memoized.__doc__
-        if isinstance(memoized, MemoizedCoroutine):
-            _copy_function_attributes(self, function)
-            _mark_coroutine_function(self)
+    if TYPE_CHECKING:
+        __wrapped__: Callable[_Params, _Result]
+        __name__: str
+        __qualname__: str
 
-    def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
-        """Call the method through the cache."""
-        return self._memoized(self.__self__, *args, **kwargs)
+        @property
+        def __func__(self) -> Memoized[..., _Result]: ...
+
+        def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+            """Call the method through the cache."""
+
+    else:
+
+        def __getattribute__(self, name: str) -> Any:
+            # One is made for each call of a method, so it copies no attributes.
+            if name == "__wrapped__":
+                return MethodType(self.__func__.__wrapped__, self.__self__)
+            if name in _NAMING or (name in _OF_COROUTINES and isinstance(self.__func__, MemoizedCoroutine)):
+                return vars(self).get(name) or getattr(self.__func__, name)
+            return super().__getattribute__(name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return BoundMemoized, (self.__func__, self.__self__)
 
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
-        return self._memoized.key_for(self.__self__, *args, **kwargs)
+        return self.__func__.key_for(self.__self__, *args, **kwargs)
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        return self._memoized.invalidate(self.__self__, *args, **kwargs)
+        return self.__func__.invalidate(self.__self__, *args, **kwargs)
 
     def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
-        return self._memoized.refresh(self.__self__, *args, **kwargs)
+        return self.__func__.refresh(self.__self__, *args, **kwargs)
 
     def invalidate_all(self) -> Any:
-        return self._memoized.invalidate_all()
+        return self.__func__.invalidate_all()
 
     def cache_info(self) -> MemoizeInfo:
-        return self._memoized.cache_info()
+        return self.__func__.cache_info()
 
     def __repr__(self) -> str:
-        return f"<{self._memoized!r} of {self.__self__!r}>"
+        return f"<{self.__func__!r} of {self.__self__!r}>"
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, BoundMemoized):
             return NotImplemented
-        return self._memoized is other._memoized and self.__self__ is other.__self__
+        return self.__func__ is other.__func__ and self.__self__ is other.__self__
 
     def __hash__(self) -> int:
-        return hash((id(self._memoized), id(self.__self__)))
+        return hash((id(self.__func__), id(self.__self__)))
 
 
 class _ClassMethod(classmethod):  # type: ignore[type-arg]
@@ -353,6 +371,7 @@ def memoizer(
     ignore: Any = (),
     version: object = None,
     tags: Any = (),
+    copy: Any = None,
     **kwargs: Any,
 ) -> Any:
     """Return the decorator of `Cache.memoize`, or apply it to `function`. namespace: its names, outermost first."""
@@ -365,12 +384,14 @@ def memoizer(
         )
     if key is not None and not callable(key):
         raise TypeError(f"key must be a function of the same arguments, not {type(key).__name__}; nothing was done")
+    if copy is not None and not isinstance(copy, bool):
+        raise TypeError(f"copy must be a bool or None, not {type(copy).__name__}; nothing was done")
     policy = Policy.of(None if ttl is OMITTED else ttl, **kwargs, tags=() if callable(tags) else tags)
     tags_of = tags if callable(tags) else None
     key_builder_of = functools.partial(KeyBuilder, cache, version=version, key=key, ignore=parse_ignore(ignore))
 
     def decorate(function: Any) -> Any:
-        return memoized(cache, function, key_builder_of, policy, tags_of, namespace)
+        return memoized(cache, function, key_builder_of, policy, tags_of, namespace, copy)
 
     return decorate if function is None else decorate(function)
 
@@ -382,11 +403,12 @@ def memoized(
     policy: Policy,
     tags_of: Callable[..., Any] | None,
     namespace: tuple[str, ...],
+    copy: bool | None,
 ) -> Any:
     """Return the memoized function. Raises TypeError for anything whose results cannot be cached."""
     if isinstance(function, (classmethod, staticmethod)):
         kind_of_method = _ClassMethod if isinstance(function, classmethod) else staticmethod
-        return kind_of_method(memoized(cache, function.__func__, key_builder_of, policy, tags_of, namespace))
+        return kind_of_method(memoized(cache, function.__func__, key_builder_of, policy, tags_of, namespace, copy))
     if not callable(function):
         raise TypeError(
             f"memoize is for functions, not {type(function).__name__}: write @cache.memoize(ttl=60) above a def"
@@ -401,6 +423,6 @@ def memoized(
         )
     key_builder = key_builder_of(function)
     kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized
-    wrapper: Memoized[..., Any] = kind(cache, function, key_builder, policy, namespace)
+    wrapper: Memoized[..., Any] = kind(cache, function, key_builder, policy, namespace, copy)
     wrapper._tags_of = tags_of
     return wrapper

@@ -10,20 +10,19 @@ from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from ._compute import cas, markers
-from ._compute.get_or_compute import resolve, resolve_many, unwrap
+from ._compute.get_or_compute import is_plain_hit, read, resolve, resolve_many, unwrap
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
-from ._core import Cache, QuorumError, SerializationError
+from ._core import Cache
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._memoize import OMITTED, memoizer
-from ._transactions.state import has_written
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from ._core import _Int, _Quorum, _Seconds
+    from ._core import _Int, _NoHit, _Quorum, _Seconds
 
 
 @hides_unknown
@@ -63,66 +62,13 @@ def delete(self: Cache[Any], key: str) -> bool:
     return self.remove(key)
 
 
-def get_or_compute(
-    self: Cache[Any],
-    key: str,
-    factory: Callable[[], Any],
-    *,
-    ttl: _Seconds | Callable[[Any], _Seconds | None] | None,
-    stale: _Seconds | None = None,
-    refresh_ahead: float | None = None,
-    on_error: str = "raise",
-    timeout: _Seconds | None = None,
-    jitter: float = 0.0,
-    negative_ttl: _Seconds | None = None,
-    tags: Iterable[str] = (),
-) -> Any:
-    """Return the value of a key. On a miss, store and return `factory()`.
-
-    Stampede protection: when threads, tasks or processes miss a key at
-    once, one computes and the others wait. If its process dies, another
-    takes over within 10 seconds. The result is not stored if the key is
-    written, removed or cleared during the computation.
-
-    ttl: seconds until the value expires, as in `put`; None for the cache's
-    default_ttl. It may be a function of the value, which returns 0 for a
-    value that is not to be stored.
-
-    stale: seconds after the TTL in which the old value may still
-    be served: one caller recomputes, and the others get the old value at
-    once. timeout: the maximum seconds to wait for another caller's
-    computation; with `stale`, how long to wait before using the old value.
-
-    refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
-    refresh in the background. If the factory holds a session or a request,
-    or context variables are set, that call refreshes the value itself.
-
-    jitter: the largest fraction by which
-    each TTL is randomly shortened. negative_ttl: the TTL when the value is
-    None. tags: names for invalidating values together; see `clear_tag`.
-
-    on_error: "raise" propagates the factory's exception; "stale" returns
-    the stale value if there is one. After a failure one waiting caller
-    tries again. If it fails alike, the others get its exception.
-
-    Returns a copy of the cached value, or the factory's result, even if
-    that cannot be stored. Raises the factory's exception, TimeoutError,
-    RecursionError if the factory needs the same key, and the errors of
-    `get` for an invalid key. Nothing is stored in these cases.
-
-    >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
-    42
-    """
-    try:
-        found = self.get(key)
-    except (SerializationError, QuorumError):
-        # Treat an unreadable entry as a miss: it is recomputed and overwritten.
-        found = None
-    if found is not None and found[1] >= 0 and stale is None and refresh_ahead is None and not has_written(self):
+def _compute(self: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
+    """Continue a `get_or_compute` that the native method could not answer."""
+    driver, copy = SyncDriver(self), options.pop("copy", None)
+    found = no_hit.found or run_sync(read(driver, key, copy))
+    if is_plain_hit(driver, found, options):
         return found[0]
-    policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
-    coroutine = resolve(SyncDriver(self), key, factory, policy, found)
-    return unwrap(run_sync(coroutine))
+    return unwrap(run_sync(resolve(driver, key, factory, Policy.of(**options), found)))
 
 
 def get_or_compute_many(
@@ -246,6 +192,7 @@ def memoize(
     jitter: float = 0.0,
     negative_ttl: _Seconds | None = None,
     tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+    copy: bool | None = None,
     **unknown: Never,
 ) -> Any:
     """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
@@ -292,6 +239,7 @@ def memoize(
         "timeout": timeout,
         "jitter": jitter,
         "negative_ttl": negative_ttl,
+        "copy": copy,
     }
     return memoizer(self, (), function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
 
@@ -328,7 +276,7 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
 
 
 _METHODS: tuple[Callable[..., Any], ...] = (
-    *(set, get_value, delete, get_or_compute, get_or_compute_many, memoize, mapping, clear_tag),
+    *(set, get_value, delete, _compute, get_or_compute_many, memoize, mapping, clear_tag),
     *(add, replace, incr, pop, get_and_touch),
 )
 for _method in _METHODS:

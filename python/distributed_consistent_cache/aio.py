@@ -12,9 +12,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
 
 from ._compute import cas, markers
-from ._compute.get_or_compute import resolve, resolve_many, unwrap
+from ._compute.get_or_compute import read, resolve, resolve_many, unwrap
 from ._compute.policy import Policy
-from ._core import Cache, CacheError, QuorumError, SerializationError, _Conversations
+from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._transactions import view
@@ -146,17 +146,21 @@ class AsyncCache(Generic[_Value]):
 
     @overload
     async def get(
-        self, key: str, default: None = None, *, read_quorum: _Quorum | None = None
+        self, key: str, default: None = None, *, read_quorum: _Quorum | None = None, copy: bool | None = None
     ) -> tuple[_Value | Any, int]: ...
     @overload
-    async def get(self, key: str, default: _Value, *, read_quorum: _Quorum | None = None) -> tuple[_Value, int]: ...
+    async def get(
+        self, key: str, default: _Value, *, read_quorum: _Quorum | None = None, copy: bool | None = None
+    ) -> tuple[_Value, int]: ...
     @overload
     async def get(
-        self, key: str, default: _Default, *, read_quorum: _Quorum | None = None
+        self, key: str, default: _Default, *, read_quorum: _Quorum | None = None, copy: bool | None = None
     ) -> tuple[_Value | _Default, int]: ...
-    async def get(self, key: str, default: Any = None, *, read_quorum: _Quorum | None = None) -> tuple[Any, int]:
+    async def get(
+        self, key: str, default: Any = None, *, read_quorum: _Quorum | None = None, copy: bool | None = None
+    ) -> tuple[Any, int]:
         """See `Cache.get`."""
-        found = self.cache._get_here(key, default, read_quorum)
+        found = self.cache._get_here(key, default, read_quorum, copy)
         if found is not None or self._drivers is None:
             return found
         driver = self._drivers.current()
@@ -198,20 +202,23 @@ class AsyncCache(Generic[_Value]):
         jitter: float = 0.0,
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] = (),
+        copy: bool | None = None,
     ) -> _Value:
         """See `Cache.get_or_compute`.
 
         factory: a coroutine function, or one that returns at once.
         """
-        try:
-            found = await self.get(key)
-        except (SerializationError, QuorumError):
-            # Treat an unreadable entry as a miss: it is recomputed and overwritten.
-            found = None
-        if found and found[1] >= 0 and stale is None and refresh_ahead is None and not has_written(self.cache):
-            return found[0]
-        policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
-        value: _Value = unwrap(await resolve(self._driver(), key, factory, policy, found))
+        outcome = self.cache._find_fresh(key, ttl, stale, refresh_ahead, copy)
+        value: _Value = outcome
+        if type(outcome) is not _NoHit:
+            return value
+        driver = self._driver()
+        found = outcome.found or await read(driver, key, copy)
+        if found[1] >= 0 and stale is None and refresh_ahead is None and not has_written(self.cache):
+            value = found[0]
+        else:
+            policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
+            value = unwrap(await resolve(driver, key, factory, policy, found))
         return value
 
     async def get_or_compute_many(

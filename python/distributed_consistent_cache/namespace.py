@@ -9,17 +9,16 @@ from __future__ import annotations
 
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from . import _verbs  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
 from ._compute import generations, markers
-from ._compute.generations import Path, Purpose, find_path
-from ._compute.get_or_compute import resolve, resolve_many, unwrap
+from ._compute.generations import Markers, Path, Purpose, find_path
+from ._compute.get_or_compute import is_plain_hit, read, resolve, resolve_many, unwrap
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
-from ._core import Cache, QuorumError, SerializationError, _seconds
+from ._core import Cache, _NoHit, _Scope, _seconds
 from ._memoize import memoizer
-from ._transactions.state import has_written
 from .aio import AsyncCache
 from .mapping import CacheMapping
 
@@ -33,7 +32,7 @@ _Value = TypeVar("_Value")
 # Methods whose first argument is a key, and whose result contains no key that would need its prefix removed.
 _SINGLE_KEY_METHODS: Final = {
     # Without a marker there is no value that these could change.
-    **dict.fromkeys(("get", "get_value", "ttl", "explain", "touch", "get_and_touch", "replace"), Purpose.READ),
+    **dict.fromkeys(("ttl", "explain", "touch", "get_and_touch", "replace"), Purpose.READ),
     **dict.fromkeys(("add", "incr", "compare_and_put"), Purpose.WRITE),
     **dict.fromkeys(("put", "set", "remove", "delete", "pop", "compare_and_remove"), Purpose.INVALIDATE),
 }
@@ -48,12 +47,12 @@ _TTL_POSITIONS: Final[dict[str, int | None]] = {
 }
 
 
-class _NamespaceBase:
+class _NamespaceBase(_Scope):
     """The part of a namespace that is the same for threads and tasks."""
 
     __slots__ = ("__weakref__", "_driver", "_names", "_root", "cache", "name")
 
-    def __init__(self, cache: Any, name: str) -> None:
+    def __new__(cls, cache: Any, name: str) -> Self:
         """cache: the cache or namespace that contains it. Raises TypeError
         or ValueError for an invalid name.
         """
@@ -61,6 +60,14 @@ class _NamespaceBase:
             raise TypeError(f"name must be a str, not {type(name).__name__}")
         if not name:
             raise ValueError("a namespace needs a name")
+        if isinstance(cache, _NamespaceBase):
+            return super().__new__(cls, cache._driver.cache, (*cache._names, name))
+        return super().__new__(cls, cache.cache if isinstance(cache, AsyncCache) else cache, (name,))
+
+    def __getnewargs__(self) -> tuple[Any, str]:
+        return self.cache, self.name
+
+    def __init__(self, cache: Any, name: str) -> None:
         self.cache, self.name = cache, name
         is_nested = isinstance(cache, _NamespaceBase)
         # The names from the outermost namespace on, and the `Cache` or `AsyncCache` around them.
@@ -85,15 +92,11 @@ class _NamespaceBase:
         path = await self._path(Purpose.FILL)
         return f"{self.name}:{path.prefix.rsplit(':', 2)[1]}:"
 
-    async def _get_or_compute(self, key: str, factory: Callable[[], Any], options: dict[str, Any]) -> Any:
-        path = await self._path(Purpose.FILL)
-        key = _prefixed(path.prefix, key)
-        try:
-            found = await self._driver.get(key)
-        except (SerializationError, QuorumError):
-            found = None
-        is_hit = found is not None and found[1] >= 0 and not has_written(self._driver.cache)
-        if found is not None and is_hit and options.get("stale") is options.get("refresh_ahead") is None:
+    async def _compute(self, key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
+        path = await find_path(self._driver, self._names, Purpose.FILL, no_hit.markers)
+        key, copy = _prefixed(path.prefix, key), options.pop("copy", None)
+        found = no_hit.found or await read(self._driver, key, copy)
+        if is_plain_hit(self._driver, found, options):
             return found[0]
         _require_ttl("get_or_compute", options)
         return await resolve(self._driver, key, factory, Policy.of(**options)._replace(path=path), found)
@@ -118,6 +121,11 @@ class _NamespaceBase:
 def _prefixed(prefix: str, key: Any) -> Any:
     # Pass other types through, so that the cache reports the error.
     return prefix + key if isinstance(key, str) else key
+
+
+def _given(**arguments: Any) -> dict[str, Any]:
+    # The `get` of a subclass may not know them all.
+    return {name: value for name, value in arguments.items() if value is not None}
 
 
 def _require_ttl(method: str, options: Mapping[str, Any]) -> None:
@@ -146,6 +154,11 @@ class _SyncNamespace(_NamespaceBase):
     def _read_prefix(self) -> str:
         return run_sync(find_path(self._driver, self._names, Purpose.READ)).prefix
 
+    def _get(self, key: str, default: Any, read_quorum: Any, copy: Any, seen: Markers) -> Any:
+        """Continue a `get` whose prefix the native method could not find."""
+        prefix = run_sync(find_path(self._driver, self._names, Purpose.READ, seen)).prefix
+        return self._root.get(_prefixed(prefix, key), default, **_given(read_quorum=read_quorum, copy=copy))
+
     def prefix(self, *, only_reads: bool = False) -> str:
         """Return the current prefix of its keys. Each `clear` changes it.
 
@@ -157,13 +170,18 @@ class _SyncNamespace(_NamespaceBase):
             run_sync(self._path(Purpose.READ))
         return run_sync(self._own_prefix())
 
+    def get_value(self, key: str, default: Any = None) -> Any:
+        """See `Cache.get_value`."""
+        return self.get(key, default)[0]
+
     def path(self) -> str:
         """Return its full key prefix, including those of outer namespaces."""
         return run_sync(self._path(Purpose.FILL)).prefix
 
     def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
         """See `Cache.get_or_compute`."""
-        return unwrap(run_sync(self._get_or_compute(key, factory, options)))
+        found = self._find_fresh(key, options)
+        return unwrap(run_sync(self._compute(key, factory, found, options))) if type(found) is _NoHit else found
 
     def get_or_compute_many(self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any) -> Any:
         """See `Cache.get_or_compute_many`."""
@@ -226,6 +244,20 @@ class _SyncNamespace(_NamespaceBase):
 class _AsyncNamespace(_NamespaceBase):
     __slots__ = ()
 
+    async def get(  # type: ignore[override]
+        self, key: str, default: Any = None, *, read_quorum: Any = None, copy: Any = None
+    ) -> Any:
+        """See `Cache.get`."""
+        found = self._get_here(key, default, read_quorum, copy)
+        if type(found) is not _NoHit:
+            return found
+        prefix = (await find_path(self._driver, self._names, Purpose.READ, found.markers)).prefix
+        return await self._root.get(_prefixed(prefix, key), default, **_given(read_quorum=read_quorum, copy=copy))
+
+    async def get_value(self, key: str, default: Any = None) -> Any:
+        """See `Cache.get_value`."""
+        return (await self.get(key, default))[0]
+
     async def prefix(self, *, only_reads: bool = False) -> str:
         """See `Namespace.prefix`."""
         if only_reads:
@@ -238,7 +270,8 @@ class _AsyncNamespace(_NamespaceBase):
 
     async def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
         """See `AsyncCache.get_or_compute`."""
-        return unwrap(await self._get_or_compute(key, factory, options))
+        found = self._find_fresh(key, options)
+        return unwrap(await self._compute(key, factory, found, options)) if type(found) is _NoHit else found
 
     async def get_or_compute_many(
         self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any
@@ -314,7 +347,7 @@ for _own, _cache_class, _forwarding in (
 ):
     for _name, _purpose in _SINGLE_KEY_METHODS.items():
         setattr(_own, _name, _forwarding(_name, _purpose))
-    for _name in (*_SINGLE_KEY_METHODS, "get_or_compute", "get_or_compute_many"):
+    for _name in (*_SINGLE_KEY_METHODS, "get_value", "get_or_compute", "get_or_compute_many"):
         _model, _copy = getattr(_cache_class, _name), getattr(_own, _name)
         _copy.__name__, _copy.__doc__, _copy.__signature__ = _name, _model.__doc__, inspect.signature(_model)
 

@@ -14,7 +14,7 @@
 mod meter;
 mod recency;
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::embedded::node::Node;
@@ -73,6 +73,8 @@ pub struct Near {
     /// A fingerprint of the servers that are up, if all their invalidations arrive. If `None`, frequent flushes keep
     /// entries fresh.
     tracked_servers: Mutex<Option<u64>>,
+    /// See [`Near::lend`].
+    lent_bytes: AtomicUsize,
     hits: AtomicU64,
     misses: AtomicU64,
     invalidated: AtomicU64,
@@ -121,6 +123,7 @@ impl Near {
             emptied: AtomicU32::new(0),
             trusted_until_us: AtomicU64::new(0),
             tracked_servers: Mutex::new(None),
+            lent_bytes: AtomicUsize::new(0),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
             invalidated: AtomicU64::new(0),
@@ -221,8 +224,15 @@ impl Near {
             return;
         }
         node.tell_time(now_ms);
+        node.lend(self.lent_bytes.load(Ordering::Relaxed));
         // A value that is too large is not cached.
         let _ = node.answer(&Request::Write { write, force: true });
+    }
+
+    /// Keeps this many bytes free for decoded values, and returns how many of them are free now: 0 if the cache is locked.
+    pub fn lend(&self, bytes: usize) -> usize {
+        self.lent_bytes.store(bytes, Ordering::Relaxed);
+        self.node.try_lock().map_or(0, |mut node| node.lend(bytes))
     }
 
     /// Invalidates a key that has changed, or may have.

@@ -56,6 +56,7 @@ pub(super) struct Arguments<'a, 'py> {
     pub(super) clock: Option<&'a Bound<'py, PyAny>>,
     pub(super) credentials: Option<&'a Bound<'py, PyAny>>,
     pub(super) on_data_loss: Option<&'a Bound<'py, PyAny>>,
+    pub(super) copy: Option<&'a Bound<'py, PyAny>>,
     /// See [`Options::only_looks`].
     pub(super) read_only: bool,
 }
@@ -64,6 +65,7 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     let urls = urls_of(urls)?;
     let format = Format::new(given.serializer, given.decode)?;
     let config = values_of(&given)?;
+    let copies = given.copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
     let (unsigned, credentials) = (given.unsigned, given.credentials);
     // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
     let targets = urls.iter().map(|url| parse_urls(url)).collect::<Result<Vec<_>, _>>().map(|lists| lists.concat());
@@ -79,7 +81,8 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
         targets = targets.into_iter().map(|target| target.with_credentials(refresher.provider())).collect();
     }
     let servers = interruptible(py, |should_continue| Servers::connect_to(targets, options, should_continue))?;
-    let cache = Cache::of(py, Engine::Servers(servers.map_err(raise)?), format, Arc::new(ValueCodec::new(&config)))?;
+    let cache =
+        Cache::of(py, Engine::Servers(servers.map_err(raise)?), format, Arc::new(ValueCodec::new(&config)), copies)?;
     if let Some(refresher) = refresher {
         cache.background()?.credentials.get_or_init(|| refresher);
     }

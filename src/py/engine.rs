@@ -37,6 +37,14 @@ impl Engine {
         }
     }
 
+    /// Asks the engine to keep this many bytes of its capacity free, and returns how many are. It does not wait.
+    pub(super) fn lend(&self, bytes: usize) -> usize {
+        match self {
+            Self::Nodes(cluster) => cluster.runtime().lend(bytes.div_ceil(cluster.view().live().len().max(1))),
+            Self::Servers(servers) => servers.near().map_or(0, |near| near.lend(bytes)),
+        }
+    }
+
     /// The call counters.
     #[inline]
     pub(super) fn counters(&self) -> &Counters {

@@ -292,6 +292,11 @@ pub(super) fn is_cache_error(py: Python<'_>, error: &PyErr) -> bool {
     CACHE_ERROR.class(py).is_ok_and(|class| error.is_instance(py, class))
 }
 
+/// Whether a read failed in a way that makes a read-through call compute the value.
+pub(super) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
+    [&SERIALIZATION, &QUORUM].iter().any(|kind| kind.class(py).is_ok_and(|class| error.is_instance(py, class)))
+}
+
 /// Whether an error that was raised while a value was pickled or unpickled says that this value cannot be. Those are the
 /// errors of the pickle module and the kinds of errors that it raises, whoever raised them. Another one comes from
 /// somewhere else and only met a value that was being pickled: a time limit, Ctrl-C, memory that ran out.

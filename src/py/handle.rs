@@ -7,12 +7,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use super::convert;
 use super::engine::Engine;
 use super::errors::{forked, not_for_nodes, not_for_servers, raise};
+use super::hot::HotValues;
 use super::pickle::decode::{FetchedValue, Unpacker, hit};
 use super::pickle::format::Format;
 use super::runtime::interpreter;
@@ -83,6 +85,10 @@ use crate::values::ValueCodec;
 /// clock: a `ManualClock`, so that a test can expire values without
 /// waiting; None for a monotonic clock.
 ///
+/// copy: with True, each read returns its own copy of a mutable value. With
+/// False, reads may return the same object, which is faster; callers must
+/// then not modify it. `get`, `get_or_compute` and `memoize` can override it.
+///
 /// Here and in every method, an object with __index__ counts as an int and
 /// one with __float__ as a float. A bool is neither.
 ///
@@ -101,12 +107,15 @@ pub(super) struct Cache {
     pub(super) engine: Option<Engine>,
     pub(super) format: Format,
     pub(super) codec: Arc<ValueCodec>,
+    pub(super) hot: Arc<HotValues>,
+    /// The `copy` argument.
+    pub(super) copies: bool,
     /// The preallocated result of most misses: `(None, -1)`.
     pub(super) miss: Py<PyTuple>,
     /// The fork generation in which it was last used.
     pub(super) generation: AtomicU32,
     pub(super) background: Option<Arc<Background>>,
-    /// Memoized calls skip the native hit path, because Python code must see them.
+    /// Memoized calls, `get_or_compute` and namespaces skip the native hit path, because Python code must see them.
     pub(super) memoizes_in_python: AtomicBool,
 }
 
@@ -140,14 +149,23 @@ impl<'c> Handle<'c> {
 
 impl Cache {
     /// Creates a cache on this engine and starts its background work.
-    pub(super) fn of(py: Python<'_>, engine: Engine, format: Format, codec: Arc<ValueCodec>) -> PyResult<Self> {
+    pub(super) fn of(
+        py: Python<'_>,
+        engine: Engine,
+        format: Format,
+        codec: Arc<ValueCodec>,
+        copies: bool,
+    ) -> PyResult<Self> {
         let miss = miss(py, py.None().bind(py))?.unbind();
-        let background = Some(Background::new(engine.clone(), Arc::clone(&codec)));
+        let hot = Arc::new(HotValues::new(&engine));
+        let background = Some(Background::new(engine.clone(), Arc::clone(&codec), Arc::clone(&hot)));
         let generation = AtomicU32::new(process::generation());
         Ok(Self {
             engine: Some(engine),
             format,
             codec,
+            hot,
+            copies,
             miss,
             generation,
             background,
@@ -208,22 +226,6 @@ impl Cache {
         self.background.as_ref().ok_or_else(forked)
     }
 
-    /// Builds the result of `get` from a finished read. A value with an invalidated tag is a miss.
-    #[inline]
-    pub(super) fn answer<'py>(
-        &self,
-        py: Python<'py>,
-        store: &dyn Store,
-        key: Key<'_>,
-        (found, fetched): (Option<Timestamp>, FetchedValue),
-        default: Option<&Bound<'py, PyAny>>,
-    ) -> PyResult<Bound<'py, PyTuple>> {
-        let is_current =
-            |seen: &Timestamp| fetched.tagged().is_none_or(|value| py.detach(|| store.keep_current(key, *seen, value)));
-        let found = found.filter(is_current);
-        self.answer_current(py, store, key, (found, fetched), default)
-    }
-
     /// Builds the result of `get` from a read whose tags have been checked.
     #[inline]
     pub(super) fn answer_current<'py>(
@@ -241,6 +243,30 @@ impl Cache {
             }
             None if default.is_none() => Ok(self.miss.bind(py).clone()),
             None => miss(py, default.unwrap_or(py.None().bind(py))),
+        }
+    }
+
+    /// Whether a read may bypass the method `get`: no transactions are tracked, and no subclass overrides it.
+    #[inline]
+    pub(super) fn reads_natively(cache: &Bound<'_, Self>) -> bool {
+        let inherits_get = || {
+            let (py, name) = (cache.py(), intern!(cache.py(), "get"));
+            let (own, native) = (cache.get_type().getattr(name), py.get_type::<Self>().getattr(name));
+            own.is_ok_and(|own| native.is_ok_and(|native| own.is(native)))
+        };
+        !cache.get().memoizes_in_python.load(Ordering::Relaxed)
+            && (cache.is_exact_instance_of::<Self>() || inherits_get())
+    }
+
+    /// The hot values, unless a fork has left them locked.
+    pub(super) fn usable_hot(&self) -> Option<&HotValues> {
+        self.background.as_ref().filter(|background| !background.is_lost()).map(|_| &*self.hot)
+    }
+
+    /// Drops the hot values.
+    pub(super) fn drop_hot(&self) {
+        if let (Some(hot), Some(engine)) = (self.usable_hot(), &self.engine) {
+            hot.clear(engine);
         }
     }
 
@@ -263,6 +289,7 @@ impl Drop for Cache {
         // Callbacks are Python objects, so they are dropped with the GIL. Background threads are joined without it.
         // During shutdown they are not joined: a thread that waits for the GIL for ever may hold a lock that they need.
         background.listeners.clear();
+        self.hot.clear(&engine);
         let end = || {
             match &engine {
                 Engine::Nodes(cluster) if interpreter::is_ending() => cluster.close_soon(),

@@ -18,13 +18,19 @@ mod engine;
 mod errors;
 mod events;
 mod fill;
+mod generations;
 mod given;
 mod handle;
+mod hot;
+mod key_text;
 mod keys;
+mod lookup;
 mod memo;
 mod monitor;
+mod namespace;
 mod node;
 mod pickle;
+mod read_through;
 mod runtime;
 mod servers;
 mod simulation;
@@ -57,7 +63,10 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<fill::Fill>()?;
     module.add_class::<handle::Cache>()?;
     module.add_class::<keys::KeyIterator>()?;
+    module.add_class::<memo::BoundMemo>()?;
     module.add_class::<memo::Memo>()?;
+    module.add_class::<namespace::Scope>()?;
+    module.add_class::<read_through::NoHit>()?;
     module.add_class::<monitor::ServerHandle>()?;
     module.add_class::<node::NodeHandle>()?;
     module.add_class::<views::reports::Gauges>()?;
@@ -103,6 +112,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
     // Look it up now: its first use may be during shutdown, when imports fail.
     PyMapping::type_object(module.py());
+    hot::prepare(module.py())?;
     runtime::process::watch(module.py())?;
     runtime::logging::start(module.py());
     Ok(())

@@ -44,6 +44,7 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         clock: None,
         credentials: None,
         on_data_loss: None,
+        copy: None,
         read_only: true,
     };
     connect(py, urls, arguments)

@@ -20,7 +20,7 @@ use crate::model::value::{Form, Value};
 use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
 use crate::store::retry::{Attempt, Written};
-use crate::store::tags::{all_markers_match, stale_value_removal, tags_are_current};
+use crate::store::tags::{stale_value_removal, tags_are_current};
 use crate::store::{Found, Outcome};
 use crate::values::lent::BorrowedValue;
 use crate::values::{Packed, ValueCodec};
@@ -117,12 +117,6 @@ impl Servers {
             self.write_all(&[stale_value_removal(key, seen)], None).await;
         }
         is_current
-    }
-
-    /// Whether the near cache alone shows that a value's tags are valid.
-    #[inline]
-    pub fn is_current_near(&self, stored: Value<'_>) -> bool {
-        all_markers_match(stored, |marker| self.read_near(Key::new(marker).ok()?, true, false, &mut |_, _| {})?.ok()?)
     }
 
     /// Whether a read would find a valid value. Does not affect the near cache's LRU order.

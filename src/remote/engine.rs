@@ -27,7 +27,7 @@ use crate::model::key::Key;
 use crate::model::known::{Known, Read};
 use crate::model::value::Value;
 use crate::model::write::Write;
-use crate::near::{Here, Usage};
+use crate::near::{Here, Near, Usage};
 use crate::observe::recent::Recent;
 use crate::observe::services::Services;
 use crate::store::tags::is_function_marker;
@@ -82,17 +82,39 @@ impl Servers {
     /// `promote` counts the read as a use. Without `waits`, a locked near cache gives `None`.
     #[inline]
     pub fn read_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Option<Found> {
-        let usage = usage(key, promote);
-        match self.client.read_near(key, usage, waits, visit) {
+        match self.read_near_at(key, promote, waits, self.now_us(), visit) {
             Here::Value(timestamp) => Some(Ok(Some(timestamp))),
-            Here::Nothing(why) => {
-                if usage == Usage::Counted {
-                    self.counters.miss(self.backend().first_owner(key), why);
-                }
-                Some(Ok(None))
-            }
+            Here::Nothing(_) => Some(Ok(None)),
             Here::Unknown | Here::Busy => None,
         }
+    }
+
+    /// [`Servers::read_near`] at a time from [`Servers::now_us`].
+    #[inline]
+    pub fn read_near_at(&self, key: Key<'_>, promote: bool, waits: bool, now_us: u64, visit: Visit<'_>) -> Here {
+        let usage = usage(key, promote);
+        let here = self.client.read_near_at(key, usage, waits, now_us, visit);
+        if let (Here::Nothing(why), Usage::Counted) = (here, usage) {
+            self.counters.miss(self.backend().first_owner(key), why);
+        }
+        here
+    }
+
+    /// The near cache, if it is enabled.
+    pub fn near(&self) -> Option<&Near> {
+        self.client.near().map(|near| &**near)
+    }
+
+    /// This process's monotonic time in microseconds.
+    #[inline]
+    pub fn now_us(&self) -> u64 {
+        self.backend().now_us()
+    }
+
+    /// Converts a time from [`Servers::now_us`] to the milliseconds by which TTLs are measured.
+    #[inline]
+    pub fn lifetime_ms(&self, now_us: u64) -> u64 {
+        self.backend().shared().clock.lifetime_ms(now_us)
     }
 
     /// Whether the clients replicate the entries, over independent servers.

@@ -18,21 +18,24 @@ pub enum BorrowedValue<'a> {
 }
 
 impl BorrowedValue<'_> {
+    /// The value, as it is stored.
+    #[inline]
+    pub fn value(&self) -> Value<'_> {
+        match self {
+            Self::Now(value) => *value,
+            Self::Shared(share) => share.value(),
+        }
+    }
+
     /// Bytes of the value, as they are stored.
     pub fn bytes(&self) -> usize {
-        match self {
-            Self::Now(value) => value.bytes().len(),
-            Self::Shared(share) => share.value().bytes().len(),
-        }
+        self.value().bytes().len()
     }
 
     /// A copy of it, if it has tags.
     #[inline]
     pub fn tagged(self) -> Option<OwnedValue> {
-        let has_tags = match &self {
-            Self::Now(value) => !tags_of(*value).is_empty(),
-            Self::Shared(share) => !tags_of(share.value()).is_empty(),
-        };
+        let has_tags = !tags_of(self.value()).is_empty();
         has_tags.then(|| self.keep())
     }
 

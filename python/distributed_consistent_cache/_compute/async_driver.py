@@ -26,7 +26,7 @@ class AsyncOperations(Protocol):
 
     cache: Cache[Any]
 
-    async def get(self, key: str, *, read_quorum: Any) -> tuple[Any, int]: ...
+    async def get(self, key: str, *, read_quorum: Any, copy: bool | None = None) -> tuple[Any, int]: ...
     async def ttl(self, key: str) -> float | None: ...
     async def contains(self, key: str) -> bool: ...
     async def put(self, key: str, value: Any, timestamp: int | None, *, ttl: Any) -> bool: ...
@@ -95,8 +95,11 @@ class AsyncDriver:
     def __init__(self, async_cache: AsyncOperations) -> None:
         self.async_cache, self.cache = async_cache, async_cache.cache
 
-    async def get(self, key: str, quorum: Literal["one"] | None = None) -> tuple[Any, int]:
-        return await self.async_cache.get(key, read_quorum=quorum)
+    async def get(self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True) -> tuple[Any, int]:
+        # The `get` of a subclass may not know `copy`.
+        if copy is None or copy is self.cache._copies:
+            return await self.async_cache.get(key, read_quorum=quorum)
+        return await self.async_cache.get(key, read_quorum=quorum, copy=copy)
 
     async def ttl(self, key: str) -> float | None:
         return await self.async_cache.ttl(key)

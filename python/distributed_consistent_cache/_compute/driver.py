@@ -23,7 +23,7 @@ class Driver(Protocol):
 
     cache: Cache[Any]
 
-    async def get(self, key: str, quorum: Literal["one"] | None = None) -> tuple[Any, int]:
+    async def get(self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True) -> tuple[Any, int]:
         """See `Cache.get`."""
 
     async def ttl(self, key: str) -> float | None:

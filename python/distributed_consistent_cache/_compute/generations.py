@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import functools
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from uuid import uuid4
 
 from .._core import CacheError, ClosedError, NoLiveNodeError, QuorumError, SerializationError
@@ -24,6 +24,9 @@ from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from .driver import Driver
+
+# The results of `get` for the markers of nested namespaces, outermost first.
+Markers: TypeAlias = "tuple[tuple[Any, int], ...]"
 
 # Stands in for the generation of a namespace without a marker. Nothing is ever stored under it.
 _NO_GENERATION: Final = "none"
@@ -69,14 +72,14 @@ def marker_key(outer_prefix: str, name: str) -> str:
     return f"{outer_prefix}dcc:namespace:{name}"
 
 
-async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose) -> Path:
-    """Return the path of the namespace with these names, outermost first."""
+async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, seen: Markers = ()) -> Path:
+    """Return the path of the namespace with these names, outermost first. seen: the markers that the call has read."""
     prefix, keys, remembered = "", [], singleflight_of(driver.cache).generations
     cleared, is_tracked = -1, purpose is Purpose.INVALIDATE and bool(open_for(driver.cache))
     for depth, name in enumerate(names):
         key = marker_key(prefix, name)
         try:
-            found = await _read(driver, key, purpose)
+            found = await _read(driver, key, purpose, seen[depth] if depth < len(seen) else None)
         except ClosedError:
             raise
         except CacheError:
@@ -115,10 +118,10 @@ async def _clear_if_changed(key: str, generation: str, driver: Driver) -> None:
     await markers.overwrite(driver, key, new_generation())
 
 
-async def _read(driver: Driver, key: str, purpose: Purpose) -> tuple[str, int]:
+async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, int] | None) -> tuple[Any, int]:
     """Return a marker's generation and timestamp. Except for a read, a missing marker is created."""
     try:
-        found = await driver.get(key)
+        found = found or await driver.get(key)
     except SerializationError:
         if purpose is Purpose.READ:
             raise

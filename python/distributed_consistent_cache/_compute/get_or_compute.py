@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import QuorumError
+from .._core import QuorumError, SerializationError
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written
@@ -38,6 +38,20 @@ def unwrap(result: Any) -> Any:
     finally:
         # Break the reference cycle between the exception, its traceback and this frame.
         del result
+
+
+async def read(driver: Driver, key: str, copy: bool | None) -> tuple[Any, int]:
+    """Return the result of `get`. An unreadable entry is a miss: it is recomputed and overwritten."""
+    try:
+        return await driver.get(key, None, copy)
+    except (SerializationError, QuorumError):
+        return None, _MISS
+
+
+def is_plain_hit(driver: Driver, found: tuple[Any, int], options: Mapping[str, Any]) -> bool:
+    """Return whether a result of `get` can be served without parsing these arguments of `get_or_compute`."""
+    is_hit = found[1] != _MISS and not has_written(driver.cache)
+    return is_hit and options.get("stale") is options.get("refresh_ahead") is None
 
 
 def _of_one(driver: Driver, factory: Callable[[], Any], policy: Policy) -> Computation:

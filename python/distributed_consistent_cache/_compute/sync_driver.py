@@ -43,8 +43,11 @@ class SyncDriver:
     def __init__(self, cache: Cache[Any]) -> None:
         self.cache = cache
 
-    async def get(self, key: str, quorum: Literal["one"] | None = None) -> tuple[Any, int]:
-        return self.cache.get(key, read_quorum=quorum)
+    async def get(self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True) -> tuple[Any, int]:
+        # The `get` of a subclass may not know `copy`.
+        if copy is None or copy is self.cache._copies:
+            return self.cache.get(key, read_quorum=quorum)
+        return self.cache.get(key, read_quorum=quorum, copy=copy)
 
     async def ttl(self, key: str) -> float | None:
         return self.cache.ttl(key)

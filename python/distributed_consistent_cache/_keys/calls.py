@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import enum
 import inspect
+import sys
 import uuid
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._text import quoted
 from .closures import Captured, distinct_name
-from .names import identity_of, unique_name_of
+from .names import identities, identity_of, unique_name_of
 from .text import UnkeyableError, bounded, signature_of
-from .values import text_of, text_of_self
+from .values import text_of, text_of_immutable, text_of_self
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+# The text of a sentinel default, such as `object()`.
+_SENTINEL_TEXT: Final = "<default>"
 
 
 def parse_ignore(ignore: Any) -> frozenset[str]:
@@ -47,6 +52,50 @@ def _text_of_setting(what: str, value: Any) -> str:
             f"cannot build a cache key from {error}, in {what}; nothing was done. "
             "Use plain data, or an object with a __cache_key__ method"
         ) from None
+
+
+def _fixed_text_of_default(default: Any) -> str | None:
+    """Return the key text of a default value, or None if that may change."""
+    if type(default) is object:
+        return _SENTINEL_TEXT
+    # Other objects may run code of the program, which must wait for a call.
+    if type(default).__module__ not in {"builtins", "datetime", "decimal"} and not isinstance(default, enum.Enum):
+        return None
+    try:
+        text_of_immutable(default)
+        return text_of(default)
+    except TypeError:
+        return None
+
+
+class PlannedParameter(NamedTuple):
+    """A parameter other than `*args` and `**kwargs`."""
+
+    name: str
+    # What precedes its value in a key.
+    label: str
+    is_ignored: bool
+    # The text of its default value. With None, a call that omits it is left to `KeyBuilder.text`.
+    default: str | None
+
+
+class KeyPlan(NamedTuple):
+    """What the native key builder needs to build the same keys as `KeyBuilder.text`."""
+
+    prefix: str
+    parameters: list[PlannedParameter]
+    # How many of the parameters can be passed by position, and how many must.
+    positional: int
+    positional_only: int
+    takes_args: bool
+    takes_kwargs: bool
+    ignore: list[str]
+    is_method: bool
+    # For values that are not plain, and for long arguments.
+    text_of: Callable[[Any], str]
+    text_of_self: Callable[[Any], str]
+    bounded: Callable[[str], str]
+    identities: dict[int, Any]
 
 
 class KeyBuilder:
@@ -88,10 +137,34 @@ class KeyBuilder:
         if key is None and ignore.isdisjoint(self._names) and all(one.kind in positional for one in parameters):
             self._find_default_suffixes()
 
-    @property
-    def suffix_of_one_argument(self) -> str | None:
-        """What follows the argument in the key of a call with one, or None if only `text` can build that key."""
-        return self._default_suffixes[1] if self._names and self._late_text == "" else None
+    def plan(self) -> KeyPlan | None:
+        """Return the plan for the native key builder, or None if only `text` can build the next key."""
+        every = list(self._signature.parameters.values())
+        starred = {one.name for one in every if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)}
+        if self._key is not None or self._late_text is None or not starred.isdisjoint({"self", *self._ignore}):
+            return None
+        named = [one for one in every if one.name not in starred]
+        return KeyPlan(
+            prefix=self.prefix + self._late_text,
+            parameters=[self._plan_parameter(one) for one in named],
+            positional=sum(one.kind is not one.KEYWORD_ONLY for one in named),
+            positional_only=sum(one.kind is one.POSITIONAL_ONLY for one in named),
+            takes_args=any(one.kind is one.VAR_POSITIONAL for one in every),
+            takes_kwargs=any(one.kind is one.VAR_KEYWORD for one in every),
+            ignore=list(self._ignore),
+            is_method=self._is_method,
+            text_of=text_of,
+            text_of_self=text_of_self,
+            bounded=bounded,
+            identities=identities,
+        )
+
+    def _plan_parameter(self, parameter: inspect.Parameter) -> PlannedParameter:
+        name, default, is_ignored = parameter.name, None, parameter.name in self._ignore
+        if parameter.default is not parameter.empty:
+            default = "" if is_ignored else _fixed_text_of_default(parameter.default)
+        label = f"{name}=" if parameter.kind is parameter.KEYWORD_ONLY else ""
+        return PlannedParameter(sys.intern(name), label, is_ignored, default)
 
     def _capture(self) -> Captured:
         captured = Captured(self._function, self._ignore)
@@ -172,9 +245,8 @@ class KeyBuilder:
         try:
             return text_of_self(value) if self._is_method and name == "self" else text_of(value)
         except TypeError as error:
-            # A sentinel default, such as `object()`.
             if value is default:
-                return "<default>"
+                return _SENTINEL_TEXT
             if not isinstance(error, UnkeyableError):
                 raise
             raise TypeError(

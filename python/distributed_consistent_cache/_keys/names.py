@@ -139,21 +139,22 @@ def _place(code: Any) -> tuple[str, int]:
     return code.co_filename, code.co_firstlineno
 
 
-# Random names of objects that are keyed by identity, by `id()`, for as long as each object lives.
-_identities: dict[int, tuple[weakref.ref[Any], str]] = {}
+# Random names of objects that are keyed by identity, by `id()`, for as long as each object lives. The number is the
+# `id()` of its class if the native key builder may use the name for `self`, and otherwise 0.
+identities: dict[int, tuple[weakref.ref[Any], str, int]] = {}
 if hasattr(os, "register_at_fork"):
     # A forked child has copies of the objects, whose state will diverge.
-    os.register_at_fork(after_in_child=_identities.clear)
+    os.register_at_fork(after_in_child=identities.clear)
 
 
 def identity_of(instance: Any) -> str:
     """Return a name that only this object has, in this process. Raises UnkeyableError if it has no weak references."""
     number = id(instance)
-    known = _identities.get(number)
+    known = identities.get(number)
     if known is None or known[0]() is not instance:
         try:
-            reference = weakref.ref(instance, lambda _: _identities.pop(number, None))
+            reference = weakref.ref(instance, lambda _: identities.pop(number, None))
         except TypeError:
             raise UnkeyableError(class_name(type(instance))) from None
-        known = _identities[number] = (reference, f"{type(instance).__qualname__}#{uuid.uuid4().hex}")
+        known = identities[number] = (reference, f"{type(instance).__qualname__}#{uuid.uuid4().hex}", 0)
     return known[1]

@@ -18,7 +18,7 @@ from types import BuiltinFunctionType
 from typing import Any, Final
 
 from .libraries import has_fixed_key, is_django_proxy, reducer_of
-from .names import class_name, identity_of, name_of
+from .names import class_name, identities, identity_of, name_of
 from .text import CHARS_MAX, UnkeyableError, bounded, signature_of
 
 # The repr of these types is the same in every process, and differs between different values.
@@ -62,11 +62,16 @@ def text_of(value: Any) -> str:
 
 def text_of_self(instance: Any) -> str:
     """Return the key text of the `self` of a method: that of its value, or else a name for this one object."""
-    kind = type(instance)
+    kind: Any = type(instance)
     if hasattr(kind, "__cache_key__") or kind not in _opaque_classes:
         with suppress(TypeError):
             return text_of(instance)
-    return identity_of(instance)
+        return identity_of(instance)
+    name = identity_of(instance)
+    # The native key builder looks for a `__cache_key__` on the instance, which must not run its code.
+    if not hasattr(kind, "__getattr__") and kind.__getattribute__ is object.__getattribute__:
+        identities[id(instance)] = identities[id(instance)][0], name, id(kind)
+    return name
 
 
 def text_of_immutable(value: Any) -> str:

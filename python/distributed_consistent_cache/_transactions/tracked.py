@@ -91,13 +91,15 @@ class Tracked(_Base):  # type: ignore[misc]
 
     # ---- reads see the transaction's own changes
 
-    def get(self, key: str, default: Any = None, *, read_quorum: Any = None) -> Any:
+    def get(self, key: str, default: Any = None, *, read_quorum: Any = None, **kwargs: Any) -> Any:
         if is_hidden(self, key):
             return own_entry(self, key, default)
-        return super().get(key, default, read_quorum=read_quorum)
+        return super().get(key, default, read_quorum=read_quorum, **kwargs)
 
-    def _get_here(self, key: str, default: Any, read_quorum: Any) -> Any:
-        return own_entry(self, key, default) if is_hidden(self, key) else super()._get_here(key, default, read_quorum)
+    def _get_here(self, key: str, default: Any, read_quorum: Any, copy: Any = None) -> Any:
+        if is_hidden(self, key):
+            return own_entry(self, key, default)
+        return super()._get_here(key, default, read_quorum, copy)
 
     def get_many(self, keys: Iterable[str], **kwargs: Any) -> Any:
         if not open_for(self) or isinstance(keys, (str, bytes)):

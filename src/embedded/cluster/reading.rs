@@ -27,6 +27,20 @@ impl<R: Runtime> Cluster<R> {
     /// Reads. On a hit `visit` has been lent the value, the last time it was called; `promote` counts it as a use.
     #[inline]
     pub fn read(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>, wait: Wait, visit: Visit<'_>) -> Answer {
+        self.read_as_of(key, promote, quorum, wait, || self.runtime.now_ms(), visit)
+    }
+
+    /// [`Cluster::read`] for a caller that may have read the clock already. `now_ms` is called for an entry with a TTL.
+    #[inline]
+    pub fn read_as_of(
+        &self,
+        key: Key<'_>,
+        promote: bool,
+        quorum: Option<Quorum>,
+        wait: Wait,
+        now_ms: impl Fn() -> u64,
+        visit: Visit<'_>,
+    ) -> Answer {
         if self.is_closed() {
             return Answer::Closed;
         }
@@ -37,7 +51,8 @@ impl<R: Runtime> Cluster<R> {
         let first = match self.routes.owner(partition, 0) {
             Some(owner) => match self.runtime.read(owner, key, promote, wait, visit) {
                 Ok(Read { known: Known::Live(version), synced: true })
-                    if quorum == Quorum::One && !version.lifetime.expires() =>
+                    if quorum == Quorum::One
+                        && !(version.lifetime.expires() && version.lifetime.is_expired(now_ms())) =>
                 {
                     if promote && self.sample.uses(key.hash()) {
                         self.sample_hit(key);

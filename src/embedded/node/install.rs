@@ -134,7 +134,7 @@ impl Node {
             // Free space is left for the markers of what finds no room. What is stable will need none.
             Room::Free => loop {
                 let kept = if is_stable { 0 } else { self.marker_bytes_max() - self.memory.marker_bytes() };
-                let fits = self.fits_below(self.bytes_soft(), place, bytes + kept, expires);
+                let fits = self.fits_below(self.bytes_for_entries(), place, bytes + kept, expires);
                 if fits || !self.reclaim_first() {
                     break fits;
                 }
@@ -154,7 +154,8 @@ impl Node {
     #[inline]
     pub(super) fn fits_at(&self, at: At, bytes: usize, expires: bool) -> bool {
         let old_bytes = self.memory.slot(at).payload_bytes();
-        self.memory.bytes_used() + bytes + self.memory.expiry_growth_bytes(expires) <= self.bytes_soft() + old_bytes
+        self.memory.bytes_used() + bytes + self.memory.expiry_growth_bytes(expires)
+            <= self.bytes_for_entries() + old_bytes
     }
 
     /// Reserves the memory that an entry or marker needs. False when there is none, and then nothing changed.

@@ -86,6 +86,8 @@ pub struct Node {
     cleared: Timestamp,
     /// This node had more to know than fits: its incarnation is over.
     is_outgrown: bool,
+    /// Space that writes keep free, because the decoded values of hot entries take it outside the node.
+    lent_kib: u32,
     /// What values here may need to be unpacked.
     dictionaries: Vec<Dictionary>,
     /// Where to mark what is forgotten, beside this node's memory.
@@ -116,6 +118,7 @@ impl Node {
             fitting_max: 0,
             cleared: Timestamp::default(),
             is_outgrown: false,
+            lent_kib: 0,
             dictionaries: Vec::new(),
             forgotten: None,
             stats: NodeStats::default(),
@@ -315,7 +318,7 @@ impl Node {
             entries: self.memory.count(State::Live) as u64,
             markers: (self.memory.count(State::Removed) + self.memory.count(State::Evicted)) as u64,
             marker_bytes: self.memory.marker_bytes() as u64,
-            bytes_used: self.memory.bytes_used() as u64,
+            bytes_used: (self.memory.bytes_used() + self.bytes_lent()) as u64,
             bytes_max: self.bytes_max as u64,
             key_bytes: self.memory.live_bytes()[0] as u64,
             value_bytes: self.memory.live_bytes()[1] as u64,

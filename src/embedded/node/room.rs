@@ -120,12 +120,14 @@ impl Node {
     /// Gives back what has ended, and then evicts, least recently used first, until that fits. When no entry is left,
     /// markers go too.
     pub(super) fn make_room(&mut self, place: usize, bytes: usize, expires: bool) -> bool {
-        while !self.fits_below(self.bytes_soft(), place, bytes, expires) {
+        while !self.fits_below(self.bytes_for_entries(), place, bytes, expires) {
             if self.reclaim_first() {
                 continue;
             }
             match self.memory.oldest(State::Live) {
                 Some(at) => self.evict(at),
+                // An entry that fits in the node takes back what was lent.
+                None if self.lent_kib > 0 => self.lent_kib = 0,
                 None if self.drop_marker() => {}
                 // What was found to fit does fit, once what is known of others gives way.
                 None if bytes as u64 <= self.fitting_max && self.spare_notes() => {}
@@ -320,6 +322,24 @@ impl Node {
     pub(super) const fn bytes_soft(&self) -> usize {
         let reserve = RESERVE_BYTES * self.held.len();
         self.bytes_max - if reserve < self.bytes_max / 16 { reserve } else { self.bytes_max / 16 }
+    }
+
+    /// [`Node::bytes_soft`] without the space that is lent.
+    #[inline]
+    pub(super) const fn bytes_for_entries(&self) -> usize {
+        self.bytes_soft() - self.lent_kib as usize * 1024
+    }
+
+    /// Lends this many bytes, at most an eighth of the node, and returns how many of them are free now. It evicts nothing,
+    /// so that a read never costs an entry: later writes free the rest.
+    pub fn lend(&mut self, bytes: usize) -> usize {
+        self.lent_kib = u32::try_from(bytes.min(self.bytes_max / 8).div_ceil(1024)).unwrap_or(u32::MAX);
+        self.bytes_lent()
+    }
+
+    /// The lent bytes that no entry takes.
+    pub(super) fn bytes_lent(&self) -> usize {
+        (self.lent_kib as usize * 1024).min(self.bytes_soft().saturating_sub(self.memory.bytes_used()))
     }
 
     pub(super) const fn marker_bytes_max(&self) -> usize {

@@ -5,7 +5,7 @@
 //! All nodes in this process: a message is a plain call on the calling thread, and is answered when it returns.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use crate::system::lock::{Mutex, MutexGuard, RawLock, raw};
 
@@ -26,6 +26,8 @@ pub struct Embedded {
     /// What nodes are told of the time; 0 while nothing ends.
     told_ms: AtomicU64,
     clock: TimeSource,
+    /// What each node lends: see [`Node::lend`].
+    lent_bytes: AtomicUsize,
 }
 
 /// What tells the time.
@@ -55,6 +57,7 @@ impl Default for Embedded {
             incarnations: AtomicU64::new(0),
             told_ms: AtomicU64::new(0),
             clock: TimeSource::Process,
+            lent_bytes: AtomicUsize::new(0),
         }
     }
 }
@@ -96,6 +99,14 @@ impl Embedded {
     /// Sets the virtual time, in milliseconds since 1970. It may go back, because the clocks beside two nodes differ.
     pub fn set_now_ms(&self, now_ms: u64) {
         self.told_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    /// Has each node lend this many bytes, also after a restart, and returns how many are free in all. It does not wait: a
+    /// busy node lends what it did before, and is not counted.
+    pub fn lend(&self, bytes_each: usize) -> usize {
+        self.lent_bytes.store(bytes_each, Ordering::Relaxed);
+        let lend = |place: &NodeCell| Some(place.node.try_lock()?.as_mut()?.lend(bytes_each));
+        self.places.iter().filter_map(|place| lend(place.get()?)).sum()
     }
 
     /// The present incarnation of a node; `None` when it is down.
@@ -149,6 +160,7 @@ impl Runtime for Embedded {
         let incarnation = Incarnation::new(self.incarnations.fetch_add(1, Ordering::Relaxed) + 1, node);
         let mut fresh = Node::new(Peer { node, incarnation }, bytes_max, partitions);
         fresh.tell_time(self.told_ms.load(Ordering::Relaxed));
+        fresh.lend(self.lent_bytes.load(Ordering::Relaxed));
         let place = || Box::new(NodeCell { node: Mutex::new(None), waits: AtomicU64::new(0) });
         let place = self.places[usize::from(node)].get_or_init(place);
         // The old incarnation's memory is freed after the lock is let go: it may be large.

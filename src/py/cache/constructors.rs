@@ -23,9 +23,9 @@ use crate::values::ValueCodec;
 #[pymethods]
 impl Cache {
     #[new]
-    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None))]
+    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None, copy=None))]
     #[pyo3(
-        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None)"
+        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn new(
@@ -42,6 +42,7 @@ impl Cache {
         signing_key: Given<'_>,
         default_ttl: Option<&Bound<'_, PyAny>>,
         clock: Option<&Bound<'_, PyAny>>,
+        copy: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         let nodes = nodes.map_or(Ok(3), |nodes| convert::count("nodes", nodes, "from 1 to 100"))?;
         let replicas =
@@ -72,12 +73,13 @@ impl Cache {
         {
             config = config.default_ttl(Some(ttl)).map_err(raise)?;
         }
+        let copies = copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
         shortage::check(Need::Node).map_err(raise)?;
         let codec = Arc::new(ValueCodec::new(&config));
         let clock = timestamps::given_clock(clock)?;
         let nodes = clock.as_ref().map_or_else(Embedded::default, Embedded::in_time_of);
         let cluster = Arc::new(Cluster::new(config, nodes));
-        Self::of(py, Engine::Nodes(cluster), format, codec)
+        Self::of(py, Engine::Nodes(cluster), format, codec, copies)
     }
 
     /// Connect to running Valkey or Redis servers. All processes that connect
@@ -127,7 +129,7 @@ impl Cache {
     /// "clear" also clears the cache, which covers processes that have ended.
     ///
     /// write_quorum, read_quorum, default_ttl, serializer, decode, compression,
-    /// signing_key, clock: see the class; "zstd-dict" means "zstd" here.
+    /// signing_key, clock, copy: see the class; "zstd-dict" means "zstd" here.
     ///
     /// Unpickling a value from a network can run arbitrary code. So pass
     /// signing_key, decode="plain", a serializer or unsigned=True, unless all
@@ -138,9 +140,9 @@ impl Cache {
     /// Unless connect_timeout is None, it also raises what `credentials`
     /// raises. In all these cases nothing was written.
     #[staticmethod]
-    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None))]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None))]
     #[pyo3(
-        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\")"
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn connect(
@@ -165,6 +167,7 @@ impl Cache {
         clock: Option<&Bound<'_, PyAny>>,
         credentials: Option<&Bound<'_, PyAny>>,
         on_data_loss: Option<&Bound<'_, PyAny>>,
+        copy: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         let arguments = Arguments {
             replicas,
@@ -186,6 +189,7 @@ impl Cache {
             clock,
             credentials,
             on_data_loss,
+            copy,
             read_only: false,
         };
         connect(py, urls, arguments)

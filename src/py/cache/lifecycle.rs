@@ -22,6 +22,7 @@ impl Cache {
             && !background.is_lost()
         {
             py.detach(|| engine.store().close());
+            self.drop_hot();
             background.listeners.end();
             background.credentials.get().inspect(|refresher| refresher.stop());
         }
@@ -94,10 +95,12 @@ impl Cache {
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         self.format.traverse(&visit)?;
         visit.call(&self.miss)?;
+        self.usable_hot().map_or(Ok(()), |hot| hot.traverse(&visit))?;
         self.background.as_ref().map_or(Ok(()), |background| background.listeners.traverse(&visit))
     }
 
     fn __clear__(&self) {
+        self.drop_hot();
         if let Some(background) = &self.background {
             background.listeners.clear();
         }

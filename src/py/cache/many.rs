@@ -116,6 +116,7 @@ impl Cache {
     #[pyo3(signature = (timestamp=None))]
     fn clear(&self, py: Python<'_>, timestamp: Option<&Bound<'_, PyAny>>) -> PyResult<Option<u64>> {
         let (timestamp, engine) = (timestamp.map(convert::timestamp).transpose()?, self.engine()?);
+        self.drop_hot();
         match (timestamp, engine) {
             (Some(timestamp), _) => keys::clear_older(py, engine.store(), timestamp).map(|count| Some(count as u64)),
             (None, Engine::Nodes(cluster)) => py.detach(|| cluster.clear_and_count()).map(Some).map_err(raise),

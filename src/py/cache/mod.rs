@@ -2,6 +2,7 @@
 //!
 //! Each method converts its arguments, calls the engine and converts the result. Its doc comment is its Python docstring.
 
+mod computed;
 mod constructors;
 mod lifecycle;
 mod many;

@@ -80,6 +80,25 @@ impl FetchedValue {
         read.known.version().map_or(Self::Nothing, |version| Self::Owned(Box::new((lent.keep(), version))))
     }
 
+    /// A second handle on encoded bytes, or `None` if there are more than `bytes_max`.
+    pub(crate) fn duplicate(&self, py: Python<'_>, bytes_max: usize) -> Option<Self> {
+        match self {
+            _ if self.encoded_bytes(py) > bytes_max => None,
+            Self::Bytes(bytes) => Some(Self::Bytes(bytes.clone_ref(py))),
+            Self::Owned(kept) => Some(Self::Owned(kept.clone())),
+            Self::Nothing | Self::Object(_) | Self::Broken(_) => None,
+        }
+    }
+
+    /// The length of the bytes that it holds.
+    pub(crate) fn encoded_bytes(&self, py: Python<'_>) -> usize {
+        match self {
+            Self::Bytes(bytes) => bytes.as_bytes(py).len(),
+            Self::Owned(kept) => kept.0.value().bytes().len(),
+            Self::Nothing | Self::Object(_) | Self::Broken(_) => 0,
+        }
+    }
+
     /// A value with tags, which may have been cleared.
     #[inline]
     pub(crate) fn tagged(&self) -> Option<Value<'_>> {
@@ -319,7 +338,7 @@ pub(crate) fn hit<'py>(
 
 /// Reads a plain value: `None` when it is not one, which is no error.
 #[inline]
-fn decode_plain<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'py, PyAny>> {
+pub(super) fn decode_plain<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'py, PyAny>> {
     let (&STOP, body) = bytes.split_last()? else { return None };
     let body = body.strip_prefix(&PROTO_5).unwrap_or(body);
     let (&opcode, rest) = body.split_first()?;

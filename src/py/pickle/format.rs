@@ -13,13 +13,13 @@ use pyo3::types::{PyByteArray, PyBytes, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::buffers;
-use super::decode::{FetchedValue, Unpacker};
+use super::decode::{FetchedValue, Unpacker, decode_plain};
 use super::encode::{Encoded, encode};
 use super::objects::{TAG_MAX, byte_array, bytes_object};
 use crate::model::key::Key;
 use crate::model::known::Read;
 use crate::model::shown::Quoted;
-use crate::model::value::Form;
+use crate::model::value::{Form, Value};
 use crate::py::convert;
 use crate::py::errors::{raise, serialization};
 use crate::py::given::type_name;
@@ -128,6 +128,15 @@ impl Format {
         }
     }
 
+    /// Decodes a string, bytes or number that is stored as it is. It runs no Python code, so a node may be locked.
+    #[inline(always)]
+    pub(crate) fn take_atom(&self, py: Python<'_>, codec: &ValueCodec, stored: Value<'_>) -> Option<Py<PyAny>> {
+        if self.is_own() || !codec.is_raw(stored.form()) {
+            return None;
+        }
+        decode_plain(py, stored.bytes()).map(Bound::unbind)
+    }
+
     /// The value that was taken from a node, with no node held. `key` is for the message of an error.
     ///
     /// # Errors
@@ -155,7 +164,20 @@ impl Format {
         taken: FetchedValue,
         key: Key<'_>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let taken = taken.unpacked(py, unpacker, key)?;
+        self.decode_unpacked(py, taken.unpacked(py, unpacker, key)?, key)
+    }
+
+    /// Decodes the result of [`FetchedValue::unpacked`].
+    ///
+    /// # Errors
+    /// `SerializationError` from the original one.
+    #[inline]
+    pub(crate) fn decode_unpacked<'py>(
+        &self,
+        py: Python<'py>,
+        taken: FetchedValue,
+        key: Key<'_>,
+    ) -> PyResult<Bound<'py, PyAny>> {
         let value = match self {
             Self::Own(own) => own.decode(py, taken),
             Self::Pickle => taken.into_object(py, false),

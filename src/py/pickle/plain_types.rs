@@ -106,6 +106,24 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
     if is_written_by_pickle { callable.run(arguments).ok() } else { None }
 }
 
+/// Whether an object is of exactly one of these classes, which are all immutable.
+pub(crate) fn is_instance(object: &Bound<'_, PyAny>) -> bool {
+    let class = object.get_type();
+    let is_class = |plain: &'static Plain| match plain.class.get(object.py()) {
+        Some(known) => class.is(known),
+        None => {
+            class.name().is_ok_and(|name| name == plain.name)
+                && plain.class(object.py()).is_some_and(|known| class.is(known))
+        }
+    };
+    // A time zone of another class may be mutable.
+    let has_plain_zone = || {
+        let has_zone = is_a(object, Kind::DateTime) || is_a(object, Kind::Time);
+        !has_zone || object.getattr("tzinfo").is_ok_and(|zone| zone.is_none() || is_instance(&zone))
+    };
+    PLAIN.iter().any(is_class) && has_plain_zone()
+}
+
 /// Whether this is a number of `decimal`.
 pub(crate) fn is_decimal(object: &Bound<'_, PyAny>) -> bool {
     is_a(object, Kind::Decimal)

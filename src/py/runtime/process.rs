@@ -19,6 +19,7 @@ use super::{interpreter, logging};
 use crate::py::credentials::Refresher;
 use crate::py::engine::Engine;
 use crate::py::events::Listeners;
+use crate::py::hot::HotValues;
 use crate::py::snapshot::RestoreReport;
 use crate::system::fork::{self, Forked};
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
@@ -133,6 +134,7 @@ fn at_exit(py: Python<'_>) {
 pub(in crate::py) struct Background {
     engine: Engine,
     pub(in crate::py) codec: Arc<ValueCodec>,
+    hot: Arc<HotValues>,
     pub(in crate::py) listeners: Arc<Listeners>,
     /// Set by `Cache.connect` if it was given `credentials=`.
     pub(in crate::py) credentials: OnceLock<Refresher>,
@@ -144,10 +146,11 @@ pub(in crate::py) struct Background {
 }
 
 impl Background {
-    pub(in crate::py) fn new(engine: Engine, codec: Arc<ValueCodec>) -> Arc<Self> {
+    pub(in crate::py) fn new(engine: Engine, codec: Arc<ValueCodec>, hot: Arc<HotValues>) -> Arc<Self> {
         let background = Arc::new(Self {
             engine,
             codec,
+            hot,
             listeners: Arc::default(),
             credentials: OnceLock::new(),
             restored: Mutex::new(None),
@@ -207,6 +210,7 @@ impl Forked for Background {
         }
         self.codec.locks(each);
         self.listeners.locks(each);
+        each(self.hot.lock());
         each(raw(&self.restored));
     }
 

@@ -38,7 +38,8 @@ impl Clock {
     }
 
     /// The time for TTLs, in milliseconds since 1970, when this process's clock reads `now_us`.
-    pub(super) fn lifetime_ms(&self, now_us: u64) -> u64 {
+    #[inline]
+    pub(in crate::remote) fn lifetime_ms(&self, now_us: u64) -> u64 {
         let steady_us = || now_us.saturating_add_signed(self.steady_ahead_us.load(Ordering::Relaxed));
         self.manual.as_ref().map_or_else(|| steady_us() / 1000, ManualClock::now_ms)
     }

@@ -39,10 +39,16 @@ impl<B: Backend> Client<B> {
     /// `waits`, a locked near cache gives [`Here::Busy`].
     #[inline]
     pub fn read_near(&self, key: Key<'_>, usage: Usage, waits: bool, visit: Visit<'_>) -> Here {
+        self.read_near_at(key, usage, waits, self.backend.now_us(), visit)
+    }
+
+    /// [`Client::read_near`] for a caller that has read the clock.
+    #[inline]
+    pub fn read_near_at(&self, key: Key<'_>, usage: Usage, waits: bool, now_us: u64, visit: Visit<'_>) -> Here {
         let shared = self.backend.shared();
         match &shared.near {
             Some(near) if !shared.is_closed() && shared.settings.read_quorum == Quorum::One => {
-                near.read(key, (usage, waits), self.backend.now_us(), || self.backend.now_ms(), visit)
+                near.read(key, (usage, waits), now_us, || shared.clock.lifetime_ms(now_us), visit)
             }
             _ => Here::Unknown,
         }

@@ -1,0 +1,112 @@
+//! `Cache.get_or_compute`: its hit path. `_verbs.py` handles misses and stale values.
+
+use pyo3::prelude::*;
+use pyo3::types::PyDict;
+
+use crate::py::convert::{self, Given};
+use crate::py::generations::Seen;
+use crate::py::handle::Cache;
+use crate::py::lookup::Reader;
+use crate::py::read_through::{Freshness, NoHit, ReadThrough};
+use crate::py::runtime::unwinding::Run;
+
+#[pymethods]
+impl Cache {
+    /// Return the value of a key. On a miss, store and return `factory()`.
+    ///
+    /// Stampede protection: when threads, tasks or processes miss a key at
+    /// once, one computes and the others wait. If its process dies, another
+    /// takes over within 10 seconds. The result is not stored if the key is
+    /// written, removed or cleared during the computation.
+    ///
+    /// ttl: seconds until the value expires, as in `put`; None for the cache's
+    /// default_ttl. It may be a function of the value, which returns 0 for a
+    /// value that is not to be stored.
+    ///
+    /// stale: seconds after the TTL in which the old value may still
+    /// be served: one caller recomputes, and the others get the old value at
+    /// once. timeout: the maximum seconds to wait for another caller's
+    /// computation; with `stale`, how long to wait before using the old value.
+    ///
+    /// refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
+    /// refresh in the background. If the factory holds a session or a request,
+    /// or context variables are set, that call refreshes the value itself.
+    ///
+    /// jitter: the largest fraction by which
+    /// each TTL is randomly shortened. negative_ttl: the TTL when the value is
+    /// None. tags: names for invalidating values together; see `clear_tag`.
+    /// copy: as in `get`.
+    ///
+    /// on_error: "raise" propagates the factory's exception; "stale" returns
+    /// the stale value if there is one. After a failure one waiting caller
+    /// tries again. If it fails alike, the others get its exception.
+    ///
+    /// Returns the cached value, or the factory's result, even if
+    /// that cannot be stored. Raises the factory's exception, TimeoutError,
+    /// RecursionError if the factory needs the same key, and the errors of
+    /// `get` for an invalid key. Nothing is stored in these cases.
+    ///
+    /// >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
+    /// 42
+    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None))]
+    #[pyo3(
+        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None)"
+    )]
+    #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
+    fn get_or_compute<'py>(
+        slf: &Bound<'py, Self>,
+        key: &Bound<'py, PyAny>,
+        factory: &Bound<'py, PyAny>,
+        ttl: &Bound<'py, PyAny>,
+        stale: Option<&Bound<'py, PyAny>>,
+        refresh_ahead: Option<&Bound<'py, PyAny>>,
+        on_error: Given<'py>,
+        timeout: Option<&Bound<'py, PyAny>>,
+        jitter: Option<&Bound<'py, PyAny>>,
+        negative_ttl: Option<&Bound<'py, PyAny>>,
+        tags: Given<'py>,
+        copy: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (py, options, seen) = (slf.py(), slf.get().read_options(None, copy)?, Seen::default());
+        let no_hit = if Self::reads_natively(slf) {
+            let (freshness, reader) = (Freshness::of(ttl, stale, refresh_ahead), Reader::new(py, slf.get())?);
+            match freshness.judge(&reader, reader.get(convert::key(key)?, options), &seen)? {
+                Ok(value) => return Ok(value),
+                Err(no_hit) => no_hit,
+            }
+        } else {
+            NoHit::new(py, None, &seen)?
+        };
+        let arguments = [
+            ("ttl", Some(ttl)),
+            ("stale", stale),
+            ("refresh_ahead", refresh_ahead),
+            ("on_error", on_error.0.as_ref()),
+            ("timeout", timeout),
+            ("jitter", jitter),
+            ("negative_ttl", negative_ttl),
+            ("tags", tags.0.as_ref()),
+            ("copy", copy),
+        ];
+        let policy = PyDict::new(py);
+        for (name, value) in arguments {
+            value.map_or(Ok(()), |value| policy.set_item(name, value))?;
+        }
+        slf.as_any().run_method("_compute", (key, factory, no_hit, policy))
+    }
+
+    /// Returns a fresh value if this process has it, or a `_NoHit`. The
+    /// arguments are those of `get_or_compute`.
+    fn _find_fresh<'py>(
+        slf: &Bound<'py, Self>,
+        key: &Bound<'py, PyAny>,
+        ttl: &Bound<'py, PyAny>,
+        stale: Option<&Bound<'py, PyAny>>,
+        refresh_ahead: Option<&Bound<'py, PyAny>>,
+        copy: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (freshness, options) = (Freshness::of(ttl, stale, refresh_ahead), slf.get().read_options(None, copy)?);
+        let (Ok(result) | Err(result)) = ReadThrough { levels: None, freshness, options }.find_object(slf, key)?;
+        Ok(result)
+    }
+}

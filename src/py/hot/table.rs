@@ -1,0 +1,213 @@
+//! The hash table behind [`HotValues`](super::HotValues), with its admission and eviction policy.
+//!
+//! A value is admitted when the same version is read twice (a doorkeeper, as in TinyLFU). Eviction is CLOCK. A full table
+//! considers only a few candidates, so that a working set that does not fit costs little.
+//!
+//! Nothing here drops a Python object: removed entries are returned to the caller, who drops them without the lock.
+
+use std::sync::Arc;
+
+use hashbrown::HashTable;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use crate::model::hash::KeyHash;
+use crate::model::key::Key;
+use crate::model::value::Value;
+use crate::model::version::{Timestamp, Version};
+use crate::values::layout::tags_of;
+
+/// This many stored bytes are compared on a hit, and the tags in addition. They include the signature.
+const HEAD_BYTES: usize = 192;
+
+/// A full table considers one candidate in this many.
+const FULL_ADMITS_ONE_IN: u32 = 16;
+
+/// A first read displaces another key from the doorkeeper once in this many times. If it always did, two keys that share a
+/// slot and are read in turn would keep each other out for ever.
+const DISPLACES_ONE_IN: u32 = 4;
+
+/// An admission fails after it has passed over this many recently used entries.
+const SECOND_CHANCES_MAX: usize = 4;
+
+/// The doorkeeper has a slot for every so many bytes of the limit, which is about the smallest entry.
+const BYTES_PER_SLOT: usize = 512;
+const SLOTS_MAX: usize = 1 << 15;
+
+/// What is kept of a value.
+pub(in crate::py) enum Content {
+    /// The object, which nobody can change.
+    Immutable(Py<PyAny>),
+    /// The object, for callers that passed `copy=False`.
+    Mutable(Py<PyAny>),
+    /// The verified and decompressed bytes, from which each caller decodes a copy.
+    Unpacked(Py<PyBytes>),
+}
+
+/// The marker of one of a value's tags, and the timestamp that it must have.
+pub(in crate::py) struct TagMarker {
+    pub(super) key: Box<[u8]>,
+    pub(super) hash: KeyHash,
+    pub(in crate::py) expected: Timestamp,
+}
+
+impl TagMarker {
+    #[inline]
+    pub(in crate::py) fn key(&self) -> Key<'_> {
+        Key::hashed(&self.key, self.hash)
+    }
+}
+
+/// Identifies one stored value of one key.
+pub(super) struct Identity {
+    hash: KeyHash,
+    version: Version,
+    stored_bytes: usize,
+    key: Box<[u8]>,
+    /// A version covers neither the tags nor the signature, so those are compared byte for byte.
+    head: Box<[u8]>,
+}
+
+impl Identity {
+    pub(super) fn of(key: Key<'_>, version: Version, stored: Value<'_>) -> Self {
+        let bytes = stored.bytes();
+        let head = bytes[..bytes.len().min(HEAD_BYTES + tags_of(stored).len())].into();
+        Self { hash: key.hash(), version, stored_bytes: bytes.len(), key: key.bytes().into(), head }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.key.len() + self.head.len()
+    }
+
+    #[inline]
+    fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
+        let bytes = stored.bytes();
+        self.version.is_same_value(version) && self.stored_bytes == bytes.len() && bytes.starts_with(&self.head)
+    }
+}
+
+pub(super) struct Entry {
+    pub(super) identity: Identity,
+    pub(super) content: Content,
+    pub(super) markers: Option<Arc<[TagMarker]>>,
+    /// What it takes outside the table's own allocation.
+    pub(super) bytes: usize,
+    /// CLOCK's reference bit.
+    pub(super) is_used: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Table {
+    entries: HashTable<Entry>,
+    entry_bytes: usize,
+    /// The bytes that the engine has set aside for this table.
+    pub(super) granted: usize,
+    /// CLOCK's hand: a bucket of `entries`.
+    hand: usize,
+    /// The last candidate did not fit in free space.
+    is_full: bool,
+    /// By key hash: an even fingerprint of a version that was read once, or that plus one if it cannot be kept.
+    doorkeeper: Vec<u16>,
+    random: u32,
+}
+
+impl Table {
+    /// Finds the entry for this stored value, and marks it as used.
+    #[inline]
+    pub(super) fn find(&mut self, key: Key<'_>, version: Version, stored: Value<'_>) -> Option<&Entry> {
+        let entry = self.entries.find_mut(key.hash().0, |entry| *entry.identity.key == *key.bytes())?;
+        entry.identity.has_value(version, stored).then(|| {
+            entry.is_used = true;
+            &*entry
+        })
+    }
+
+    /// Records a read that found no entry. Returns whether the value should be offered for admission.
+    pub(super) fn note_read(&mut self, hash: KeyHash, version: Version, limit: usize, is_eager: bool) -> bool {
+        if self.doorkeeper.is_empty() {
+            self.doorkeeper = vec![0; (limit / BYTES_PER_SLOT).next_power_of_two().min(SLOTS_MAX)];
+        }
+        // A linear congruential generator (Numerical Recipes). Its high bits are the good ones.
+        self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        let (random, is_full) = (self.random >> 16, self.is_full);
+        let Some((slot, fingerprint)) = self.slot(hash, version, is_eager) else { return false };
+        if *slot == fingerprint || (is_eager && *slot != fingerprint + 1) {
+            return !is_full || random.is_multiple_of(FULL_ADMITS_ONE_IN);
+        }
+        // The high byte comes from the key alone: a new version always displaces an older one.
+        let is_own = *slot >> 8 == fingerprint >> 8;
+        if *slot != fingerprint + 1 && (*slot == 0 || is_own || random.is_multiple_of(DISPLACES_ONE_IN)) {
+            *slot = fingerprint;
+        }
+        false
+    }
+
+    /// Records that a value cannot be kept, so that it is not examined on every read.
+    pub(super) fn reject(&mut self, identity: &Identity, is_eager: bool) {
+        if let Some((slot, fingerprint)) = self.slot(identity.hash, identity.version, is_eager) {
+            *slot = fingerprint + 1;
+        }
+    }
+
+    fn slot(&mut self, hash: KeyHash, version: Version, is_eager: bool) -> Option<(&mut u16, u16)> {
+        let mixed = (version.timestamp.get() ^ version.digest).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let of_version = (mixed >> 58) as u16;
+        let fingerprint = ((hash.0 >> 32) as u16 & 0xff00 | 0x100) | of_version << 2 | u16::from(is_eager) << 1;
+        let at = hash.0 as usize & self.doorkeeper.len().checked_sub(1)?;
+        Some((&mut self.doorkeeper[at], fingerprint))
+    }
+
+    /// The bytes that the table would take with this entry.
+    pub(super) fn bytes_with(&self, entry: &Entry) -> usize {
+        let allocated = self.entries.allocation_size();
+        let is_growing = self.entries.len() == self.entries.capacity();
+        let table = if is_growing { (2 * allocated).max(5 * size_of::<Entry>()) } else { allocated };
+        self.entry_bytes + entry.bytes + table + size_of_val(&*self.doorkeeper)
+    }
+
+    /// Adds an entry if room can be made. Returns the entries that were replaced or evicted, and a rejected `entry`.
+    pub(super) fn insert(&mut self, entry: Entry) -> Vec<Entry> {
+        let (hash, mut removed) = (entry.identity.hash, Vec::new());
+        if let Ok(old) = self.entries.find_entry(hash.0, |old| old.identity.key == entry.identity.key) {
+            let (old, _) = old.remove();
+            self.entry_bytes -= old.bytes;
+            removed.push(old);
+        }
+        self.is_full = self.bytes_with(&entry) > self.granted;
+        let mut second_chances = 0;
+        while self.bytes_with(&entry) > self.granted {
+            if second_chances == SECOND_CHANCES_MAX || self.entries.is_empty() || entry.bytes > self.granted {
+                removed.push(entry);
+                return removed;
+            }
+            match self.advance_hand() {
+                Some(evicted) => removed.push(evicted),
+                None => second_chances += 1,
+            }
+        }
+        if let Some((slot, _)) = self.slot(hash, entry.identity.version, false) {
+            *slot = 0;
+        }
+        self.entry_bytes += entry.bytes;
+        self.entries.insert_unique(hash.0, entry, |entry| entry.identity.hash.0);
+        removed
+    }
+
+    /// Moves the hand to the next entry, and evicts it unless it was used since the hand last passed. Needs an entry.
+    fn advance_hand(&mut self) -> Option<Entry> {
+        loop {
+            self.hand = (self.hand + 1) % self.entries.num_buckets();
+            let Ok(mut found) = self.entries.get_bucket_entry(self.hand) else { continue };
+            if std::mem::take(&mut found.get_mut().is_used) {
+                return None;
+            }
+            let (evicted, _) = found.remove();
+            self.entry_bytes -= evicted.bytes;
+            return Some(evicted);
+        }
+    }
+
+    pub(super) fn contents(&self) -> impl Iterator<Item = &Content> {
+        self.entries.iter().map(|entry| &entry.content)
+    }
+}

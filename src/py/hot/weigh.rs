@@ -1,0 +1,123 @@
+//! Measures a decoded value: its bytes, and whether it is deeply immutable.
+
+use std::collections::HashSet;
+
+use pyo3::exceptions::PyException;
+use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{
+    PyBool, PyBytes, PyCFunction, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PyModule, PyString, PyTuple, PyType,
+};
+
+use crate::py::pickle::plain_types;
+use crate::py::runtime::unwinding::{Run, call};
+
+/// The allocator's rounding, and its header for larger objects.
+const ALLOCATION_BYTES: usize = 16;
+
+/// What a value takes in memory.
+pub(super) struct Weight {
+    pub(super) bytes: usize,
+    /// It consists of immutable plain data only.
+    pub(super) is_immutable: bool,
+}
+
+/// The functions and the class that a walk needs from Python.
+struct Tools {
+    size_of: Py<PyAny>,
+    referents_of: Py<PyAny>,
+    function: Py<PyAny>,
+}
+
+static TOOLS: PyOnceLock<Tools> = PyOnceLock::new();
+
+/// Imports what [`weigh`] needs. An import during a later call could fail at exit, or hang after a fork.
+pub(in crate::py) fn prepare(py: Python<'_>) -> PyResult<()> {
+    let find = |module, name| py.import(module)?.getattr(name).map(Bound::unbind);
+    let (size_of, referents_of) = (find("sys", "getsizeof")?, find("gc", "get_referents")?);
+    let function = find("types", "FunctionType")?;
+    TOOLS.get_or_init(py, || Tools { size_of, referents_of, function });
+    Ok(())
+}
+
+/// Walks a value. Returns `None` if it is larger than `bytes_max`, cannot be measured, or is mutable without
+/// `allows_mutable`.
+///
+/// # Errors
+/// What is not an `Exception`, such as `KeyboardInterrupt` in a `__sizeof__` method.
+pub(super) fn weigh(value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: bool) -> PyResult<Option<Weight>> {
+    if !allows_mutable && !is_immutable(value) {
+        return Ok(None);
+    }
+    let Some(tools) = TOOLS.get(value.py()) else { return Ok(None) };
+    match walk(tools, value, bytes_max, allows_mutable) {
+        Err(error) if error.is_instance_of::<PyException>(value.py()) => Ok(None),
+        weight => weight,
+    }
+}
+
+fn walk(tools: &Tools, value: &Bound<'_, PyAny>, bytes_max: usize, allows_mutable: bool) -> PyResult<Option<Weight>> {
+    let py = value.py();
+    let mut weight = Weight { bytes: 0, is_immutable: true };
+    let (mut pending, mut seen, mut next) = (Vec::new(), HashSet::new(), Some(value.clone()));
+    while let Some(object) = next.take().or_else(|| pending.pop()) {
+        weight.is_immutable &= is_immutable(&object);
+        if !weight.is_immutable && !allows_mutable {
+            return Ok(None);
+        }
+        if belongs_to_program(tools, &object) {
+            continue;
+        }
+        let bytes: usize = call(tools.size_of.bind(py), &[object.as_ptr()])?.extract()?;
+        weight.bytes = weight.bytes.saturating_add(bytes).saturating_add(ALLOCATION_BYTES);
+        if weight.bytes > bytes_max {
+            return Ok(None);
+        }
+        for part in parts_of(tools, &object)? {
+            if !part.is(value) && seen.insert(part.as_ptr()) {
+                pending.push(part);
+            }
+        }
+    }
+    Ok(Some(weight))
+}
+
+/// Whether an object cannot be changed, apart from the objects that it refers to.
+fn is_immutable(object: &Bound<'_, PyAny>) -> bool {
+    is_atom(object)
+        || object.is_exact_instance_of::<PyTuple>()
+        || object.is_exact_instance_of::<PyFrozenSet>()
+        || plain_types::is_instance(object)
+}
+
+fn is_atom(object: &Bound<'_, PyAny>) -> bool {
+    object.is_exact_instance_of::<PyString>()
+        || object.is_exact_instance_of::<PyInt>()
+        || object.is_exact_instance_of::<PyFloat>()
+        || object.is_exact_instance_of::<PyBytes>()
+        || object.is_exact_instance_of::<PyBool>()
+        || object.is_none()
+}
+
+/// Whether an object exists without the value: pickle stores these by name.
+fn belongs_to_program(tools: &Tools, object: &Bound<'_, PyAny>) -> bool {
+    object.is_none()
+        || object.is_instance_of::<PyBool>()
+        || object.is_instance_of::<PyType>()
+        || object.is_instance_of::<PyModule>()
+        || object.is_instance_of::<PyCFunction>()
+        || object.get_type().is(&tools.function)
+}
+
+fn parts_of<'py>(tools: &Tools, object: &Bound<'py, PyAny>) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    if is_atom(object) {
+        return Ok(Vec::new());
+    }
+    let referents = tools.referents_of.bind(object.py()).run((object,))?;
+    let mut parts: Vec<_> = referents.cast::<PyList>()?.iter().collect();
+    // The garbage collector does not visit keys that are strings.
+    if let Ok(dict) = object.cast::<PyDict>() {
+        parts.extend(dict.keys());
+    }
+    Ok(parts)
+}

@@ -1,0 +1,319 @@
+//! The hit path: reads a key from in-process nodes or the near cache, checks its tags and decodes its value. Used by `get`,
+//! `get_or_compute`, namespaces and memoized functions. It does no I/O, and keeps the GIL unless a node is busy.
+
+use std::cell::Cell;
+use std::time::Instant;
+
+use pyo3::prelude::*;
+use pyo3::types::PyTuple;
+
+use super::convert;
+use super::engine::Engine;
+use super::errors::raise;
+use super::handle::{Cache, miss};
+use super::hot::{Heat, Markers, TagMarker};
+use super::pickle::decode::{FetchedValue, Unpacker, hit};
+use crate::embedded::cluster::get::Answer;
+use crate::embedded::runtime::{Runtime, Wait};
+use crate::model::config::Quorum;
+use crate::model::key::Key;
+use crate::model::known::Read;
+use crate::model::lifetime::Lifetime;
+use crate::model::version::Timestamp;
+use crate::near::Here;
+use crate::store::Visit;
+use crate::store::tags::{all_markers_match, stale_value_removal};
+use crate::telemetry::counters::Call;
+use crate::values::lent::BorrowedValue;
+
+/// A shorter string or number that is stored as it is takes no longer to decode than to find among the hot values.
+const HOT_FROM_BYTES: usize = 512;
+
+/// How to read a value.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Options {
+    pub(super) quorum: Option<Quorum>,
+    /// `copy=False`: a mutable value may be shared with other callers.
+    pub(super) shares: bool,
+    /// A value without tags is [`Lookup::Unknown`].
+    pub(super) needs_tags: bool,
+}
+
+impl Cache {
+    /// Parses the `read_quorum` and `copy` arguments of a read.
+    #[inline(always)]
+    pub(super) fn read_options(
+        &self,
+        read_quorum: Option<&Bound<'_, PyAny>>,
+        copy: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Options> {
+        let copies = copy.map_or(Ok(self.copies), |copy| convert::truth("copy", copy))?;
+        Ok(Options { quorum: self.quorum("read_quorum", read_quorum)?, shares: !copies, needs_tags: false })
+    }
+}
+
+/// The result of a lookup.
+pub(super) enum Lookup<'py> {
+    Hit(Bound<'py, PyAny>, Timestamp, Lifetime),
+    Miss,
+    /// The servers must be asked.
+    Unknown,
+}
+
+/// What a read has taken from a node.
+struct Taken {
+    fetched: FetchedValue,
+    /// An object here is the value itself, even with a serializer.
+    hot: Option<(FetchedValue, Markers)>,
+    lifetime: Lifetime,
+    source: Source,
+}
+
+/// Where in [`Taken`] the value is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// In `fetched`, and decoded already.
+    Atom,
+    /// In `fetched`.
+    Stored,
+    /// In `fetched`, and it should become a hot value.
+    Warm,
+    /// In `hot`.
+    Hot,
+}
+
+/// The reads of one call. They share one reading of the clock, which costs as much as a read.
+pub(super) struct Reader<'c, 'py> {
+    pub(super) py: Python<'py>,
+    pub(super) cache: &'c Cache,
+    pub(super) engine: &'c Engine,
+    /// Milliseconds for nodes, microseconds for servers. 0 until it is needed.
+    now: Cell<u64>,
+}
+
+impl<'c, 'py> Reader<'c, 'py> {
+    #[inline]
+    pub(super) fn new(py: Python<'py>, cache: &'c Cache) -> PyResult<Self> {
+        Ok(Self { py, cache, engine: cache.engine()?, now: Cell::new(0) })
+    }
+
+    #[inline]
+    fn now(&self) -> u64 {
+        if self.now.get() == 0 {
+            self.now.set(match self.engine {
+                Engine::Nodes(cluster) => cluster.runtime().now_ms(),
+                Engine::Servers(servers) => servers.now_us(),
+            });
+        }
+        self.now.get()
+    }
+
+    /// Whether an entry lives for more than this many milliseconds.
+    #[inline]
+    pub(super) fn outlives(&self, lifetime: Lifetime, margin_ms: u64) -> bool {
+        let now_ms = || match self.engine {
+            Engine::Nodes(_) => self.now(),
+            Engine::Servers(servers) => servers.lifetime_ms(self.now()),
+        };
+        !lifetime.expires() || lifetime.expires_at_ms().saturating_sub(now_ms()) > margin_ms
+    }
+
+    /// Reads a key without waiting, which counts as a use. [`Answer::Busy`] also means that the servers must be asked.
+    #[inline(always)]
+    pub(super) fn read(&self, key: Key<'_>, quorum: Option<Quorum>, visit: Visit<'_>) -> Answer {
+        match self.engine {
+            Engine::Nodes(cluster) => cluster.read_as_of(key, true, quorum, Wait::Never, || self.now(), visit),
+            Engine::Servers(_) if quorum.is_some() => Answer::Busy,
+            Engine::Servers(servers) => match servers.read_near_at(key, true, false, self.now(), visit) {
+                Here::Value(timestamp) => Answer::Hit(timestamp),
+                Here::Nothing(_) => Answer::Miss,
+                Here::Unknown | Here::Busy => Answer::Busy,
+            },
+        }
+    }
+
+    /// Looks a key up. Raises as `Cache.get` does.
+    #[inline(always)]
+    pub(super) fn lookup(&self, key: Key<'_>, options: Options) -> PyResult<Lookup<'py>> {
+        let mut taken =
+            Taken { fetched: FetchedValue::Nothing, hot: None, lifetime: Lifetime::NONE, source: Source::Stored };
+        let take = &mut |read, lent: BorrowedValue<'_>| self.take(key, options.shares, read, lent, &mut taken);
+        match self.read(key, options.quorum, take) {
+            Answer::Hit(timestamp) => match taken {
+                Taken { fetched: FetchedValue::Object(object), lifetime, source: Source::Atom, .. }
+                    if !options.needs_tags =>
+                {
+                    Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime))
+                }
+                taken => self.finish(key, timestamp, taken, options),
+            },
+            Answer::Busy if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
+            Answer::Busy => self.lookup_waiting(key, options.quorum),
+            answer => answer.found().map(|_| Lookup::Miss).map_err(raise),
+        }
+    }
+
+    /// Takes a value under its node's lock. A read of several owners may call this again with a newer value.
+    #[inline(always)]
+    fn take(&self, key: Key<'_>, shares: bool, read: Read, lent: BorrowedValue<'_>, taken: &mut Taken) {
+        let Some(version) = read.known.version() else { return };
+        let Cache { format, codec, hot, .. } = self.cache;
+        taken.lifetime = version.lifetime;
+        if let BorrowedValue::Now(value) = lent
+            && value.bytes().len() < HOT_FROM_BYTES
+            && let Some(object) = format.take_atom(self.py, codec, value)
+        {
+            (taken.fetched, taken.source) = (FetchedValue::Object(object), Source::Atom);
+            return;
+        }
+        // A hot object stays in `taken.hot` until the lock is released, because dropping it could run Python code.
+        let heat = if taken.hot.is_none() { hot.find(self.py, key, version, lent.value(), shares) } else { Heat::Cold };
+        match heat {
+            Heat::Hot(fetched, markers) => (taken.hot, taken.source) = (Some((fetched, markers)), Source::Hot),
+            Heat::Warm => (taken.fetched, taken.source) = (FetchedValue::keep(read, lent), Source::Warm),
+            Heat::Cold => (taken.fetched, taken.source) = (format.take(self.py, codec, read, lent), Source::Stored),
+        }
+    }
+
+    /// Checks the tags of a value that was found, and decodes it.
+    #[inline]
+    fn finish(&self, key: Key<'_>, timestamp: Timestamp, taken: Taken, options: Options) -> PyResult<Lookup<'py>> {
+        let Taken { fetched, hot, lifetime, source } = taken;
+        let (Source::Hot, Some((hot, markers))) = (source, hot) else {
+            return self.finish_stored(key, (timestamp, lifetime), fetched, source == Source::Warm, options);
+        };
+        match &markers {
+            Some(markers) if !markers.iter().all(|marker| self.is_current(marker)) => {
+                return Ok(self.discard(key, timestamp));
+            }
+            None if options.needs_tags => return Ok(Lookup::Unknown),
+            _ => {}
+        }
+        let value = match hot {
+            FetchedValue::Object(object) => object.into_bound(self.py),
+            unpacked => self.decode(key, unpacked)?,
+        };
+        Ok(Lookup::Hit(value, timestamp, lifetime))
+    }
+
+    #[inline(never)]
+    fn finish_stored(
+        &self,
+        key: Key<'_>,
+        (timestamp, lifetime): (Timestamp, Lifetime),
+        fetched: FetchedValue,
+        is_warm: bool,
+        options: Options,
+    ) -> PyResult<Lookup<'py>> {
+        match fetched.tagged() {
+            Some(value) if !all_markers_match(value, |marker| self.timestamp_of(Key::new(marker).ok()?)) => {
+                return Ok(self.discard(key, timestamp));
+            }
+            None if options.needs_tags => return Ok(Lookup::Unknown),
+            _ => {}
+        }
+        if !is_warm {
+            return Ok(Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime));
+        }
+        self.now.set(0);
+        let parts = (self.engine, &self.cache.format, self.unpacker());
+        let value = self.cache.hot.decode_and_admit(self.py, parts, key, fetched, options.shares)?;
+        Ok(Lookup::Hit(value, timestamp, lifetime))
+    }
+
+    /// Verifies, decompresses and decodes a value.
+    pub(super) fn decode(&self, key: Key<'_>, fetched: FetchedValue) -> PyResult<Bound<'py, PyAny>> {
+        // This may take any time, so later reads need the clock again.
+        self.now.set(0);
+        self.cache.format.decode(self.py, self.unpacker(), fetched, key)
+    }
+
+    fn unpacker(&self) -> Unpacker<'c> {
+        Unpacker { codec: &self.cache.codec, library: self.engine.store() }
+    }
+
+    #[inline]
+    fn is_current(&self, marker: &TagMarker) -> bool {
+        self.timestamp_of(marker.key()) == Some(marker.expected)
+    }
+
+    /// The timestamp of a tag's marker. `None` if it is missing, unreadable, or not in the near cache.
+    #[inline(never)]
+    fn timestamp_of(&self, marker: Key<'_>) -> Option<Timestamp> {
+        match (self.read(marker, None, &mut |_, _| {}), self.engine) {
+            (Answer::Hit(timestamp), _) => Some(timestamp),
+            (Answer::Busy, Engine::Nodes(_)) => {
+                let store = self.engine.store();
+                self.now.set(0);
+                self.py.detach(|| store.read(marker, true, None, &mut |_, _| {})).ok()?
+            }
+            _ => None,
+        }
+    }
+
+    /// Handles a value whose tags do not match. Nodes remove it, so that every method misses. Servers are asked again.
+    #[cold]
+    fn discard(&self, key: Key<'_>, seen: Timestamp) -> Lookup<'py> {
+        if matches!(self.engine, Engine::Servers(_)) {
+            return Lookup::Unknown;
+        }
+        let store = self.engine.store();
+        // An unreachable replica keeps the value, but its tags are invalid there too.
+        let _ = self.py.detach(|| store.write(stale_value_removal(key, seen), None));
+        Lookup::Miss
+    }
+
+    /// Looks a key up with the GIL released: waits for a busy node, or asks the servers. Never [`Lookup::Unknown`].
+    #[inline(never)]
+    pub(super) fn lookup_waiting(&self, key: Key<'_>, quorum: Option<Quorum>) -> PyResult<Lookup<'py>> {
+        let (store, mut fetched, mut lifetime) = (self.engine.store(), FetchedValue::Nothing, Lifetime::NONE);
+        let read = || {
+            let found = store.read(key, true, quorum, &mut |read, lent| {
+                lifetime = read.known.version().map_or(lifetime, |version| version.lifetime);
+                fetched = FetchedValue::keep(read, lent);
+            })?;
+            Ok(found.filter(|&seen| fetched.tagged().is_none_or(|value| store.keep_current(key, seen, value))))
+        };
+        Ok(match self.py.detach(read).map_err(raise)? {
+            Some(timestamp) => Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime),
+            None => Lookup::Miss,
+        })
+    }
+
+    /// Turns a hit or a miss into the result of `get`.
+    #[inline(always)]
+    pub(super) fn entry(
+        &self,
+        lookup: Lookup<'py>,
+        default: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyTuple>> {
+        match (lookup, default) {
+            (Lookup::Hit(value, timestamp, _), _) => hit(self.py, value, timestamp),
+            (_, None) => Ok(self.cache.miss.bind(self.py).clone()),
+            (_, Some(default)) => miss(self.py, default),
+        }
+    }
+
+    /// [`Self::lookup`], and then the servers if they must be asked. It is timed as a get.
+    #[inline(always)]
+    pub(super) fn get(&self, key: Key<'_>, options: Options) -> PyResult<Lookup<'py>> {
+        let counters = self.engine.counters();
+        let began = counters.is_timed(Call::Get).then(Instant::now);
+        let found = match self.lookup(key, options) {
+            Ok(Lookup::Unknown) => self.lookup_waiting(key, options.quorum),
+            found => found,
+        };
+        began.inspect(|began| counters.took(Call::Get, began.elapsed()));
+        found
+    }
+
+    /// [`Self::lookup`] for callers that ask the servers themselves. On nodes it is timed as a get.
+    #[inline(never)]
+    pub(super) fn get_here(&self, key: Key<'_>, options: Options) -> PyResult<Lookup<'py>> {
+        let counters = self.engine.counters();
+        let began = (matches!(self.engine, Engine::Nodes(_)) && counters.is_timed(Call::Get)).then(Instant::now);
+        let found = self.lookup(key, options);
+        began.inspect(|began| counters.took(Call::Get, began.elapsed()));
+        found
+    }
+}

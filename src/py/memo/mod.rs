@@ -1,0 +1,204 @@
+//! The native base classes of memoized functions and their bound methods: the hit path.
+//!
+//! ```text
+//!   report("ada")  ->  its key, shop.report('ada')  ->  a fresh hit: the result
+//!                      plan.rs, or else `_text`          anything else: `_resume` in _memoize.py
+//! ```
+
+mod plan;
+mod text;
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyString, PyTuple};
+use pyo3::{PyTraverseError, PyVisit, intern};
+
+use super::engine::Engine;
+use super::generations::Levels;
+use super::handle::Cache;
+use super::key_text::KeyText;
+use super::lookup::Options;
+use super::read_through::{Freshness, Outcome, ReadThrough};
+use super::runtime::unwinding::Run;
+use plan::{Arguments, Plan};
+
+/// The base class of memoized functions. It builds keys and serves hits.
+#[pyclass(frozen, subclass, name = "_Memo", module = "distributed_consistent_cache")]
+pub(super) struct Memo {
+    cache: Py<Cache>,
+    levels: Levels,
+    freshness: Freshness,
+    options: Options,
+    /// For a coroutine function: makes the coroutine of a call from the memoized function, the key and the arguments.
+    awaiting: Option<Py<PyAny>>,
+    bound_class: Py<PyAny>,
+    plan: OnceLock<Plan>,
+    hits: AtomicU64,
+}
+
+impl Memo {
+    #[inline(always)]
+    fn read_through(&self) -> ReadThrough<'_> {
+        let levels = Some(&self.levels).filter(|levels| !levels.is_empty());
+        ReadThrough { levels, freshness: self.freshness, options: self.options }
+    }
+
+    #[inline(always)]
+    fn count<'py>(&self, outcome: Outcome<'py>) -> Outcome<'py> {
+        outcome.inspect(|_| _ = self.hits.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn call<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
+        let (py, memo, mut text) = (slf.py(), slf.get(), KeyText::new());
+        let is_written = memo.plan.get().map_or(Ok(false), |plan| plan.write(arguments, &mut text))?;
+        let mut no_hit = None;
+        if is_written && memo.awaiting.is_none() {
+            match memo.count(memo.read_through().find(memo.cache.bind(py), text.bytes())?) {
+                Ok(result) => return Ok(result),
+                Err(found) => no_hit = Some(found),
+            }
+        }
+        Self::call_python(slf, arguments, is_written.then(|| text.bytes()), no_hit)
+    }
+
+    /// Continues a call in Python code, with its key and its `_NoHit` as far as they are known.
+    #[inline(never)]
+    fn call_python<'py>(
+        slf: &Bound<'py, Self>,
+        arguments: Arguments<'_, 'py>,
+        key: Option<&[u8]>,
+        no_hit: Option<Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (py, memo, (args, kwargs)) = (slf.py(), slf.get(), arguments.objects()?);
+        let key = match key {
+            Some(key) => PyString::from_bytes(py, key)?.into_any(),
+            None => slf.getattr(intern!(py, "_text"))?.run((&args, &kwargs))?,
+        };
+        if let Some(awaiting) = &memo.awaiting {
+            // The lookup waits until the coroutine runs, so that it sees what was invalidated before.
+            return awaiting.bind(py).run((slf, key, args, kwargs));
+        }
+        let outcome = match no_hit {
+            Some(no_hit) => Err(no_hit),
+            None => memo.count(memo.read_through().find_object(memo.cache.bind(py), &key)?),
+        };
+        outcome.or_else(|no_hit| slf.getattr(intern!(py, "_resume"))?.run((key, no_hit, args, kwargs)))
+    }
+}
+
+#[pymethods]
+impl Memo {
+    /// names: those of its namespaces, outermost first. policy: `ttl`,
+    /// `stale`, `refresh_ahead` and `copy`. awaiting: for a coroutine
+    /// function, makes the coroutine of a call. bound_class: its bound form.
+    #[new]
+    fn new<'py>(
+        cache: Bound<'py, Cache>,
+        names: Vec<Bound<'py, PyString>>,
+        policy: [Bound<'py, PyAny>; 4],
+        awaiting: Option<Py<PyAny>>,
+        bound_class: Py<PyAny>,
+    ) -> PyResult<Self> {
+        let [_, stale, refresh_ahead, copy] = policy.each_ref().map(|given| (!given.is_none()).then_some(given));
+        // On servers, a result without its function's tag needs another check, in Python.
+        let needs_tags = matches!(cache.get().engine, Some(Engine::Servers(_)));
+        Ok(Self {
+            levels: Levels::new(&names),
+            freshness: Freshness::of(&policy[0], stale, refresh_ahead),
+            options: Options { needs_tags, ..cache.get().read_options(None, copy)? },
+            cache: cache.unbind(),
+            awaiting,
+            bound_class,
+            plan: OnceLock::new(),
+            hits: AtomicU64::new(0),
+        })
+    }
+
+    /// Builds keys natively from now on, by this `KeyPlan`.
+    fn _use_plan(&self, plan: Plan) {
+        // Two threads may both make the first call. Their plans are equal.
+        let _ = self.plan.set(plan);
+    }
+
+    /// Returns the key of a call if it can be built natively, or None.
+    fn _native_text(&self, args: &Bound<'_, PyTuple>, kwargs: &Bound<'_, PyDict>) -> PyResult<Option<String>> {
+        let (arguments, mut text) = (Arguments { instance: None, args, kwargs: Some(kwargs) }, KeyText::new());
+        let is_written = self.plan.get().map_or(Ok(false), |plan| plan.write(arguments, &mut text))?;
+        Ok(is_written.then(|| String::from_utf8_lossy(text.bytes()).into_owned()))
+    }
+
+    /// Returns the fresh result with this key, or a `_NoHit`.
+    fn _find<'py>(&self, text: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        let (Ok(result) | Err(result)) = self.count(self.read_through().find_object(self.cache.bind(text.py()), text)?);
+        Ok(result)
+    }
+
+    /// The number of calls that were served natively.
+    #[getter]
+    fn _hits(&self) -> u64 {
+        self.hits.load(Ordering::Relaxed)
+    }
+
+    /// Return the cached result for these arguments, or call the function.
+    #[pyo3(signature = (*args, **kwargs))]
+    fn __call__<'py>(
+        slf: &Bound<'py, Self>,
+        args: &Bound<'py, PyTuple>,
+        kwargs: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        Self::call(slf, Arguments { instance: None, args, kwargs })
+    }
+
+    fn __get__<'py>(
+        slf: &Bound<'py, Self>,
+        instance: &Bound<'py, PyAny>,
+        _owner: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        if instance.is_none() {
+            return Ok(slf.clone().into_any());
+        }
+        slf.get().bound_class.bind(slf.py()).run((slf, instance))
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.cache)?;
+        visit.call(&self.awaiting)?;
+        visit.call(&self.bound_class)?;
+        self.plan.get().map_or(Ok(()), |plan| plan.traverse(&visit))
+    }
+}
+
+/// The base class of memoized methods that are bound to an instance.
+#[pyclass(frozen, subclass, name = "_BoundMemo", module = "distributed_consistent_cache")]
+pub(super) struct BoundMemo {
+    #[pyo3(get, name = "__func__")]
+    function: Py<Memo>,
+    #[pyo3(get, name = "__self__")]
+    instance: Py<PyAny>,
+}
+
+#[pymethods]
+impl BoundMemo {
+    #[new]
+    const fn new(memoized: Py<Memo>, instance: Py<PyAny>) -> Self {
+        Self { function: memoized, instance }
+    }
+
+    /// Call the method through the cache.
+    #[pyo3(signature = (*args, **kwargs))]
+    fn __call__<'py>(
+        &self,
+        args: &Bound<'py, PyTuple>,
+        kwargs: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = args.py();
+        Memo::call(self.function.bind(py), Arguments { instance: Some(self.instance.bind(py)), args, kwargs })
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.function)?;
+        visit.call(&self.instance)
+    }
+}
