@@ -67,7 +67,7 @@ check: | tools
 	@cat $(VENV)/left-out
 	@echo "== the quick check passed; make test runs the slow tests too"
 
-# Runs a command on idle CPU time only. Empty where the system cannot do that.
+# Runs a command on idle CPU time only. Empty where the system cannot do that. On a busy machine, pass `IDLE=`.
 IDLE := $(shell setsid chrt --idle 0 true 2>/dev/null && echo tools/idle)
 
 # `make test` builds each crate once, so incremental state and debug information would only cost time.
