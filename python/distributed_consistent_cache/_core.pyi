@@ -946,7 +946,13 @@ class Cache(Generic[_Value]):
         whether a value was stored, or the exception that prevented it.
         """
     def _increment(
-        self, key: str, by: int, ttl: _Seconds | None, creates: bool, executor: _Conversations | None = None
+        self,
+        key: str,
+        by: int,
+        ttl: _Seconds | None,
+        creates: bool,
+        write_quorum: _Quorum | None,
+        executor: _Conversations | None = None,
     ) -> Any:
         """Adds to a counter on its server. Returns the sum in a tuple, which
         holds None for a missing key unless `creates` is set.

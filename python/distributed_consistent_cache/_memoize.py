@@ -16,7 +16,7 @@ from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, overload
 
 from ._compute.function_results import FunctionResults
-from ._compute.generations import Path, Purpose, find_path
+from ._compute.generations import ROOT, Path, Purpose, find_path
 from ._compute.get_or_compute import read, recompute, resolve, unwrap
 from ._compute.policy import Policy, parse_tags
 from ._compute.refresh import Call
@@ -42,7 +42,6 @@ _Instance = TypeVar("_Instance")
 OMITTED: Any = type("Omitted", (), {"__repr__": lambda _: "..."})()
 _POLICY_OPTIONS = frozenset(inspect.signature(Policy.of).parameters)
 
-_ROOT = Path()
 
 _FUNCTION_ATTRIBUTES = ("__code__", "__defaults__", "__kwdefaults__", "__globals__", "__closure__")
 # The attributes that a bound method takes from its function: always, and if that is a coroutine function.
@@ -137,7 +136,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             return FunctionType if scope and not scope.endswith(">") else type(self)
 
     def _sync_path(self, purpose: Purpose) -> Path:
-        return run_sync(find_path(SyncDriver(self._cache), self._namespace, purpose)) if self._namespace else _ROOT
+        return run_sync(find_path(SyncDriver(self._cache), self._namespace, purpose)) if self._namespace else ROOT
 
     def _policy_of(self, path: Path, factory: Call) -> Policy:
         """Return the policy for one call."""
@@ -168,9 +167,10 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         driver, names = self._driver, self._namespace
-        path = await find_path(driver, names, Purpose.FILL, no_hit.markers) if names else _ROOT
+        path = await find_path(driver, names, Purpose.FILL, no_hit.markers) if names else ROOT
         key = path.prefix + text
-        found = no_hit.found or await read(driver, key, self._copy)
+        tags = self._results.known_tags(path)
+        found, fill = (no_hit.found, None) if no_hit.found else await read(driver, key, self._copy, path, tags)
         next(self._calls)
         is_hit, results = found[1] >= 0 and not has_written(self._cache), self._results
         if is_hit and not results.is_surely_valid(path, found[1]):
@@ -180,7 +180,11 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         elif self._policy.serves_any_hit:
             return found[0]
         factory = Call(self._function, *args, **kwargs)
-        return await resolve(driver, key, factory, self._policy_of(path, factory), found if is_hit else None)
+        try:
+            return await resolve(driver, key, factory, self._policy_of(path, factory), found if is_hit else None, fill)
+        finally:
+            if fill is not None:
+                fill.abandon()
 
     async def _invalidate(self, driver: Driver, text: str) -> bool:
         was_cached = await driver.remove(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
 from ._compute import cas, markers
-from ._compute.get_or_compute import is_plain_hit, read, resolve, resolve_many, unwrap
+from ._compute.get_or_compute import resolve_many, resume, unwrap
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache
@@ -64,11 +64,7 @@ def delete(self: Cache[Any], key: str) -> bool:
 
 def _compute(self: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
     """Continue a `get_or_compute` that the native method could not answer."""
-    driver, copy = SyncDriver(self), options.pop("copy", None)
-    found = no_hit.found or run_sync(read(driver, key, copy))
-    if is_plain_hit(driver, found, options):
-        return found[0]
-    return unwrap(run_sync(resolve(driver, key, factory, Policy.of(**options), found)))
+    return unwrap(run_sync(resume(SyncDriver(self), key, factory, no_hit, options)))
 
 
 def get_or_compute_many(

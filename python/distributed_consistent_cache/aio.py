@@ -12,13 +12,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
 
 from ._compute import cas, markers
-from ._compute.get_or_compute import read, resolve, resolve_many, unwrap
+from ._compute.get_or_compute import resolve_many, resume, unwrap
 from ._compute.policy import Policy
 from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._transactions import view
-from ._transactions.state import has_written, open_for
+from ._transactions.state import open_for
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -212,14 +212,10 @@ class AsyncCache(Generic[_Value]):
         value: _Value = outcome
         if type(outcome) is not _NoHit:
             return value
-        driver = self._driver()
-        found = outcome.found or await read(driver, key, copy)
-        if found[1] >= 0 and stale is None and refresh_ahead is None and not has_written(self.cache):
-            value = found[0]
-        else:
-            policy = Policy.of(ttl, stale, refresh_ahead, on_error, timeout, jitter, negative_ttl, tags)
-            value = unwrap(await resolve(driver, key, factory, policy, found))
-        return value
+        options: dict[str, Any] = {"ttl": ttl, "stale": stale, "refresh_ahead": refresh_ahead, "on_error": on_error}
+        options |= {"timeout": timeout, "jitter": jitter, "negative_ttl": negative_ttl, "tags": tags, "copy": copy}
+        computed: _Value = unwrap(await resume(self._driver(), key, factory, outcome, options))
+        return computed
 
     async def get_or_compute_many(
         self,

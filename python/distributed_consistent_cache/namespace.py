@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 from . import _verbs  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
 from ._compute import generations, markers
 from ._compute.generations import Markers, Path, Purpose, find_path
-from ._compute.get_or_compute import is_plain_hit, read, resolve, resolve_many, unwrap
-from ._compute.policy import Policy
+from ._compute.get_or_compute import resolve_many, resume, unwrap
+from ._compute.policy import Policy, require_ttl
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, _NoHit, _Scope, _seconds
 from ._memoize import memoizer
@@ -94,15 +94,10 @@ class _NamespaceBase(_Scope):
 
     async def _compute(self, key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
         path = await find_path(self._driver, self._names, Purpose.FILL, no_hit.markers)
-        key, copy = _prefixed(path.prefix, key), options.pop("copy", None)
-        found = no_hit.found or await read(self._driver, key, copy)
-        if is_plain_hit(self._driver, found, options):
-            return found[0]
-        _require_ttl("get_or_compute", options)
-        return await resolve(self._driver, key, factory, Policy.of(**options)._replace(path=path), found)
+        return await resume(self._driver, _prefixed(path.prefix, key), factory, no_hit, options, path)
 
     async def _get_or_compute_many(self, keys: Iterable[str], factory: Any, options: dict[str, Any]) -> Any:
-        _require_ttl("get_or_compute_many", options)
+        require_ttl("get_or_compute_many", options)
         policy = Policy.of_batch(**options)._replace(path=await self._path(Purpose.FILL))
         return await resolve_many(self._driver, keys, factory, policy)
 
@@ -126,13 +121,6 @@ def _prefixed(prefix: str, key: Any) -> Any:
 def _given(**arguments: Any) -> dict[str, Any]:
     # The `get` of a subclass may not know them all.
     return {name: value for name, value in arguments.items() if value is not None}
-
-
-def _require_ttl(method: str, options: Mapping[str, Any]) -> None:
-    if "ttl" not in options:
-        raise TypeError(
-            f"{method}() requires ttl; nothing was done. Write ttl=60 for seconds, or ttl=None for the default_ttl"
-        )
 
 
 def _prefixed_keys(prefix: str, keys: Any) -> Any:

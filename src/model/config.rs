@@ -103,6 +103,15 @@ impl fmt::Debug for SigningKey {
 /// The most signing keys a cache has: the present one, and the one before or after it.
 pub const SIGNING_KEYS_MAX: usize = 2;
 
+/// Rejects more than [`SIGNING_KEYS_MAX`] keys.
+pub(crate) fn check_signing_key_count(count: usize) -> Result<(), Error> {
+    if count > SIGNING_KEYS_MAX {
+        let (value, expected) = (format!("{count} keys"), "one key or two".to_owned());
+        return Err(Error::Invalid { argument: "signing_key", value, expected });
+    }
+    Ok(())
+}
+
 /// What a cache is made with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -194,10 +203,7 @@ impl Config {
     /// # Errors
     /// [`Error::Invalid`] for more than two.
     pub fn signing_keys(mut self, keys: Vec<SigningKey>) -> Result<Self, Error> {
-        if keys.len() > SIGNING_KEYS_MAX {
-            let value = format!("{} keys", keys.len());
-            return Err(Error::Invalid { argument: "signing_key", value, expected: "one key or two".to_owned() });
-        }
+        check_signing_key_count(keys.len())?;
         self.signing_keys = keys;
         Ok(self)
     }

@@ -16,7 +16,9 @@ use super::given::{shown, type_name};
 use super::runtime::unwinding::Run;
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
-use crate::model::config::{Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, parse_bytes};
+use crate::model::config::{
+    Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, check_signing_key_count, parse_bytes,
+};
 use crate::model::error::Error;
 use crate::model::key::{KEY_BYTES_MAX, Key};
 use crate::model::lifetime::{Ttl, check_ttl};
@@ -233,13 +235,14 @@ pub(super) fn signing_keys(given: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>
     if given.is_none() {
         return Ok(Vec::new());
     }
-    let keys = if let Ok(list) = given.cast::<PyList>() {
-        list.iter().map(|given| key(&given)).collect::<PyResult<Vec<_>>>()?
-    } else if let Ok(tuple) = given.cast::<PyTuple>() {
-        tuple.iter().map(|given| key(&given)).collect::<PyResult<Vec<_>>>()?
-    } else {
-        vec![key(given)?]
+    let listed: Vec<_> = match (given.cast::<PyList>(), given.cast::<PyTuple>()) {
+        (Ok(list), _) => list.iter().collect(),
+        (_, Ok(tuple)) => tuple.iter().collect(),
+        _ => vec![given.clone()],
     };
+    // Before any key is hashed, because the list may be huge.
+    check_signing_key_count(listed.len()).map_err(raise)?;
+    let keys = listed.iter().map(key).collect::<PyResult<Vec<_>>>()?;
     if keys.is_empty() {
         return Err(PyValueError::new_err(
             "signing_key is empty, but must have one key or two, or be None; nothing was done",

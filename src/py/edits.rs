@@ -68,14 +68,18 @@ impl Caller<'_, '_> {
         key: &Bound<'_, PyAny>,
         by: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
-        creates: bool,
+        (creates, write_quorum): (bool, Option<&Bound<'_, PyAny>>),
     ) -> PyResult<Py<PyAny>> {
+        let quorum = self.cache.get().quorum("write_quorum", write_quorum)?;
         let (cache, key, ttl) = (self.cache.get(), convert::key(key)?.bytes().to_vec(), convert::ttl(ttl)?);
         // Another serializer could not read a counter.
-        let servers = self.deployment()?.filter(|_| !cache.format.is_own());
+        let servers = match cache.engine()? {
+            Engine::Servers(servers) if !cache.format.is_own() => Some(Arc::clone(servers)),
+            _ => None,
+        };
         let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else { return self.not_applicable() };
         let timed = Timed::begin(&servers, Call::Put);
-        let sum = servers.increment(Arc::clone(&cache.codec), key, by, creates.then_some(ttl));
+        let sum = servers.increment(Arc::clone(&cache.codec), key, by, (creates.then_some(ttl), quorum));
         self.run(timed, sum, |cache, sum| (sum,).into_py_any(cache.py()))
     }
 
@@ -146,16 +150,17 @@ fn value_or_error<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_
 impl Cache {
     /// Adds to a counter on its server. Returns the sum in a tuple, which
     /// holds None for a missing key unless `creates` is set.
-    #[pyo3(signature = (key, by, ttl, creates, executor=None))]
+    #[pyo3(signature = (key, by, ttl, creates, write_quorum, executor=None))]
     fn _increment(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         by: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
         creates: bool,
+        write_quorum: Option<&Bound<'_, PyAny>>,
         executor: Option<&LoopExecutor>,
     ) -> PyResult<Py<PyAny>> {
-        Caller { cache: slf, executor }.increment(key, by, ttl, creates)
+        Caller { cache: slf, executor }.increment(key, by, ttl, (creates, write_quorum))
     }
 
     /// Reads keys and applies "add", "touch" or "remove" to each. Returns for

@@ -1,7 +1,7 @@
 //! Calls that depend on a key's value and still take one round trip to a deployment: `incr`, and writes that also return the value
 //! that they met.
 //!
-//! Each returns `None` if it does not apply: in a fleet, while records may be stale, or for an unusual value. Nothing has changed
+//! Each returns `None` if it does not apply: in a fleet (except for an existing counter), while records may be stale, or for an unusual value. Nothing has changed
 //! then, and the caller reads the key first and writes on a condition.
 
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use super::backend::{Backend, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
 use super::client::single;
 use super::engine::Servers;
 use super::protocol::record::{Header, Record};
+use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
@@ -108,30 +109,37 @@ impl Servers {
         codec: Arc<ValueCodec>,
         key: Vec<u8>,
         by: i64,
-        creates: Option<Ttl>,
+        (creates, quorum): (Option<Ttl>, Option<Quorum>),
     ) -> Result<Option<Option<i64>>, Error> {
         let (key, mut verified) = (Key::new(&key)?, None);
         let (bytes, form) = codec.counter(key, by);
         for _ in 0..INCREMENT_TRIES {
-            let Some(deployment) = self.deployment_without_doubts().await? else { break };
-            let (journal, lifetime) =
-                (&deployment.shared().journal, self.lifetime_from_now(creates.unwrap_or_default()));
-            let put = Write::put_expiring(key, deployment.stamp(), Value::stored(&bytes, form), lifetime);
+            let backend = self.backend();
+            backend.ready().await?;
+            if self.client.has_doubts() {
+                break;
+            }
+            let (journal, lifetime) = (&backend.shared().journal, self.lifetime_from_now(creates.unwrap_or_default()));
+            let put = Write::put_expiring(key, backend.stamp(), Value::stored(&bytes, form), lifetime);
             let (put, epoch, mut edited) = (put.only(Condition::IfAbsent), journal.epoch(), None);
             let send = async {
-                let result = deployment.increment(&put, creates.is_some(), verified).await;
-                let sum = result.as_ref().ok().and_then(|of| of.record.as_ref().filter(|_| of.is_done));
-                let (version, newest) = (sum.map_or(put.version, |sum| sum.header.version), sum.is_some());
-                let outcome = WriteOutcome { version, newest, was_live: true, reached: 1 };
-                vec![result.map(|result| edited = result.record).map(|()| outcome)]
+                let result = backend.increment(&put, creates.is_some(), verified, quorum).await;
+                let outcome = result.map(|result| {
+                    edited = result;
+                    let sum = edited.as_ref().and_then(|of| of.record.as_ref().filter(|_| of.is_done));
+                    let version = sum.map_or(put.version, |sum| sum.header.version);
+                    WriteOutcome { version, newest: sum.is_some(), was_live: true, reached: 1 }
+                });
+                vec![outcome]
             };
             let written = single(self.client.write_through(&[put], &WriteOptions::default(), || send).await);
             if !written.as_ref().is_ok_and(|written| !written.newest) {
                 self.count_write(&put, written.clone())?;
             }
-            let Some(Record { header, value }) = edited else { return Ok(Some(None)) };
-            deployment.follows(header.version.timestamp);
-            if deployment.last_clear().is_some_and(|cleared| cleared.clears(&header)) {
+            let Some(edited) = edited else { break };
+            let Some(Record { header, value }) = edited.record else { return Ok(Some(None)) };
+            backend.follows(header.version.timestamp);
+            if backend.last_clear().is_some_and(|cleared| cleared.clears(&header)) {
                 // The script did not know of this clear.
                 continue;
             }
@@ -140,7 +148,7 @@ impl Servers {
                 if verified.is_none() {
                     break;
                 }
-            } else if journal.epoch() == epoch {
+            } else if journal.epoch() == epoch || backend.is_fleet() {
                 return Ok(counter::number_of(&value).map(Some));
             } else {
                 // The server has restarted or failed over, and may have added to a counter that was invalidated.

@@ -103,7 +103,7 @@ impl Servers {
             reads.unwrap_or_default()
         };
         let read = self.client.read_through(&keys, read).await.into_iter().next();
-        if leased.as_ref().is_none_or(|leased| !leased.is_taken) {
+        if leased.as_ref().is_none_or(|leased| !leased.is_taken && !leased.guard.is_empty()) {
             // From here on, dropping the fill releases the lease. Without a reply, the server may have granted it too.
             leases.insert(holder, key.bytes(), deployment.now_us());
         }

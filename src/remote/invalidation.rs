@@ -71,7 +71,8 @@ impl Trackers {
                 continue;
             }
             let (keyspace, target) = (transport.keyspace().clone(), Arc::clone(near));
-            let on_push = move |push: List<'_>| apply_push(&target, &keyspace, push);
+            let (echoes, finished_us) = (Arc::clone(&backend.shared().echoes), AtomicU64::new(0));
+            let on_push = move |push: List<'_>| echoes.pace(&finished_us, || apply_push(&target, &keyspace, push));
             let Some(server) = transport.listener(address, Arc::new(on_push)) else { continue };
             let tracker = Arc::new(Tracker { address: address.clone(), run: *run, ..Tracker::default() });
             let listener = Listener {

@@ -16,6 +16,7 @@ use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
 use super::deployment::Deployment;
 use super::fleet::Fleet;
+use super::protocol::edit::Edited;
 use super::protocol::member::MemberId;
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
@@ -75,6 +76,20 @@ impl Selection {
     /// The deployment, unless this is a fleet.
     pub(super) fn deployment(&self) -> Option<&Deployment<RespTransport>> {
         (!self.is_fleet()).then_some(&self.deployment)
+    }
+
+    /// Adds to a counter on its server. `None` if the caller must read the key and write on a condition.
+    pub(super) async fn increment(
+        &self,
+        counter: &Write<'_>,
+        creates: bool,
+        verified: Option<(Header, i64)>,
+        quorum: Option<Quorum>,
+    ) -> Result<Option<Edited>, Error> {
+        match self.deployment() {
+            Some(deployment) => deployment.increment(counter, creates, verified).await.map(Some),
+            None => self.fleet.increment(counter, verified, quorum).await,
+        }
     }
 
     /// Whether the servers hold a cache with this prefix.

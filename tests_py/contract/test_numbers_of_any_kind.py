@@ -242,7 +242,7 @@ NASTY: dict[str, Any] = {
     "a long type": type("T" * 10**5, (), {})(),
     "a raw type": type(CONTROL, (), {})(),
     "huge index": Index(10**5000),
-    "huge list": ["x" * 10**6] * 10**3,
+    "huge list": ["x" * 10**6] * 10**5,
     "huge tuple": (10**5000,) * 10,
     "nested": [[[[[[]]]]]],
     "unprintable key": {Unprintable(): 1},

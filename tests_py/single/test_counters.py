@@ -3,6 +3,7 @@
 import pickle
 import threading
 import time
+import uuid
 
 import pytest
 
@@ -110,6 +111,18 @@ def test_distant_client_is_not_starved_by_a_near_one(cache, server, options):
         done.set()
         thread.join()
     assert sorted(counts + near_counts) == list(range(1, 11 + len(near_counts)))
+
+
+def test_fleet_adds_on_one_replica_and_copies_the_sum(options):
+    started, prefix = servers.three(), f"{uuid.uuid4().hex}:"
+    with Cache.connect([of.url for of in started], replicas=3, prefix=prefix, timeout=20, **options) as fleet:
+        assert [fleet.incr("count", ttl=100, write_quorum="all") for _ in range(4)] == [1, 2, 3, 4]
+        records = [of.ask("GET", f"{prefix}count") for of in started]
+        assert {record[-13:] for record in records} == {b"\x80\x05\x8a\x08\x04" + bytes(7) + b"."}
+        assert 50 < fleet.ttl("count") <= 100
+        for replica in started:
+            replica.ask("DEL", f"{prefix}count")
+            assert fleet.incr("count", 0, write_quorum="all") == 4, "another replica still has it"
 
 
 def test_counter_is_readable_with_the_next_signing_key_and_then_signed_with_it(signed, server):

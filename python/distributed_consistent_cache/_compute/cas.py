@@ -86,7 +86,7 @@ async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -
 async def incr(driver: Driver, key: str, by: Any, ttl: Any, quorum: Any) -> int:
     """See `Cache.incr`."""
     by = index(by)
-    total = await single_trip.incr(driver, key, by, ttl, creates=True) if _is_any_quorum(quorum) else None
+    total = await single_trip.incr(driver, key, by, ttl, quorum, creates=True)
     if total is not None and total[0] is not None:
         return total[0]
 

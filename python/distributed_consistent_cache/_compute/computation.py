@@ -114,8 +114,8 @@ class Computation:
         for one in wanted:
             one.waiter = self._driver.new_waiter()
         try:
-            pending = wanted
-            while pending := await self._take_outcomes(pending):
+            pending = [one for one in wanted if not self._is_served_during_backoff(one)]
+            while pending:
                 leading = [one for one in pending if self._singleflight.join(one.key, one.waiter, ancestors)]
                 if leading:
                     await self._lead(leading, is_impatient=pause == _POLL_SECONDS_MAX)
@@ -123,7 +123,7 @@ class Computation:
                     # The leader needs the lease.
                     pending[0].fill = None
                     await self._driver.end_fills([fill])
-                if self._raised is not None:
+                if self._raised is not None or len(self._results) == len(wanted):
                     break
                 pending = [one for one in pending if one.key not in self._results and self._must_wait(one, until)]
                 for one in leading:
@@ -137,6 +137,7 @@ class Computation:
                     if not await self._driver.sleep(pending[0].waiter, seconds):
                         for one in pending:
                             self._singleflight.skip_stalled_leaders(one.waiter)
+                pending = await self._take_outcomes(pending)
             raised, self._raised = self._raised, None
             return self._results if raised is None else raised
         finally:
@@ -166,10 +167,11 @@ class Computation:
                     return []
             elif one.waiter.arrived < outcome.started and (self._may_be_absent or outcome.value is not ABSENT):
                 self._results[one.key] = outcome.value
-        for one in pending:
-            if one.key not in self._results and self._singleflight.is_backing_off(one.key):
-                self._fall_back(one)
-        return [one for one in pending if one.key not in self._results]
+        return [one for one in pending if one.key not in self._results and not self._is_served_during_backoff(one)]
+
+    def _is_served_during_backoff(self, one: Wanted) -> bool:
+        """Serve the older value if the key's factory has just failed."""
+        return one.fallback is not None and self._singleflight.is_backing_off(one.key) and self._fall_back(one)
 
     def _fall_back(self, one: Wanted) -> bool:
         """Serve the older value, if there is one."""
@@ -206,7 +208,8 @@ class Computation:
             else:
                 leading[0].fill = None
                 fills.adopt(leading[0].key, fill)
-            if await self._take_stored(leading, fills):
+            present = [one for one in leading if fills.has_value(one.key)]
+            if present and await self._take_stored(present, fills):
                 # Reading an invalid value has removed it, which cancels a fill.
                 await fills.end()
                 await fills.begin([one.key for one in leading if one.key not in self._results])
@@ -218,16 +221,16 @@ class Computation:
                     computing.append(one)
                 else:
                     one.has_polled = True
-            await fills.end(keep={one.key for one in computing})
+            if len(computing) < len(leading):
+                await fills.end(keep={one.key for one in computing})
             if computing:
                 await self._compute_and_store(computing, fills)
 
-    async def _take_stored(self, leading: list[Wanted], fills: Fills) -> bool:
+    async def _take_stored(self, present: list[Wanted], fills: Fills) -> bool:
         """Take the values that others have stored since the miss.
 
         Returns whether one of them has turned out to be invalid.
         """
-        present = [one for one in leading if fills.has_value(one.key)]
         found = await self._get([one.key for one in present])
         for one in present:
             if one.key in found:
@@ -268,6 +271,8 @@ class Computation:
         stored, lost = await fills.store(values)
         for one in computing:
             self._complete(one, Outcome(values.get(one.key, ABSENT), started, is_stored=one.key in stored))
+        if not lost:
+            return
         for key in lost:
             self._count(key, "fills_lost")
         for key, (value, timestamp) in (await self._get(lost)).items():

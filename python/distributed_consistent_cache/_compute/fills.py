@@ -49,7 +49,7 @@ class Fills:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             # A task whose event loop is gone is being finalized, and cannot await.
-            if kind is not GeneratorExit:
+            if self._open and kind is not GeneratorExit:
                 await self.end()
         finally:
             for fill in self._open.values():
@@ -117,6 +117,9 @@ class Fills:
 
     async def read_markers(self) -> None:
         """Read the markers of all tags. Call this before the factory reads its source."""
+        if not self._policy.tags and self._policy.tags_by_key is None:
+            self._stamps = {key: [] for key in self._open}
+            return
         tags_by_key = {key: [markers.stored_tag(tag) for tag in self._policy.tags_of(key)] for key in self._open}
         all_tags = dict.fromkeys(tag for tags in tags_by_key.values() for tag in tags)
         known = await markers.tag_stamps(self._driver, all_tags) if all_tags else {}
@@ -148,8 +151,8 @@ class Fills:
                 self._log(key, error)
             for marker in (*policy.path.markers, *(markers.tag_key(tag) for tag, _ in self._stamps[key])):
                 outlasting.setdefault(marker, set()).add(ttls[key])
-        with contextlib.suppress(CacheError):
-            for marker, all_ttls in outlasting.items():
+        for marker, all_ttls in outlasting.items():
+            with contextlib.suppress(CacheError):
                 for ttl in {max((ttl for ttl in all_ttls if ttl is not None), default=None)} | (all_ttls & {None}):
                     await markers.outlast(self._driver, marker, ttl, next(iter(self._open.values())))
         stored = set()

@@ -34,12 +34,22 @@ class FunctionResults:
         self.has_marker = _Conversations.are_for(cache)
         # Results that this process has added since its last `invalidate_all`, less those that it has invalidated.
         self.count = 0
+        # A path, and the function's tag there.
+        self._last_tag: tuple[str | None, str] = None, ""
         # A path, the timestamp of its last `invalidate_all`, and until when that is taken to be current.
         self._cleared: tuple[str, int, float] = "", -1, 0.0
 
     def _tag(self, path: Path) -> str:
         # The native module knows markers by this prefix.
-        return f"dcc:function:{markers.digest(path.prefix + self._prefix)}"
+        prefix, tag = self._last_tag
+        if prefix != path.prefix:
+            tag = f"dcc:function:{markers.digest(path.prefix + self._prefix)}"
+            self._last_tag = path.prefix, tag
+        return tag
+
+    def known_tags(self, path: Path) -> tuple[str, ...]:
+        """Return the tags that all results have."""
+        return (*self._policy.tags, self._tag(path)) if self.has_marker else ()
 
     def _count_new(self) -> None:
         self.count += 1

@@ -62,6 +62,10 @@ class Path(NamedTuple):
     """The timestamp of the last clear of this namespace or an outer one."""
 
 
+# The path of the keys outside all namespaces.
+ROOT: Final[Path] = Path()
+
+
 def new_generation() -> str:
     """Return a generation that was never used."""
     return uuid4().hex[:16]

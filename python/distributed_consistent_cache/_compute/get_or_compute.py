@@ -16,15 +16,19 @@ from .._core import QuorumError, SerializationError
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written
+from . import single_trip
 from .computation import ABSENT, Computation, Raised, Wanted
+from .generations import ROOT, Path
+from .markers import tag_key
+from .policy import Policy, require_ttl
 from .refresh import may_outlive_request
 from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from .._core import _Fill, _NoHit
     from .driver import Driver
-    from .policy import Policy
 
 _MISS: Final = -1
 
@@ -40,18 +44,42 @@ def unwrap(result: Any) -> Any:
         del result
 
 
-async def read(driver: Driver, key: str, copy: bool | None) -> tuple[Any, int]:
-    """Return the result of `get`. An unreadable entry is a miss: it is recomputed and overwritten."""
+async def read(
+    driver: Driver, key: str, copy: bool | None, path: Path, tags: Iterable[str]
+) -> tuple[tuple[Any, int], _Fill | None]:
+    """Return the result of `get`, and the key's fill if that began in the same round trip. The caller must end it.
+
+    An unreadable entry is a miss: it is recomputed and overwritten. tags: some that the value is known to have.
+    """
+    cache = driver.cache
     try:
-        return await driver.get(key, None, copy)
+        if path.is_writable and single_trip.may_begin_fill(cache, key):
+            if (found := cache._get_here(key, None, None, copy)) is not None:
+                return found, None
+            if (begun := await single_trip.get_or_begin_fill(driver, key, list(map(tag_key, tags)))) is not None:
+                return begun
+        return await driver.get(key, None, copy), None
     except (SerializationError, QuorumError):
-        return None, _MISS
+        return (None, _MISS), None
 
 
-def is_plain_hit(driver: Driver, found: tuple[Any, int], options: Mapping[str, Any]) -> bool:
-    """Return whether a result of `get` can be served without parsing these arguments of `get_or_compute`."""
+async def resume(
+    driver: Driver, key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any], path: Path = ROOT
+) -> Any:
+    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`."""
+    copy, tags = options.pop("copy", None), options.get("tags")
+    known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
+    found, fill = (no_hit.found, None) if no_hit.found else await read(driver, key, copy, path, known_tags)
     is_hit = found[1] != _MISS and not has_written(driver.cache)
-    return is_hit and options.get("stale") is options.get("refresh_ahead") is None
+    if is_hit and options.get("stale") is options.get("refresh_ahead") is None:
+        return found[0]
+    try:
+        require_ttl("get_or_compute", options)
+        policy = Policy.of_options(options)
+        return await resolve(driver, key, factory, policy if path is ROOT else policy._replace(path=path), found, fill)
+    finally:
+        if fill is not None:
+            fill.abandon()
 
 
 def _of_one(driver: Driver, factory: Callable[[], Any], policy: Policy) -> Computation:
@@ -75,16 +103,23 @@ async def _wanted(driver: Driver, key: str, policy: Policy, found: tuple[Any, in
 
 
 async def resolve(
-    driver: Driver, key: str, factory: Callable[[], Any], policy: Policy, found: tuple[Any, int] | None
+    driver: Driver,
+    key: str,
+    factory: Callable[[], Any],
+    policy: Policy,
+    found: tuple[Any, int] | None,
+    fill: _Fill | None = None,
 ) -> Any:
     """Return the value of a key, computing it if needed, or `Raised`.
 
-    found: the result of the caller's `get`, or None if that failed.
+    found: the result of the caller's `get`, or None if that failed. fill: one that began with that `get`. The
+    caller abandons it afterwards, in case it was not used.
     """
     wanted = await _wanted(driver, key, policy, found)
     if wanted is None or (wanted.is_refresh and _refresh_later(driver, wanted, factory, policy)):
         assert found is not None
         return found[0]
+    wanted.fill = fill
     results = await _of_one(driver, factory, policy).run([wanted])
     return results if isinstance(results, Raised) else results[key]
 

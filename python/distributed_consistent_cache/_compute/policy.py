@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 import random
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, SupportsFloat
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._core import _seconds
 from .._text import quoted
 from .generations import Path
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 # Stands in for an infinite `stale` period.
 _STALE_SECONDS_MAX: Final = 10 * 365 * 86_400.0
@@ -27,6 +28,14 @@ def parse_tags(tags: Any) -> tuple[str, ...]:
     if not all(isinstance(tag, str) for tag in names):
         raise TypeError(f'tags is {quoted(tags)}, but must be strings, such as ("products",); nothing was done')
     return names
+
+
+def require_ttl(method: str, options: Mapping[str, Any]) -> None:
+    """Raise TypeError unless these arguments of a method include a ttl."""
+    if "ttl" not in options:
+        raise TypeError(
+            f"{method}() requires ttl; nothing was done. Write ttl=60 for seconds, or ttl=None for the default_ttl"
+        )
 
 
 class Policy(NamedTuple):
@@ -73,7 +82,7 @@ class Policy(NamedTuple):
                 'on_error="stale" requires stale, the seconds that a value may be used after its ttl; nothing was done'
             )
         for name, part in (("refresh_ahead", refresh_ahead), ("jitter", jitter)):
-            if part is not None and not (isinstance(part, SupportsFloat) and 0 <= float(part) < 1):
+            if part is not None and not (hasattr(part, "__float__") and 0 <= float(part) < 1):
                 raise ValueError(
                     f"{name} is {quoted(part)}, but must be a fraction of the ttl, 0 to below 1; nothing was done"
                 )
@@ -86,6 +95,13 @@ class Policy(NamedTuple):
             float(jitter or 0),
             None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
             parse_tags(tags),
+        )
+
+    @classmethod
+    def of_options(cls, options: Mapping[str, Any]) -> Policy:
+        """Like `of`. A call that gives only a number of seconds is validated once."""
+        return (
+            _of_seconds(ttl) if len(options) == 1 and type(ttl := options["ttl"]) in (int, float) else cls.of(**options)
         )
 
     @classmethod
@@ -137,3 +153,8 @@ class Policy(NamedTuple):
         if remaining is None or self.refresh_ahead is None or self._is_negative(value):
             return False
         return remaining - self.stale < (1 - self.refresh_ahead) * (self._ttl_of(value) or 0.0)
+
+
+@functools.lru_cache(maxsize=64)
+def _of_seconds(ttl: float) -> Policy:
+    return Policy.of(ttl)

@@ -1,19 +1,22 @@
 """Calls that a single server, Sentinel or a Cluster decides in one round trip.
 
-Each returns None if it does not apply: in the process, in a fleet, just after a failover, or for a key that the
-caller's transaction has changed. Nothing has happened then, and the caller reads first and writes on a condition.
+Each returns None if it does not apply: in the process, in a fleet (except for an existing counter), just after a
+failover, or for a key that the caller's transaction has changed. Nothing has happened then, and the caller reads first
+and writes on a condition.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from .._transactions.state import open_for
+from .._core import Cache
+from .._transactions.state import has_written, open_for
 from .._transactions.view import is_hidden, note_remove, note_swap
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from .._core import _Fill
     from .driver import Driver
 
 # Whether the call changed the key, and the value and timestamp that it met: (None, -1) for a miss. An unreadable value
@@ -22,6 +25,7 @@ Met: TypeAlias = tuple[bool, Any, int]
 
 # One reply holds the values of all keys.
 _KEYS_MAX: Final = 1_000
+_PACKAGE: Final = __name__.partition(".")[0]
 
 
 def _may_swap(driver: Driver, key: str) -> bool:
@@ -29,11 +33,13 @@ def _may_swap(driver: Driver, key: str) -> bool:
     return not open_for(cache) or (note_swap(cache, key) is None and not is_hidden(cache, key))
 
 
-async def incr(driver: Driver, key: str, by: Any, ttl: Any, *, creates: bool) -> tuple[int | None] | None:
+async def incr(
+    driver: Driver, key: str, by: Any, ttl: Any, quorum: Any = None, *, creates: bool
+) -> tuple[int | None] | None:
     """Add to a counter. Returns the sum in a tuple, which holds None for a missing key unless `creates` is set."""
     if type(by) is not int or not _may_swap(driver, key):
         return None
-    total: tuple[int | None] | None = await driver.on_server(driver.cache._increment, key, by, ttl, creates)
+    total: tuple[int | None] | None = await driver.on_server(driver.cache._increment, key, by, ttl, creates, quorum)
     return total
 
 
@@ -71,3 +77,20 @@ async def remove(driver: Driver, keys: Collection[str]) -> list[Met] | None:
             note_remove(cache, key)
     met: list[Met] | None = await driver.on_server(cache._read_and_apply, list(keys), "remove", None, None, True)
     return met
+
+
+def may_begin_fill(cache: Cache[Any], key: str) -> bool:
+    """Return whether `get_or_begin_fill` may stand in for `get`. A subclass's own `get` must be called."""
+    if type(cache) is Cache:
+        return True
+    has_own_get = any("get" in vars(base) and not base.__module__.startswith(_PACKAGE) for base in type(cache).__mro__)
+    return not (has_own_get or has_written(cache) or is_hidden(cache, key))
+
+
+async def get_or_begin_fill(
+    driver: Driver, key: str, markers: list[str]
+) -> tuple[tuple[Any, int], _Fill | None] | None:
+    """Read a key from its server, and take its lease if it misses. `markers` are read into the near cache."""
+    method = driver.cache._get_or_begin_fill
+    found: tuple[tuple[Any, int], _Fill | None] | None = await driver.on_server(method, key, markers)
+    return found

@@ -70,7 +70,7 @@ impl Cache {
         let (py, options, seen) = (slf.py(), slf.get().read_options(None, copy)?, Seen::default());
         let no_hit = if Self::reads_natively(slf) {
             let (freshness, reader) = (Freshness::of(ttl, stale, refresh_ahead), Reader::new(py, slf.get())?);
-            match freshness.judge(&reader, reader.get(convert::key(key)?, options), &seen)? {
+            match freshness.judge(&reader, reader.get_here(convert::key(key)?, options), &seen)? {
                 Ok(value) => return Ok(value),
                 Err(no_hit) => no_hit,
             }

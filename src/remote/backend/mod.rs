@@ -7,6 +7,7 @@
 
 mod clock;
 pub mod counts;
+mod echoes;
 pub mod history;
 pub mod journal;
 pub mod leases;

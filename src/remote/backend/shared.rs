@@ -6,6 +6,7 @@ use std::sync::mpsc::Sender;
 
 use super::clock::Clock;
 use super::counts::Counts;
+use super::echoes::Echoes;
 use super::history::{History, Observation};
 use super::journal::Journal;
 use super::leases::Leases;
@@ -69,6 +70,7 @@ pub struct Shared {
     pub history: History,
     /// The leases of running computations.
     pub leases: Leases,
+    pub(in crate::remote) echoes: Arc<Echoes>,
     has_written_without_ttl: AtomicBool,
     pub(in crate::remote) clock: Clock,
     is_closed: AtomicBool,
@@ -87,6 +89,7 @@ impl Shared {
             journal: Journal::default(),
             history: History::default(),
             leases: Leases::default(),
+            echoes: Arc::default(),
             has_written_without_ttl: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             background: Mutex::new(None),

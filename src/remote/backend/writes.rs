@@ -6,7 +6,9 @@ use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::value::Form;
 use crate::model::write::Write;
-use crate::remote::protocol::record::Header;
+use crate::remote::protocol::edit::{Change, Edit};
+use crate::remote::protocol::record::{Header, Record};
+use crate::remote::protocol::request::Request;
 use crate::values::layout::tags_of;
 use crate::wire::{ServerError, ServerErrorKind};
 
@@ -25,6 +27,21 @@ pub fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
 /// The time that a write is dated with: not before `now_ms`, and after the latest clear. A rewrite keeps its original time.
 pub fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
     options.since_ms.unwrap_or(now_ms.max(cleared.map_or(0, |cleared| cleared.written_ms + 1)))
+}
+
+/// The request that adds the number in `counter` to the key's counter, at a time and after a clear. With a tombstone TTL in `creates`,
+/// a key without a value gets `counter`. `verified` is a value that may be turned into a counter.
+pub fn increment<'a>(
+    counter: &Write<'a>,
+    (now_ms, cleared): (u64, Option<Header>),
+    creates: Option<u64>,
+    verified: Option<(Header, i64)>,
+) -> Request<'a> {
+    let header = header_of(counter, written_ms(now_ms, cleared, &WriteOptions::default()));
+    let record = Record { header, value: counter.value.map_or(&[][..], |value| value.bytes()).to_vec().into() };
+    let creates = creates.map(|tombstone_ms| header.keep_ms(now_ms, tombstone_ms));
+    let change = Change::Increment { counter: record, creates, verified };
+    Request::Edit(counter.key.bytes().into(), Box::new(Edit { change, cleared, now_ms }))
 }
 
 /// Whether a write depends on an earlier read. A clear since that read then cancels the write.

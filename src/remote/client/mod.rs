@@ -78,6 +78,7 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
     ) -> Vec<Result<Lookup, Error>> {
+        self.backend.shared().echoes.note_read();
         let near = self.near();
         let tokens: Vec<_> = near.iter().flat_map(|near| keys.iter().map(|key| near.begin(*key))).collect();
         self.send_due_touches();
@@ -170,6 +171,7 @@ impl<B: Backend> Client<B> {
             // The condition must not meet a record that this process has invalidated.
             Box::pin(self.repeat(shared.journal.pending(Some(write.key.bytes())))).await;
         }
+        shared.echoes.note_write();
         let epoch = shared.journal.epoch();
         let mut outcomes = send().await;
         for (write, outcome) in writes.iter().zip(&mut outcomes) {
@@ -196,6 +198,7 @@ impl<B: Backend> Client<B> {
         }
         // Also after an error: the write may have been applied.
         self.near().inspect(|near| writes.iter().for_each(|write| near.invalidate(write.key)));
+        options.extensions.iter().filter_map(|of| Key::new(&of.key).ok()).for_each(|marker| self.invalidate(marker));
         outcomes
     }
 

@@ -10,7 +10,7 @@ use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
 use crate::model::write::Write;
 use crate::remote::backend::leases::{LeaseRequest, Leased};
-use crate::remote::backend::{Backend, ReadOutcome, WriteOptions, foreign_key, writes};
+use crate::remote::backend::{Backend, ReadOutcome, foreign_key, writes};
 use crate::remote::protocol::edit::{Change, Claim, Edit, Edited};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{LeaseKind, Request, Response};
@@ -99,8 +99,7 @@ impl<T: Transport> Deployment<T> {
         (reads, is_touched)
     }
 
-    /// Adds the number in `counter` to the key's counter. With `creates`, a key without a value gets `counter`. `verified` is a
-    /// value that may be turned into a counter.
+    /// Adds to a counter: see [`writes::increment`].
     ///
     /// # Errors
     /// Those of a write. After [`Error::Quorum`], the number may have been added.
@@ -110,11 +109,8 @@ impl<T: Transport> Deployment<T> {
         creates: bool,
         verified: Option<(Header, i64)>,
     ) -> Result<Edited, Error> {
-        let (now_ms, cleared) = (self.now_ms(), self.last_clear());
-        let header = writes::header_of(counter, writes::written_ms(now_ms, cleared, &WriteOptions::default()));
-        let record = Record { header, value: counter.value.map_or(&[][..], |value| value.bytes()).to_vec().into() };
-        let creates = creates.then(|| header.keep_ms(now_ms, self.config.tombstone_ms));
-        let request = self.edit(counter.key, cleared, Change::Increment { counter: record, creates, verified });
+        let creates = creates.then_some(self.config.tombstone_ms);
+        let request = writes::increment(counter, (self.now_ms(), self.last_clear()), creates, verified);
         let Reply { server, response, .. } = self.after_reads(&[], request).await.1;
         match response {
             Ok(Response::Edited(edited)) => Ok(*edited),

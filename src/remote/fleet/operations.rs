@@ -1,4 +1,4 @@
-//! The fleet's operations besides read and write: inspect, touch, lease and clear.
+//! The fleet's operations besides read and write: inspect, touch, increment, lease and clear.
 
 use std::borrow::Cow;
 
@@ -6,14 +6,18 @@ use super::Fleet;
 use super::batch::FanOut;
 use super::view::View;
 use super::write::newest;
+use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::key::Key;
 use crate::model::node_set::NodeSet;
+use crate::model::value::Value;
+use crate::model::write::Write;
 use crate::remote::backend::leases::{LeaseRequest, Leased};
-use crate::remote::backend::{Backend, Replica, writes};
+use crate::remote::backend::{Backend, Replica, WriteOptions, writes};
+use crate::remote::protocol::edit::Edited;
 use crate::remote::protocol::member::{Part, State};
-use crate::remote::protocol::record::Header;
+use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{ClearState, LeaseKind, Request, Response};
 use crate::remote::protocol::transport::Transport;
 
@@ -49,6 +53,57 @@ impl<T: Transport> Fleet<T> {
             fan_out.add(server, 0, Request::Renew { key: Cow::Borrowed(key.bytes()), held, header, keep_ms });
         }
         self.execute(fan_out).await.iter().all(|reply| matches!(reply.response, Some(Response::Renewed(true))))
+    }
+
+    /// Adds the number in `counter` to the key's counter on the replica that decides, and copies the sum to the others. Creates no
+    /// counter, since that replica may have evicted one that others have. `None` if it cannot be trusted; nothing has changed then.
+    ///
+    /// # Errors
+    /// Those of a write. After [`Error::Quorum`], the number may have been added.
+    pub async fn increment(
+        &self,
+        counter: &Write<'_>,
+        verified: Option<(Header, i64)>,
+        quorum: Option<Quorum>,
+    ) -> Result<Option<Edited>, Error> {
+        let (view, key, mut fan_out) = (self.view(), counter.key, FanOut::default());
+        let Some(decider) = view.decider(view.owners(key.hash())).filter(|&id| view.state(id) == State::Live) else {
+            return Ok(None);
+        };
+        fan_out.add(decider, 0, writes::increment(counter, (self.now_ms(), view.cleared), None, verified));
+        fan_out.add(decider, 0, Request::ReadMarker(0));
+        let mut replies = self.execute(fan_out).await.into_iter();
+        let (Some(reply), Some(marker)) = (replies.next(), replies.next()) else { return Ok(None) };
+        if let Some(Response::ClearState(ClearState { cleared: Some(cleared), .. })) = marker.response
+            && !view.is_cleared(&cleared)
+        {
+            self.note_clear(cleared);
+        }
+        let edited = match reply.response {
+            Some(Response::Edited(edited)) => *edited,
+            Some(_) => return Ok(None),
+            None => return Err(Error::Quorum { required: 1, reached: 0 }),
+        };
+        let Some(Record { header, value }) = &edited.record else { return Ok(None) };
+        if reply.state != State::Live {
+            // The server has restarted, so its counter may be old. The sum must not outrank the other replicas.
+            let mut undo = FanOut::default();
+            undo.add(decider, 0, Request::Forget(Cow::Borrowed(key.bytes()), *header));
+            self.execute(undo).await;
+            return Ok(None);
+        }
+        if edited.is_done {
+            let sum = Write::new(key, header.version, Some(Value::stored(value, header.form)));
+            let options =
+                WriteOptions { quorum, as_copy: true, since_ms: Some(header.written_ms), ..Default::default() };
+            // The deciding replica has the sum, so no error may say that nothing was written.
+            match self.write_replicas(&[sum], &options).await.pop() {
+                Some(Err(error @ Error::Quorum { .. })) => return Err(error),
+                Some(Err(_)) => return Err(Error::Quorum { required: 1, reached: 0 }),
+                _ => {}
+            }
+        }
+        Ok(Some(edited))
     }
 
     /// Takes or releases each key's lease on its first owner that is up. A guard covers every owner that is up, because a remove

@@ -1,5 +1,5 @@
 //! Requests that a script decides from the stored record, so that the client need not read it first. They are for a deployment,
-//! where one server has the only copy that counts.
+//! where one server has the only copy that counts, and for the counters of a fleet.
 
 use super::record::{Header, Record};
 use super::slot::Slot;

@@ -150,7 +150,7 @@ pub enum Request<'a> {
     /// Fleet: stores a membership record if it is newer. [`Response::Topology`] with the one that is stored afterwards.
     StoreTopology(Arc<str>),
 
-    /// Deployment: changes a record in place. [`Response::Edited`].
+    /// Changes a record in place. [`Response::Edited`].
     Edit(Bytes<'a>, Box<Edit>),
     /// Deployment: the server's mode and role. [`Response::Hello`].
     Hello,

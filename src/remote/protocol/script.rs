@@ -1,6 +1,6 @@
 //! The Lua scripts: everything that must be atomic on a server and is not a single command.
 //!
-//! Each script is `scripts/common.lua` followed by its own file. `simulation/fleet/server.rs` models them, and a test sends the
+//! Each script is `scripts/common.lua` followed by its own file; the put script has a fast path before that. `simulation/fleet/server.rs` models them, and a test sends the
 //! same requests to the model and to real servers.
 
 /// A script, by its index in [`TEXTS`].
@@ -47,7 +47,7 @@ macro_rules! text {
 
 /// The text of each.
 pub(in crate::remote) const TEXTS: [&str; 15] = [
-    text!("put"),
+    concat!(include_str!("scripts/put_usual.lua"), text!("put")),
     text!("forget"),
     text!("heartbeat"),
     text!("delivered"),

@@ -53,6 +53,12 @@ impl Decoder<'_> {
                     });
                 }
             }
+            (Request::Read(_), Reply::List(mut replies)) => {
+                for &index in carried {
+                    let response = replies.next().and_then(|reply| self.response(request, reply));
+                    responses[index] = Some(response.ok_or_else(unexpected)?);
+                }
+            }
             (Request::Heartbeat(_), _) if self.info.run_id.is_none() => return Err(no_run()),
             // A cluster names its nodes by their network addresses, even when it is asked over a Unix socket.
             (Request::Slots, _) if self.transport.peers.only_local => {

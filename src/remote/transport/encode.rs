@@ -1,4 +1,4 @@
-//! Turns requests into commands. Consecutive puts share one script call where the server allows that.
+//! Turns requests into commands. Consecutive puts share one script call, and reads one `MGET`, where the server allows that.
 
 use std::ops::Range;
 
@@ -18,6 +18,9 @@ use crate::resp::Commands;
 
 /// The most records in one script call. The server does nothing else meanwhile, for about half a millisecond.
 const RECORDS_MAX: usize = 100;
+
+/// A batch of this many requests reads with `MGET`, which takes a key of another type for a missing one.
+const READS_MIN: usize = 8;
 
 /// The most bytes of values in a script call with several records: half of the lowest `client-query-buffer-limit`.
 const RECORDS_BYTES_MAX: usize = 512 << 10;
@@ -67,6 +70,16 @@ impl Encoder<'_> {
                     let puts: SmallVec<[_; 2]> = std::iter::once(put).chain(similar).take(RECORDS_MAX).collect();
                     self.puts(put, &puts);
                     puts.len()
+                }
+                Request::Read(_) if !self.is_single_key && !batch.is_asking && batch.requests.len() >= READS_MIN => {
+                    let keys = chosen[from..].iter().map_while(|&index| match &batch.requests[index] {
+                        Request::Read(key) => Some(key),
+                        _ => None,
+                    });
+                    let count = keys.clone().count().min(RECORDS_MAX);
+                    self.into.command(b"MGET", count);
+                    keys.take(count).for_each(|key| _ = self.into.argument_of(&self.keyspace.of(key)));
+                    count
                 }
                 other => {
                     self.one(other);
@@ -212,6 +225,7 @@ impl Encoder<'_> {
                 command.number(0).number(HEADER_BYTES as i64 - 1);
             }
             Request::Put(put) => self.puts(put, &[put]),
+            Request::Edit(key, edit) => self.edit(key, edit),
             Request::Renew { key, held, header, keep_ms } => {
                 let command = self.call(Script::Renew, &[&keyspace.of(key).concat()], 3);
                 command.argument(&held.to_bytes()).argument(&header.to_bytes());
@@ -258,7 +272,6 @@ impl Encoder<'_> {
     fn for_deployment(&mut self, request: &Request<'_>) {
         let keyspace = self.keyspace;
         match request {
-            Request::Edit(key, edit) => self.edit(key, edit),
             Request::ReadClear(number) => {
                 self.into
                     .command(b"HMGET", 3)

@@ -16,6 +16,7 @@ use super::encode::{Carried, Encoder};
 use super::in_flight::{InFlight, Missing};
 use super::peers::Peer;
 use super::{RespTransport, run_of};
+use crate::remote::protocol::record::HEADER_BYTES;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::script::TEXTS;
 use crate::remote::protocol::transport::{BatchReply, ServerBatch, TransportError};
@@ -198,9 +199,6 @@ impl Exchange {
         let (sent, responses) = (&self.sent, &mut self.responses);
         let read = |index: usize, reply: Reply<'_>, info: &ServerInfo| {
             let Some(carried) = commands.get(index).filter(|range| !range.is_empty()) else { return };
-            if let Reply::Bytes(value) = reply {
-                findings.largest_value = findings.largest_value.max(value.len());
-            }
             let decoder = Decoder { transport, from: &peer.main, info };
             match decoder.decode(&batch.requests, &sent[carried.clone()], reply, responses) {
                 Err(error) if error.kind == ServerErrorKind::NoScript => findings.lacks_script = true,
@@ -208,7 +206,13 @@ impl Exchange {
                     transport.is_single_key.store(true, Ordering::Relaxed);
                 }
                 Err(error) => findings.refused = Some(error),
-                Ok(()) => {}
+                Ok(()) => {
+                    for &index in &sent[carried.clone()] {
+                        if let Some(Response::Record(Some(record))) = &responses[index] {
+                            findings.largest_value = findings.largest_value.max(HEADER_BYTES + record.value.len());
+                        }
+                    }
+                }
             }
         };
         let received = in_flight.receive(&server, deadline, read).await;

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from asgiref.sync import sync_to_async
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache, default_key_func
 from django.core.exceptions import SynchronousOnlyOperation
 from django.utils.module_loading import import_string
 
@@ -90,6 +90,9 @@ class Cache(BaseCache):
         self._shared = shared_cache(location, params.get("OPTIONS", {}))
         self._reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
         self.failures = self._shared.failures
+        methods = ("make_key", "validate_key", "make_and_validate_key")
+        self._has_own_keys = any(getattr(type(self), name) is not getattr(Cache, name) for name in methods)
+        self._blocking: operations.Blocking | None = None
         if isinstance(self._shared, TrackedShared):
             watch_connections()
 
@@ -102,7 +105,9 @@ class Cache(BaseCache):
 
     def _run(self, call: _Call) -> Any:
         try:
-            return run_sync(call.operation(operations.Blocking(self._shared.cache()), *call.args))
+            if self._blocking is None:
+                self._blocking = operations.Blocking(self._shared.cache())
+            return run_sync(call.operation(self._blocking, *call.args))
         except CacheError as error:
             return self._fall_back(call, error)
 
@@ -120,15 +125,30 @@ class Cache(BaseCache):
         return await asyncio.to_thread(self._shared.open_async_cache)
 
     def _fall_back(self, call: _Call, error: CacheError) -> Any:
-        if isinstance(error, SerializationError) and call.operation is not operations.get:
+        if isinstance(error, SerializationError):
             # A value that cannot be pickled is the caller's mistake.
             raise error.__cause__ or error
         self._shared.record_failure(error)
         return call.fallback
 
-    def validate_key(self, key: str) -> None:
+    def _key_start(self, version: int | None) -> str | None:
+        """Return what `make_key` puts before a key, or None if the site makes or validates keys in its own way."""
+        if self.key_func is not default_key_func or self._has_own_keys or "make_key" in self.__dict__:
+            return None
+        return f"{self.key_prefix}:{self.version if version is None else version}:"
+
+    def make_and_validate_key(self, key: str, version: int | None = None) -> str:
         # A fast path for valid keys, which takes a tenth of the time of Django's check.
-        if not (len(key) <= MEMCACHE_MAX_KEY_LENGTH and key.isascii() and key.isprintable() and " " not in key):
+        start = self._key_start(version)
+        if start is not None and type(key) is str:
+            full_key = start + key
+            if len(full_key) <= MEMCACHE_MAX_KEY_LENGTH and _has_plain_characters(full_key):
+                return full_key
+        checked: str = super().make_and_validate_key(key, version=version)
+        return checked
+
+    def validate_key(self, key: str) -> None:
+        if not (len(key) <= MEMCACHE_MAX_KEY_LENGTH and _has_plain_characters(key)):
             super().validate_key(key)
 
     def _ttl(self, timeout: Any) -> float:
@@ -150,8 +170,16 @@ class Cache(BaseCache):
             return default
 
     async def aget(self, key: str, default: Any = None, version: int | None = None) -> Any:
-        key = self.make_and_validate_key(key, version=version)
-        return await self._run_async(_Call(operations.get, (key, default), default))
+        full_key = self.make_and_validate_key(key, version=version)
+        try:
+            cache = self._shared.async_cache() or await self._open_async_cache()
+            return (await cache.get(full_key, default))[0]
+        except SynchronousOnlyOperation:
+            # Unpickling may query the database.
+            return await sync_to_async(self.get, thread_sensitive=True)(key, default, version)
+        except CacheError as error:
+            self._shared.record_failure(error)
+            return default
 
     @_sync_method
     def has_key(self, key: str, version: int | None = None) -> _Call:
@@ -202,6 +230,12 @@ class Cache(BaseCache):
         return _Call(operations.delete_many, (self._names(keys, version),), 0)
 
     def _names(self, keys: Iterable[str], version: int | None) -> dict[str, str]:
+        """Return the keys by their full keys."""
+        keys, start = list(keys), self._key_start(version)
+        if start is not None and {*map(type, keys)} == {str}:
+            is_short = len(start) + max(map(len, keys)) <= MEMCACHE_MAX_KEY_LENGTH
+            if is_short and _has_plain_characters(start + "".join(keys)):
+                return {start + key: key for key in keys}
         return {self.make_and_validate_key(key, version=version): key for key in keys}
 
     @_sync_method
@@ -358,6 +392,10 @@ class Cache(BaseCache):
                 "Add an entry to CACHES with a single server, Sentinel or a Cluster, and take locks there"
             )
         return self._shared.cache()
+
+
+def _has_plain_characters(key: str) -> bool:
+    return key.isascii() and key.isprintable() and " " not in key
 
 
 def _require_found(key: str, result: int | None) -> int:

@@ -33,14 +33,15 @@ class Blocking:
     """A `Cache` with the interface of an `AsyncCache`. Its coroutines block instead of suspending."""
 
     def __init__(self, cache: Cache[Any]) -> None:
-        self.cache = cache
+        self.cache, self.driver = cache, SyncDriver(cache)
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
-        method = getattr(self.cache, name)
+        cache = self.cache
 
         async def call(*args: Any, **kwargs: Any) -> Any:
-            return method(*args, **kwargs)
+            return getattr(cache, name)(*args, **kwargs)
 
+        setattr(self, name, call)
         return call
 
 
@@ -63,16 +64,11 @@ async def read(cache: AnyCache, key: str, quorum: Literal["one"] | None = "one")
 
 
 def _driver(cache: AnyCache) -> Driver:
-    return SyncDriver(cache.cache) if isinstance(cache, Blocking) else AsyncDriver(cache)
+    return cache.driver if isinstance(cache, Blocking) else AsyncDriver(cache)
 
 
 def _is_present(met: single_trip.Met) -> bool:
     return met[2] != MISS and not isinstance(met[1], SerializationError)
-
-
-async def get(cache: AnyCache, key: str, default: Any) -> Any:
-    """Raises SerializationError for an unreadable value, so that the backend can count it."""
-    return (await cache.get(key, default))[0]
 
 
 async def present(cache: AnyCache, keys: Collection[str]) -> list[str]:

@@ -9,11 +9,11 @@
 -- not exceed. With the prefix 'again ', it also holds if the key has this very write, from an earlier try.
 -- For a fill it is 'guard ' and the exact header that the key must have. 'current' is for a remove without a timestamp: see
 -- `Header::removing`.
+-- `put_usual.lua` runs first, and leaves the records that it does not handle to this.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- or 'cleared' and the marker, if the record or its clock timestamp is from before the latest clear.
 
-local members, hints_max, by_clock = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3] ~= ''
-local keys_before, arguments_before = 1 + members, 4 + math.max(members, 0)
+local hints_max = tonumber(ARGV[2])
 
 local cleared = members >= 0 and redis.call('HGET', KEYS[1], 'cleared')
 if ARGV[4] ~= '' and not is_cleared(ARGV[4], cleared) then
@@ -29,7 +29,6 @@ local function timestamp_us(header)
 end
 
 -- The server's time. Where scripts may not call TIME, the clock timestamp of a record stands in.
-local time_us
 local function now_us(header)
   if time_us == nil then
     local now = redis.pcall('TIME')
@@ -133,36 +132,11 @@ local function put(key, record, keep_ms, condition)
   return held or ''
 end
 
--- The usual put in the fewest steps: it has no condition, is later than the clear, and replaces nothing or an earlier record.
--- Returns nil, and changes nothing, in any other case.
-local TIMES = '>I2I4I4xxxxxxxxxxxxxxI2I4'
-local unpack, call = struct.unpack, redis.pcall
-local cleared_us, cleared_ms = cleared and timestamp_us(cleared) or -1, cleared and written_ms(cleared) or -1
-local function put_usual(key, record, keep_ms)
-  local _, high, low, ms_high, ms_low = unpack(TIMES, record)
-  local us, ms = high * 2147483648 + low / 2, ms_high * 4294967296 + ms_low
-  if us < cleared_us + 1 or ms <= cleared_ms or by_clock and us > (time_us or now_us(record)) + 5000000 then return end
-  local held, only = call('GETRANGE', key, '0', '30'), 'NX'
-  if held ~= '' then
-    if #held ~= HEADER then return end
-    local mark, held_high, held_low, held_ms_high, held_ms_low = unpack(TIMES, held)
-    local held_ms = held_ms_high * 4294967296 + held_ms_low
-    if mark ~= 0xDCC1 or held_ms > ms or held_high > high or held_high == high and held_low >= low then return end
-    if held_ms <= cleared_ms then held = '' end
-    only = 'XX'
-  end
-  local done
-  if keep_ms == '' then done = call('SET', key, record, only) else done = call('SET', key, record, only, 'PX', keep_ms) end
-  if done and not done.err then return held end
-end
-
-local answers, count, keys, arguments = {}, #KEYS - keys_before, KEYS, ARGV
-local options = arguments_before + count + 1
-local step = #arguments == options + 1 and 0 or 2
+local step = #ARGV == options + 1 and 0 or 2
 for place = 1, count do
-  local key, record = keys[keys_before + place], arguments[arguments_before + place]
-  local keep_ms, condition = arguments[options], arguments[options + 1]
-  answers[place] = condition == '' and members <= 0 and put_usual(key, record, keep_ms) or put(key, record, keep_ms, condition)
-  options = options + step
+  if not answers[place] then
+    local at = options + step * (place - 1)
+    answers[place] = put(KEYS[keys_before + place], ARGV[arguments_before + place], ARGV[at], ARGV[at + 1])
+  end
 end
 return answers
