@@ -1066,6 +1066,9 @@ class Cache(Generic[_Value]):
         self, key: str, default: _Default, *, read_quorum: _Quorum | None = None, copy: bool | None = None
     ) -> tuple[_Value | _Default, int]: ...
     @property
+    def _always_asks_servers(self) -> bool:
+        """Whether `get` always asks servers, and `get_many` may stand in for it."""
+    @property
     def _copies(self) -> bool:
         """The cache's `copy` argument."""
     def _find_fresh(self, key: str, ttl: Any, stale: Any, refresh_ahead: Any, copy: bool | None) -> Any:

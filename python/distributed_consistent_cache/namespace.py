@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from . import _verbs  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
 from ._compute import generations, markers
-from ._compute.generations import Markers, Path, Purpose, find_path
+from ._compute.generations import Guess, Markers, Path, Purpose, find_path
 from ._compute.get_or_compute import resolve_many, resume, unwrap
 from ._compute.policy import Policy, require_ttl
 from ._compute.sync_driver import SyncDriver, run_sync
@@ -144,6 +144,9 @@ class _SyncNamespace(_NamespaceBase):
 
     def _get(self, key: str, default: Any, read_quorum: Any, copy: Any, seen: Markers) -> Any:
         """Continue a `get` whose prefix the native method could not find."""
+        guess = Guess.of(self._driver.cache, self._names, key) if read_quorum is None else None
+        if guess and (found := guess.result(self._root.get_many(guess.keys(), on_error="return"), default)):
+            return found
         prefix = run_sync(find_path(self._driver, self._names, Purpose.READ, seen)).prefix
         return self._root.get(_prefixed(prefix, key), default, **_given(read_quorum=read_quorum, copy=copy))
 
@@ -239,6 +242,9 @@ class _AsyncNamespace(_NamespaceBase):
         found = self._get_here(key, default, read_quorum, copy)
         if type(found) is not _NoHit:
             return found
+        guess = Guess.of(self._driver.cache, self._names, key) if read_quorum is None else None
+        if guess and (entry := guess.result(await self._root.get_many(guess.keys(), on_error="return"), default)):
+            return entry
         prefix = (await find_path(self._driver, self._names, Purpose.READ, found.markers)).prefix
         return await self._root.get(_prefixed(prefix, key), default, **_given(read_quorum=read_quorum, copy=copy))
 

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use pyo3::prelude::*;
 use pyo3::types::{PyString, PyTuple};
-use smallvec::SmallVec;
 
 use super::errors::is_cache_error;
 use super::key_text::KeyText;
@@ -18,21 +17,43 @@ use crate::model::known::Read;
 use crate::model::version::{Timestamp, Version};
 use crate::values::lent::BorrowedValue;
 
-/// A generation is 16 characters of ASCII.
-type Generation = [u8; 16];
+/// The 16 bytes of a generation, as two little-endian words, which stay in registers.
+type Generation = (u64, u64);
 
-/// The markers that one call has read, outermost first. `None` is one that is missing.
+/// Deeper markers are read again if Python code has to continue a call.
+const SEEN_MAX: usize = 4;
+
+/// The markers that one call has read, outermost first.
 #[derive(Default)]
-pub(super) struct Seen(SmallVec<[Option<(Generation, Timestamp)>; 2]>);
+pub(super) struct Seen {
+    markers: [(Generation, Timestamp); SEEN_MAX],
+    count: usize,
+    /// The marker after those is missing.
+    is_next_missing: bool,
+}
 
 impl Seen {
+    #[inline(always)]
+    fn add(&mut self, generation: Generation, timestamp: Timestamp) {
+        if let Some(marker) = self.markers.get_mut(self.count) {
+            *marker = (generation, timestamp);
+        }
+        self.count += 1;
+    }
+
+    /// Whether every marker that was read is in [`Self::entries`].
+    pub(super) const fn is_complete(&self) -> bool {
+        self.count <= SEEN_MAX
+    }
+
     /// Each as the result of a `get`, so that Python code need not read them again.
     pub(super) fn entries<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
-        let entry = |seen: &Option<(Generation, Timestamp)>| match seen {
-            Some((generation, at)) => (Some(String::from_utf8_lossy(generation).into_owned()), at.get() as i64),
-            None => (None, -1),
+        let entry = |&((low, high), timestamp): &(Generation, Timestamp)| {
+            let text = String::from_utf8_lossy(&[low.to_le_bytes(), high.to_le_bytes()].concat()).into_owned();
+            (Some(text), timestamp.get() as i64)
         };
-        PyTuple::new(py, self.0.iter().map(entry))
+        let missing = (self.is_next_missing && self.is_complete()).then_some((None, -1));
+        PyTuple::new(py, Vec::from_iter(self.markers.iter().take(self.count).map(entry).chain(missing)))
     }
 }
 
@@ -46,14 +67,14 @@ struct LastGeneration {
 }
 
 impl LastGeneration {
-    #[inline]
+    #[inline(always)]
     fn get(&self, version: Version) -> Option<Generation> {
         let sequence = self.sequence.load(Ordering::Acquire);
-        let [timestamp, digest, low, high] = [0, 1, 2, 3].map(|at| self.words[at].load(Ordering::Relaxed));
+        let word = |at: usize| self.words[at].load(Ordering::Relaxed);
+        let [timestamp, digest, low, high] = [word(0), word(1), word(2), word(3)];
         fence(Ordering::Acquire);
         let is_whole = sequence != 0 && sequence.is_multiple_of(2) && self.sequence.load(Ordering::Relaxed) == sequence;
-        (is_whole && timestamp == version.timestamp.get() && digest == version.digest)
-            .then(|| (u128::from(high) << 64 | u128::from(low)).to_le_bytes())
+        (is_whole && timestamp == version.timestamp.get() && digest == version.digest).then_some((low, high))
     }
 
     fn set(&self, version: Version, generation: Generation) {
@@ -62,8 +83,7 @@ impl LastGeneration {
             return;
         }
         fence(Ordering::Release);
-        let number = u128::from_le_bytes(generation);
-        let words = [version.timestamp.get(), version.digest, number as u64, (number >> 64) as u64];
+        let words = [version.timestamp.get(), version.digest, generation.0, generation.1];
         self.words.iter().zip(words).for_each(|(word, value)| word.store(value, Ordering::Relaxed));
         self.sequence.store(sequence + 2, Ordering::Release);
     }
@@ -109,17 +129,18 @@ impl Levels {
             if outer + level.marker.len() > KEY_BYTES_MAX {
                 return Ok(false);
             }
-            let generation = if outer == 0 {
-                level.read(reader, Key::hashed(&level.marker, level.hash), seen)?
+            let marker = if outer == 0 {
+                Key::hashed(&level.marker, level.hash)
             } else {
                 text.push(&level.marker);
-                let generation = level.read(reader, Key::stored(text.bytes()), seen)?;
-                text.truncate(outer);
-                generation
+                Key::stored(text.bytes())
             };
+            let generation = level.read(reader, marker, seen)?;
+            text.truncate(outer);
             let Some(generation) = generation else { return Ok(false) };
             text.push(&level.name);
-            text.push(&generation);
+            text.push(&generation.0.to_le_bytes());
+            text.push(&generation.1.to_le_bytes());
             text.push(b":");
         }
         Ok(true)
@@ -133,19 +154,19 @@ impl Level {
         let visit = &mut |read: Read, lent: BorrowedValue<'_>| {
             known = read.known.version().and_then(|version| self.last.get(version));
             if known.is_none() {
-                changed = Some((read, FetchedValue::keep(read, lent)));
+                changed = Some(Box::new((read, FetchedValue::keep(read, lent))));
             }
         };
         match reader.read(marker, None, visit) {
             Answer::Hit(timestamp) => {
-                if let (None, Some((read, fetched))) = (known, changed) {
-                    known = self.decode(reader, marker, read, fetched)?;
+                if let (None, Some(changed)) = (known, changed) {
+                    known = self.decode(reader, marker, *changed)?;
                 }
-                known.inspect(|&generation| seen.0.push(Some((generation, timestamp))));
+                known.inspect(|&generation| seen.add(generation, timestamp));
                 Ok(known)
             }
             Answer::Miss => {
-                seen.0.push(None);
+                seen.is_next_missing = true;
                 Ok(None)
             }
             _ => Ok(None),
@@ -157,15 +178,15 @@ impl Level {
         &self,
         reader: &Reader<'_, '_>,
         marker: Key<'_>,
-        read: Read,
-        fetched: FetchedValue,
+        (read, fetched): (Read, FetchedValue),
     ) -> PyResult<Option<Generation>> {
         let value = match reader.decode(marker, fetched) {
             Err(error) if is_cache_error(reader.py, &error) => return Ok(None),
             value => value?,
         };
         let text = value.cast_exact::<PyString>().ok().and_then(|text| text.to_str().ok());
-        let generation = text.and_then(|text| Generation::try_from(text.as_bytes()).ok());
+        let number = text.and_then(|text| text.as_bytes().try_into().ok()).map(u128::from_le_bytes);
+        let generation = number.map(|number| (number as u64, (number >> 64) as u64));
         if let (Some(generation), Some(version)) = (generation, read.known.version()) {
             self.last.set(version, generation);
         }

@@ -247,7 +247,7 @@ impl Cache {
     }
 
     /// Whether a read may bypass the method `get`: no transactions are tracked, and no subclass overrides it.
-    #[inline]
+    #[inline(always)]
     pub(super) fn reads_natively(cache: &Bound<'_, Self>) -> bool {
         let inherits_get = || {
             let (py, name) = (cache.py(), intern!(cache.py(), "get"));

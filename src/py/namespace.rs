@@ -4,14 +4,13 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
-use super::errors::raise;
 use super::generations::{Levels, Seen};
 use super::handle::Cache;
+use super::hot::{Atoms, Call};
 use super::key_text::KeyText;
-use super::lookup::{Lookup, Reader};
+use super::lookup::{Lookup, Options, Reader};
 use super::read_through::{Freshness, NoHit, ReadThrough};
 use super::runtime::unwinding::Run;
-use crate::model::key::Key;
 
 /// The base class of namespaces. It serves their hits.
 #[pyclass(frozen, subclass, name = "_Scope", module = "distributed_consistent_cache")]
@@ -20,24 +19,42 @@ pub(super) struct Scope {
     levels: Levels,
 }
 
+/// The number of `get` among the functions whose calls can be hot.
+const GET: u64 = 0;
+
 impl Scope {
-    /// Writes the key with the namespace's prefix. Returns `None` if Python code must make the call.
+    /// Returns the result of `get`, or `None` if Python code must make the call.
     #[inline(always)]
-    fn write_key<'c, 'py>(
-        &'c self,
-        key: &Bound<'py, PyAny>,
-        text: &mut KeyText,
+    fn read<'py>(
+        &self,
+        (key, default): (&Bound<'py, PyAny>, Option<&Bound<'py, PyAny>>),
+        options: Options,
         seen: &mut Seen,
-    ) -> PyResult<Option<Reader<'c, 'py>>> {
-        let py = key.py();
-        let Some(key) = key.cast_exact::<PyString>().ok().and_then(|key| key.to_str().ok()) else { return Ok(None) };
-        if !Cache::reads_natively(self.cache.bind(py)) {
+    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let (py, mut atoms, mut prefix) = (key.py(), Atoms::new(), KeyText::new());
+        let is_usual = options.quorum.is_none() && key.is_exact_instance_of::<PyString>();
+        if !is_usual || atoms.add(key.as_borrowed()).is_none() || !Cache::reads_natively(self.cache.bind(py)) {
             return Ok(None);
         }
         let reader = Reader::new(py, self.cache.get())?;
-        let has_prefix = self.levels.write_prefix(&reader, text, seen)?;
-        text.push(key.as_bytes());
-        Ok(has_prefix.then_some(reader))
+        if !self.levels.write_prefix(&reader, &mut prefix, seen)? {
+            return Ok(None);
+        }
+        let write_key = |text: &mut KeyText| {
+            text.push(prefix.bytes());
+            Ok(key.cast::<PyString>()?.to_str().map(|key| text.push(key.as_bytes())).is_ok())
+        };
+        let call = Call::new(GET, options.shares, prefix.bytes(), &atoms);
+        reader.get_call(
+            &call,
+            &write_key,
+            options,
+            #[inline(always)]
+            |found| match found? {
+                Lookup::Unknown => Ok(None),
+                found => Ok(Some(reader.entry(found, default)?.into_any())),
+            },
+        )
     }
 }
 
@@ -58,13 +75,11 @@ impl Scope {
         read_quorum: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (scope, mut text, mut seen) = (slf.get(), KeyText::new(), Seen::default());
-        let options = scope.cache.get().read_options(read_quorum, copy)?;
-        let Some(reader) = scope.write_key(key, &mut text, &mut seen)? else {
-            return slf.as_any().run_method("_get", (key, default, read_quorum, copy, seen.entries(slf.py())?));
-        };
-        let found = reader.get(Key::new(text.bytes()).map_err(raise)?, options)?;
-        reader.entry(found, default).map(Bound::into_any)
+        let (options, mut seen) = (slf.get().cache.get().read_options(read_quorum, copy)?, Seen::default());
+        match slf.get().read((key, default), Options { asks_servers: true, ..options }, &mut seen)? {
+            Some(found) => Ok(found),
+            None => slf.as_any().run_method("_get", (key, default, read_quorum, copy, seen.entries(slf.py())?)),
+        }
     }
 
     /// Returns the result of `get` if this process has it, or a `_NoHit`.
@@ -75,15 +90,8 @@ impl Scope {
         read_quorum: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (mut text, mut seen) = (KeyText::new(), Seen::default());
-        let options = self.cache.get().read_options(read_quorum, copy)?;
-        if let Some(reader) = self.write_key(key, &mut text, &mut seen)? {
-            match reader.get_here(Key::new(text.bytes()).map_err(raise)?, options)? {
-                Lookup::Unknown => {}
-                found => return reader.entry(found, default).map(Bound::into_any),
-            }
-        }
-        NoHit::new(key.py(), None, &seen)
+        let (options, mut seen) = (self.cache.get().read_options(read_quorum, copy)?, Seen::default());
+        self.read((key, default), options, &mut seen)?.map_or_else(|| NoHit::new(key.py(), None, &seen), Ok)
     }
 
     /// Returns a fresh value if this process has it, or a `_NoHit`. options:
@@ -102,9 +110,8 @@ impl Scope {
         }
         let freshness = Freshness::of(&ttl, stale.as_ref(), refresh_ahead.as_ref());
         let options = self.cache.get().read_options(None, copy.as_ref())?;
-        let read = ReadThrough { levels: Some(&self.levels), freshness, options };
-        let (Ok(result) | Err(result)) = read.find_object(self.cache.bind(key.py()), key)?;
-        Ok(result)
+        let read = ReadThrough { levels: Some(&self.levels), freshness, options, hits: None };
+        read.find_object(self.cache.bind(key.py()), key)
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {

@@ -1,6 +1,8 @@
 //! The hit path of read-through calls: `get_or_compute` and memoized functions, in a namespace or not. A fresh hit is
 //! returned at once. For anything else Python code gets a `_NoHit`, which holds what has been read so far.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use pyo3::prelude::*;
 use pyo3::types::{PyFloat, PyString, PyTuple};
 
@@ -8,6 +10,7 @@ use super::convert;
 use super::errors::{is_unreadable, raise};
 use super::generations::{Levels, Seen};
 use super::handle::Cache;
+use super::hot::{Atoms, Call};
 use super::key_text::KeyText;
 use super::lookup::{Lookup, Options, Reader};
 use crate::model::key::Key;
@@ -79,63 +82,126 @@ fn margin_seconds(
     Some(stale + (1.0 - fraction) * seconds(ttl)?)
 }
 
-/// A fresh value, or a `_NoHit`.
-pub(super) type Outcome<'py> = Result<Bound<'py, PyAny>, Bound<'py, PyAny>>;
+/// Gets the `_NoHit` of a call, and returns the call's result.
+pub(super) trait Otherwise<'py>: FnOnce(Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {}
+impl<'py, F: FnOnce(Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>> Otherwise<'py> for F {}
 
-/// One kind of read-through lookup.
+/// One kind of read-through lookup. Each method returns a fresh value, or else the result of `otherwise`.
 #[derive(Clone, Copy)]
 pub(super) struct ReadThrough<'a> {
     pub(super) levels: Option<&'a Levels>,
     pub(super) freshness: Freshness,
     pub(super) options: Options,
+    /// Counts the fresh values.
+    pub(super) hits: Option<&'a AtomicU64>,
 }
 
 impl ReadThrough<'_> {
     /// Looks up a key that is a Python object. Returns a fresh value or a `_NoHit`.
-    pub(super) fn find_object<'py>(self, cache: &Bound<'py, Cache>, key: &Bound<'py, PyAny>) -> PyResult<Outcome<'py>> {
+    #[inline(never)]
+    pub(super) fn find_object<'py>(
+        self,
+        cache: &Bound<'py, Cache>,
+        key: &Bound<'py, PyAny>,
+    ) -> PyResult<Bound<'py, PyAny>> {
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
-            Some(key) => self.find(cache, key.as_bytes()),
-            None => NoHit::new(cache.py(), None, &Seen::default()).map(Err),
+            Some(key) => self.find(cache, key.as_bytes(), Ok),
+            None => NoHit::new(cache.py(), None, &Seen::default()),
         }
     }
 
-    /// Looks up a key without I/O.
-    #[inline]
-    pub(super) fn find<'py>(self, cache: &Bound<'py, Cache>, key: &[u8]) -> PyResult<Outcome<'py>> {
-        let (py, mut seen) = (cache.py(), Seen::default());
-        if !Cache::reads_natively(cache) {
-            return NoHit::new(py, None, &seen).map(Err);
-        }
-        let reader = Reader::new(py, cache.get())?;
-        let found = match self.levels {
-            None => reader.get_here(Key::new(key).map_err(raise)?, self.options),
-            Some(levels) => {
-                let mut text = KeyText::new();
-                if !levels.write_prefix(&reader, &mut text, &mut seen)? {
-                    return NoHit::new(py, None, &seen).map(Err);
-                }
-                text.push(key);
-                reader.get_here(Key::new(text.bytes()).map_err(raise)?, self.options)
-            }
-        };
-        self.freshness.judge(&reader, found, &seen)
-    }
-}
-
-impl Freshness {
-    /// Turns the result of a lookup into an outcome.
+    /// Looks up a key.
     #[inline(always)]
-    pub(super) fn judge<'py>(
+    pub(super) fn find<'py>(
+        self,
+        cache: &Bound<'py, Cache>,
+        key: &[u8],
+        otherwise: impl Otherwise<'py>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (reader, mut seen, mut text) = (Reader::new(cache.py(), cache.get())?, Seen::default(), None);
+        if !self.find_prefix(cache, &reader, &mut text, &mut seen)? {
+            return otherwise(NoHit::new(cache.py(), None, &seen)?);
+        }
+        let key = text.as_mut().map_or(key, |text| {
+            text.push(key);
+            text.bytes()
+        });
+        let found = reader.get(
+            Key::new(key).map_err(raise)?,
+            self.options,
+            #[inline(always)]
+            |found| self.judge(&reader, found, &seen),
+        );
+        found.or_else(|no_hit| otherwise(no_hit.map_err(|error| *error)?))
+    }
+
+    /// Looks up a call. `write_key` appends its key, or returns false. `function`: see [`Call::new`].
+    #[inline(always)]
+    pub(super) fn find_call<'py>(
+        self,
+        cache: &Bound<'py, Cache>,
+        (function, atoms): (u64, &Atoms<'_, 'py>),
+        write_key: impl Fn(&mut KeyText) -> PyResult<bool>,
+        otherwise: impl Otherwise<'py>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (reader, mut seen, mut text) = (Reader::new(cache.py(), cache.get())?, Seen::default(), None);
+        if !self.find_prefix(cache, &reader, &mut text, &mut seen)? {
+            return otherwise(NoHit::new(cache.py(), None, &seen)?);
+        }
+        let prefix = text.as_ref().map_or(&[][..], KeyText::bytes);
+        let write_key = |text: &mut KeyText| {
+            text.push(prefix);
+            write_key(text)
+        };
+        let call = Call::new(function, self.options.shares, prefix, atoms);
+        let found = reader.get_call(
+            &call,
+            &write_key,
+            self.options,
+            #[inline(always)]
+            |found| self.judge(&reader, found, &seen),
+        );
+        found.or_else(|no_hit| otherwise(no_hit.map_err(|error| *error)?))
+    }
+
+    /// Writes the prefix of the namespace, if there is one. Returns false if Python code must make the call.
+    #[inline(always)]
+    fn find_prefix(
+        self,
+        cache: &Bound<'_, Cache>,
+        reader: &Reader<'_, '_>,
+        text: &mut Option<KeyText>,
+        seen: &mut Seen,
+    ) -> PyResult<bool> {
+        match self.levels {
+            _ if !Cache::reads_natively(cache) => Ok(false),
+            Some(levels) => levels.write_prefix(reader, text.insert(KeyText::new()), seen),
+            None => Ok(true),
+        }
+    }
+
+    /// Returns a fresh value, or else a `_NoHit` or an error. The result fits in registers.
+    #[inline(always)]
+    fn judge<'py>(
         self,
         reader: &Reader<'_, 'py>,
         found: PyResult<Lookup<'py>>,
         seen: &Seen,
-    ) -> PyResult<Outcome<'py>> {
-        match (found, self) {
-            (Ok(Lookup::Hit(value, ..)), Self::Always) => Ok(Ok(value)),
-            (Ok(Lookup::Hit(value, _, lifetime)), Self::Margin(ms)) if reader.outlives(lifetime, ms) => Ok(Ok(value)),
-            (found, _) => no_hit(reader, found, seen).map(Err),
-        }
+    ) -> Result<Bound<'py, PyAny>, Result<Bound<'py, PyAny>, Box<PyErr>>> {
+        let is_fresh = |lifetime| match self.freshness {
+            Freshness::Always => true,
+            Freshness::Margin(ms) => reader.outlives(lifetime, ms),
+            Freshness::Never => false,
+        };
+        let found = match found {
+            Ok(Lookup::Hit(value, _, lifetime)) if is_fresh(lifetime) => {
+                self.hits.map(|hits| hits.fetch_add(1, Ordering::Relaxed));
+                return Ok(value);
+            }
+            Ok(found) => no_hit(reader, Ok(found), seen),
+            Err(error) => no_hit(reader, Err(error), seen),
+        };
+        Err(found.map_err(Box::new))
     }
 }
 
@@ -143,6 +209,8 @@ impl Freshness {
 fn no_hit<'py>(reader: &Reader<'_, 'py>, found: PyResult<Lookup<'py>>, seen: &Seen) -> PyResult<Bound<'py, PyAny>> {
     let found = match found {
         Ok(Lookup::Unknown) => None,
+        // Python code reads the deepest markers again, and may find another prefix.
+        Ok(_) if !seen.is_complete() => None,
         // An unreadable entry is a miss: it is recomputed and overwritten.
         Err(error) if is_unreadable(reader.py, &error) => Some(reader.entry(Lookup::Miss, None)?),
         found => Some(reader.entry(found?, None)?),

@@ -13,6 +13,7 @@ import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib.django import Cache as Backend
+from helpers import wait_until
 
 from .rewriting_proxy import RewritingProxy
 
@@ -180,3 +181,20 @@ def test_lease_of_a_new_key_is_not_a_key_of_its_own(proxy, cache):
             heard += listener.recv(1 << 16)
     assert b"dcc:fresh" in heard
     assert b"~fills" not in heard
+
+
+@pytest.mark.parametrize("near", [None, "1MiB"])
+def test_get_in_nested_namespaces_takes_one_round_trip(proxy, style, near):
+    options = {"signing_key": "a key for these tests", "timeout": 20, "staleness": 60, "prefix": f"nested-{near}:"}
+    with Cache.connect(proxy.url, near=near, **options) as cache, Cache.connect(proxy.url, **options) as other:
+        space, caller = cache, style.of(cache)
+        for level in range(6):
+            space, caller = space.namespace(f"level{level}"), caller.namespace(f"level{level}")
+
+        def get(key):
+            assert style.run(caller.get(key))[0] == 1
+
+        assert proxy.round_trips(get, lambda key: space.put(key, 1)) == 1
+        space.put("kept", 1)
+        other.namespace("level0").namespace("level1").clear()
+        wait_until(lambda: style.run(caller.get("kept", "gone")) == ("gone", -1))

@@ -23,6 +23,7 @@ from . import markers
 from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
+    from .._core import Cache
     from .driver import Driver
 
 # The results of `get` for the markers of nested namespaces, outermost first.
@@ -112,6 +113,41 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
             step = functools.partial(_clear_if_changed, key, found[0])
             repeat_at_end(driver.cache, (key, found[0]), step, only_if_written=True)
     return Path(prefix, tuple(keys), cleared=cleared)
+
+
+class Guess(NamedTuple):
+    """A read of a key under the generations that this process saw last, together with their markers.
+
+    Without a near cache, this saves a round trip for each level. The order of the reads does not matter: a generation
+    that was current before the call and at some time during it was current when the call began.
+    """
+
+    key: str
+    markers: dict[str, tuple[str, int]]
+
+    @classmethod
+    def of(cls, cache: Cache[Any], names: tuple[str, ...], key: object) -> Guess | None:
+        """Return a guess, or None if a generation is unknown or the markers are cheap to read."""
+        if not (cache._always_asks_servers and isinstance(key, str)):
+            return None
+        prefix, expected, remembered = "", {}, singleflight_of(cache).generations
+        for name in names:
+            marker = marker_key(prefix, name)
+            if (known := remembered.get(marker)) is None:
+                return None
+            expected[marker] = known
+            prefix += f"{name}:{known[0]}:"
+        return cls(prefix + key, expected)
+
+    def keys(self) -> list[str]:
+        """Return the keys to read."""
+        return [*self.markers, self.key]
+
+    def result(self, found: dict[str, tuple[Any, int]], default: Any) -> tuple[Any, int] | None:
+        """Return the result of `get` from that of `get_many(on_error="return")`, or None if it must be read again."""
+        entry = found.get(self.key, (default, -1))
+        is_current = all(found.get(marker) == known for marker, known in self.markers.items())
+        return entry if is_current and not isinstance(entry[0], SerializationError) else None
 
 
 async def _clear_if_changed(key: str, generation: str, driver: Driver) -> None:

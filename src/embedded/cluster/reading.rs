@@ -31,7 +31,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// [`Cluster::read`] for a caller that may have read the clock already. `now_ms` is called for an entry with a TTL.
-    #[inline]
+    #[inline(always)]
     pub fn read_as_of(
         &self,
         key: Key<'_>,

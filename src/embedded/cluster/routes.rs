@@ -126,7 +126,7 @@ impl Routes {
     }
 
     /// The live owner of a partition that is asked as number `at`, from 0.
-    #[inline]
+    #[inline(always)]
     pub fn owner(&self, partition: PartitionId, at: usize) -> Option<Peer> {
         if at >= usize::from(self.replicas) {
             return None;

@@ -174,13 +174,13 @@ impl Slot {
     }
 
     /// The value of a live entry, after this many bytes of a lifetime.
-    #[inline]
+    #[inline(always)]
     pub(super) fn value(&self, skipped: usize) -> Value<'_> {
         self.payload.value_as(skipped, self.form())
     }
 
     /// A share of the value of a live entry, if it is large, after this many bytes of a lifetime.
-    #[inline]
+    #[inline(always)]
     pub(super) fn share(&self, skipped: usize) -> Option<SharedValue> {
         self.payload.share(skipped, self.form())
     }

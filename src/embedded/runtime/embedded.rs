@@ -125,7 +125,7 @@ impl Runtime for Embedded {
         node.answer(request).map_err(Unreached::Refused)
     }
 
-    #[inline]
+    #[inline(always)]
     fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, Unread> {
         let mut held = self.hold(to, wait)?;
         let node = addressed(&mut held, to)?;

@@ -1,12 +1,11 @@
 //! `Cache.get_or_compute`: its hit path. `_verbs.py` handles misses and stale values.
 
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::types::{PyDict, PyString};
 
-use crate::py::convert::{self, Given};
+use crate::py::convert::Given;
 use crate::py::generations::Seen;
 use crate::py::handle::Cache;
-use crate::py::lookup::Reader;
 use crate::py::read_through::{Freshness, NoHit, ReadThrough};
 use crate::py::runtime::unwinding::Run;
 
@@ -67,32 +66,31 @@ impl Cache {
         tags: Given<'py>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (py, options, seen) = (slf.py(), slf.get().read_options(None, copy)?, Seen::default());
-        let no_hit = if Self::reads_natively(slf) {
-            let (freshness, reader) = (Freshness::of(ttl, stale, refresh_ahead), Reader::new(py, slf.get())?);
-            match freshness.judge(&reader, reader.get_here(convert::key(key)?, options), &seen)? {
-                Ok(value) => return Ok(value),
-                Err(no_hit) => no_hit,
+        let options = slf.get().read_options(None, copy)?;
+        let read =
+            ReadThrough { levels: None, freshness: Freshness::of(ttl, stale, refresh_ahead), options, hits: None };
+        let compute = |no_hit| {
+            let arguments = [
+                ("ttl", Some(ttl)),
+                ("stale", stale),
+                ("refresh_ahead", refresh_ahead),
+                ("on_error", on_error.0.as_ref()),
+                ("timeout", timeout),
+                ("jitter", jitter),
+                ("negative_ttl", negative_ttl),
+                ("tags", tags.0.as_ref()),
+                ("copy", copy),
+            ];
+            let policy = PyDict::new(slf.py());
+            for (name, value) in arguments {
+                value.map_or(Ok(()), |value| policy.set_item(name, value))?;
             }
-        } else {
-            NoHit::new(py, None, &seen)?
+            slf.as_any().run_method("_compute", (key, factory, no_hit, policy))
         };
-        let arguments = [
-            ("ttl", Some(ttl)),
-            ("stale", stale),
-            ("refresh_ahead", refresh_ahead),
-            ("on_error", on_error.0.as_ref()),
-            ("timeout", timeout),
-            ("jitter", jitter),
-            ("negative_ttl", negative_ttl),
-            ("tags", tags.0.as_ref()),
-            ("copy", copy),
-        ];
-        let policy = PyDict::new(py);
-        for (name, value) in arguments {
-            value.map_or(Ok(()), |value| policy.set_item(name, value))?;
+        match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
+            Some(key) => read.find(slf, key.as_bytes(), compute),
+            None => compute(NoHit::new(slf.py(), None, &Seen::default())?),
         }
-        slf.as_any().run_method("_compute", (key, factory, no_hit, policy))
     }
 
     /// Returns a fresh value if this process has it, or a `_NoHit`. The
@@ -106,7 +104,6 @@ impl Cache {
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (freshness, options) = (Freshness::of(ttl, stale, refresh_ahead), slf.get().read_options(None, copy)?);
-        let (Ok(result) | Err(result)) = ReadThrough { levels: None, freshness, options }.find_object(slf, key)?;
-        Ok(result)
+        ReadThrough { levels: None, freshness, options, hits: None }.find_object(slf, key)
     }
 }

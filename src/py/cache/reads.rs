@@ -10,7 +10,7 @@ use crate::py::convert;
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
 use crate::py::handle::Cache;
-use crate::py::lookup::{Lookup, Reader};
+use crate::py::lookup::{Lookup, Options, Reader};
 use crate::py::timestamps::seconds_left;
 use crate::values::lent::BorrowedValue;
 
@@ -44,7 +44,13 @@ impl Cache {
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         let (options, reader) = (self.read_options(read_quorum, copy)?, Reader::new(py, self)?);
-        reader.entry(reader.get(convert::key(key)?, options)?, default)
+        let options = Options { asks_servers: true, ..options };
+        reader.get(
+            convert::key(key)?,
+            options,
+            #[inline(always)]
+            |found| reader.entry(found?, default),
+        )
     }
 
     /// Returns the result of `get` if this process has it, or None if the
@@ -59,10 +65,22 @@ impl Cache {
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Option<Bound<'py, PyTuple>>> {
         let (options, reader) = (self.read_options(read_quorum, copy)?, Reader::new(py, self)?);
-        match reader.get_here(convert::key(key)?, options)? {
-            Lookup::Unknown => Ok(None),
-            found => reader.entry(found, default).map(Some),
-        }
+        reader.get(
+            convert::key(key)?,
+            options,
+            #[inline(always)]
+            |found| match found? {
+                Lookup::Unknown => Ok(None),
+                found => reader.entry(found, default).map(Some),
+            },
+        )
+    }
+
+    /// Whether `get` always asks servers, and `get_many` may stand in for it.
+    #[getter]
+    fn _always_asks_servers(slf: &Bound<'_, Self>) -> bool {
+        matches!(&slf.get().engine, Some(Engine::Servers(servers)) if servers.near().is_none())
+            && Self::reads_natively(slf)
     }
 
     /// The cache's `copy` argument.

@@ -6,11 +6,13 @@
 //! Invariant: an object is returned only for the stored value that it was decoded from, and a mutable one only to callers
 //! that asked for no copy. No Python code runs under the lock, so no object is dropped there.
 
+mod calls;
 mod table;
 mod weigh;
 
 use std::sync::Arc;
 
+use parking_lot::lock_api::MappedMutexGuard;
 use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
 
@@ -21,10 +23,11 @@ use crate::model::hash::KeyHash;
 use crate::model::key::Key;
 use crate::model::value::Value;
 use crate::model::version::Version;
-use crate::system::lock::{Mutex, RawLock, raw};
+use crate::system::lock::{Mutex, MutexGuard, RawLock, raw};
 use crate::values::{layout, tags};
 use table::{Content, Entry, Identity, Table};
 
+pub(super) use calls::{Atoms, Call};
 pub(super) use table::TagMarker;
 pub(super) use weigh::prepare;
 
@@ -50,6 +53,33 @@ pub(super) enum Heat {
     /// The value should be passed to [`HotValues::decode_and_admit`].
     Warm,
     Cold,
+}
+
+/// The entry of a call. The table is locked while this lives.
+pub(super) struct HotCall<'a>(MappedMutexGuard<'a, RawLock, Entry>);
+
+impl HotCall<'_> {
+    #[inline(always)]
+    pub(super) fn key(&self) -> Key<'_> {
+        self.0.identity.key()
+    }
+
+    /// Whether the entry was decoded from this stored value.
+    #[inline(always)]
+    pub(super) fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
+        self.0.identity.has_value(version, stored)
+    }
+
+    /// Marks the entry as used, and returns what [`Heat::Hot`] would.
+    #[inline(always)]
+    pub(super) fn take(&mut self, py: Python<'_>) -> (FetchedValue, Markers) {
+        self.0.is_used = true;
+        let content = match &self.0.content {
+            Content::Immutable(object) | Content::Mutable(object) => FetchedValue::Object(object.clone_ref(py)),
+            Content::Unpacked(bytes) => FetchedValue::Bytes(bytes.clone_ref(py)),
+        };
+        (content, self.0.markers.clone())
+    }
 }
 
 /// The hot values of one cache.
@@ -92,8 +122,25 @@ impl HotValues {
                 (Content::Unpacked(_), true) => {}
             }
         }
+        self.note_read(&mut table, key.hash().0, version, stored, shares)
+    }
+
+    /// [`Self::find`] for a call that has no entry for this stored value. Never [`Heat::Hot`].
+    pub(super) fn note_call(&self, call: &Call<'_, '_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
+        self.table
+            .try_lock()
+            .map_or(Heat::Cold, |mut table| self.note_read(&mut table, call.hash, version, stored, shares))
+    }
+
+    fn note_read(&self, table: &mut Table, place: u64, version: Version, stored: Value<'_>, shares: bool) -> Heat {
         let fits = stored.bytes().len() <= self.value_bytes_max();
-        if fits && table.note_read(key.hash(), version, self.limit, shares) { Heat::Warm } else { Heat::Cold }
+        if fits && table.note_read(place, version, self.limit, shares) { Heat::Warm } else { Heat::Cold }
+    }
+
+    /// Finds the entry of a call, and keeps the table locked while the caller reads its key from the engine without waiting.
+    #[inline(always)]
+    pub(super) fn find_call(&self, call: &Call<'_, '_>) -> Option<HotCall<'_>> {
+        MutexGuard::try_map(self.table.try_lock()?, |table| table.find_call(call)).ok().map(HotCall)
     }
 
     /// Decodes a value as [`Format::decode`] does, and keeps the result if it can be shared and there is room.
@@ -102,16 +149,16 @@ impl HotValues {
         &self,
         py: Python<'py>,
         (engine, format, unpacker): (&Engine, &Format, Unpacker<'_>),
-        key: Key<'_>,
+        (key, call): (Key<'_>, Option<&Call<'_, '_>>),
         fetched: FetchedValue,
         shares: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let FetchedValue::Owned(kept) = &fetched else { return format.decode(py, unpacker, fetched, key) };
-        let (identity, markers) = (Identity::of(key, kept.1, kept.0.value()), markers_of(kept.0.value()));
+        let Some((stored, version)) = fetched.stored() else { return format.decode(py, unpacker, fetched, key) };
+        let (identity, markers) = (Identity::of(key, call, version, stored), markers_of(stored));
         let unpacked = fetched.unpacked(py, unpacker, key)?;
         let encoded = unpacked.duplicate(py, self.value_bytes_max());
         let value = format.decode_unpacked(py, unpacked, key)?;
-        let content = match encoded {
+        let content = match encoded.filter(|_| identity.has_call() == call.is_some()) {
             Some(encoded) => self.content_of(format, &value, encoded, shares)?,
             None => None,
         };

@@ -11,9 +11,10 @@ use hashbrown::HashTable;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
+use super::calls::{Call, KeptCall};
 use crate::model::hash::KeyHash;
 use crate::model::key::Key;
-use crate::model::value::Value;
+use crate::model::value::{Form, Value};
 use crate::model::version::{Timestamp, Version};
 use crate::values::layout::tags_of;
 
@@ -58,31 +59,53 @@ impl TagMarker {
     }
 }
 
-/// Identifies one stored value of one key.
+/// Identifies one stored value of one key, and the call that reads it, if the entry is found by that.
 pub(super) struct Identity {
+    /// The hash of the call, or else of the key.
+    place: u64,
+    call: Option<KeptCall>,
+    key: Box<[u8]>,
     hash: KeyHash,
     version: Version,
     stored_bytes: usize,
-    key: Box<[u8]>,
-    /// A version covers neither the tags nor the signature, so those are compared byte for byte.
+    /// A version covers neither the tags nor the signature, so those of a packed value are compared byte for byte.
     head: Box<[u8]>,
 }
 
 impl Identity {
-    pub(super) fn of(key: Key<'_>, version: Version, stored: Value<'_>) -> Self {
+    pub(super) fn of(key: Key<'_>, call: Option<&Call<'_, '_>>, version: Version, stored: Value<'_>) -> Self {
         let bytes = stored.bytes();
-        let head = bytes[..bytes.len().min(HEAD_BYTES + tags_of(stored).len())].into();
-        Self { hash: key.hash(), version, stored_bytes: bytes.len(), key: key.bytes().into(), head }
+        let head_bytes = if stored.form() == Form::Packed { HEAD_BYTES + tags_of(stored).len() } else { 0 };
+        Self {
+            place: call.map_or(key.hash().0, |call| call.hash),
+            call: call.and_then(Call::keep),
+            key: key.bytes().into(),
+            hash: key.hash(),
+            version,
+            stored_bytes: bytes.len(),
+            head: bytes[..bytes.len().min(head_bytes)].into(),
+        }
+    }
+
+    pub(super) const fn has_call(&self) -> bool {
+        self.call.is_some()
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.key.len() + self.head.len()
+        self.key.len() + self.head.len() + self.call.as_ref().map_or(0, |call| call.bytes)
     }
 
-    #[inline]
-    fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
-        let bytes = stored.bytes();
-        self.version.is_same_value(version) && self.stored_bytes == bytes.len() && bytes.starts_with(&self.head)
+    #[inline(always)]
+    pub(super) fn key(&self) -> Key<'_> {
+        Key::hashed(&self.key, self.hash)
+    }
+
+    #[inline(always)]
+    pub(super) fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
+        let (bytes, is_packed) = (stored.bytes(), stored.form() == Form::Packed);
+        self.version.is_same_value(version)
+            && self.stored_bytes == bytes.len()
+            && if self.head.is_empty() { !is_packed } else { is_packed && bytes.starts_with(&self.head) }
     }
 }
 
@@ -106,7 +129,7 @@ pub(super) struct Table {
     hand: usize,
     /// The last candidate did not fit in free space.
     is_full: bool,
-    /// By key hash: an even fingerprint of a version that was read once, or that plus one if it cannot be kept.
+    /// By hash: an even fingerprint of a version that was read once, or that plus one if it cannot be kept.
     doorkeeper: Vec<u16>,
     random: u32,
 }
@@ -115,22 +138,32 @@ impl Table {
     /// Finds the entry for this stored value, and marks it as used.
     #[inline]
     pub(super) fn find(&mut self, key: Key<'_>, version: Version, stored: Value<'_>) -> Option<&Entry> {
-        let entry = self.entries.find_mut(key.hash().0, |entry| *entry.identity.key == *key.bytes())?;
+        let entry = self
+            .entries
+            .find_mut(key.hash().0, |entry| !entry.identity.has_call() && *entry.identity.key == *key.bytes())?;
         entry.identity.has_value(version, stored).then(|| {
             entry.is_used = true;
             &*entry
         })
     }
 
+    /// Finds the entry of a call, whatever its version.
+    #[inline(always)]
+    pub(super) fn find_call(&mut self, call: &Call<'_, '_>) -> Option<&mut Entry> {
+        self.entries.find_mut(call.hash, |Entry { identity, .. }| {
+            identity.call.as_ref().is_some_and(|kept| kept.is(&identity.key, call))
+        })
+    }
+
     /// Records a read that found no entry. Returns whether the value should be offered for admission.
-    pub(super) fn note_read(&mut self, hash: KeyHash, version: Version, limit: usize, is_eager: bool) -> bool {
+    pub(super) fn note_read(&mut self, place: u64, version: Version, limit: usize, is_eager: bool) -> bool {
         if self.doorkeeper.is_empty() {
             self.doorkeeper = vec![0; (limit / BYTES_PER_SLOT).next_power_of_two().min(SLOTS_MAX)];
         }
         // A linear congruential generator (Numerical Recipes). Its high bits are the good ones.
         self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let (random, is_full) = (self.random >> 16, self.is_full);
-        let Some((slot, fingerprint)) = self.slot(hash, version, is_eager) else { return false };
+        let Some((slot, fingerprint)) = self.slot(place, version, is_eager) else { return false };
         if *slot == fingerprint || (is_eager && *slot != fingerprint + 1) {
             return !is_full || random.is_multiple_of(FULL_ADMITS_ONE_IN);
         }
@@ -144,16 +177,16 @@ impl Table {
 
     /// Records that a value cannot be kept, so that it is not examined on every read.
     pub(super) fn reject(&mut self, identity: &Identity, is_eager: bool) {
-        if let Some((slot, fingerprint)) = self.slot(identity.hash, identity.version, is_eager) {
+        if let Some((slot, fingerprint)) = self.slot(identity.place, identity.version, is_eager) {
             *slot = fingerprint + 1;
         }
     }
 
-    fn slot(&mut self, hash: KeyHash, version: Version, is_eager: bool) -> Option<(&mut u16, u16)> {
+    fn slot(&mut self, place: u64, version: Version, is_eager: bool) -> Option<(&mut u16, u16)> {
         let mixed = (version.timestamp.get() ^ version.digest).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let of_version = (mixed >> 58) as u16;
-        let fingerprint = ((hash.0 >> 32) as u16 & 0xff00 | 0x100) | of_version << 2 | u16::from(is_eager) << 1;
-        let at = hash.0 as usize & self.doorkeeper.len().checked_sub(1)?;
+        let fingerprint = ((place >> 32) as u16 & 0xff00 | 0x100) | of_version << 2 | u16::from(is_eager) << 1;
+        let at = place as usize & self.doorkeeper.len().checked_sub(1)?;
         Some((&mut self.doorkeeper[at], fingerprint))
     }
 
@@ -167,8 +200,10 @@ impl Table {
 
     /// Adds an entry if room can be made. Returns the entries that were replaced or evicted, and a rejected `entry`.
     pub(super) fn insert(&mut self, entry: Entry) -> Vec<Entry> {
-        let (hash, mut removed) = (entry.identity.hash, Vec::new());
-        if let Ok(old) = self.entries.find_entry(hash.0, |old| old.identity.key == entry.identity.key) {
+        let (place, mut removed) = (entry.identity.place, Vec::new());
+        if let Ok(old) =
+            self.entries.find_entry(place, |old| old.identity.place == place && old.identity.key == entry.identity.key)
+        {
             let (old, _) = old.remove();
             self.entry_bytes -= old.bytes;
             removed.push(old);
@@ -185,11 +220,11 @@ impl Table {
                 None => second_chances += 1,
             }
         }
-        if let Some((slot, _)) = self.slot(hash, entry.identity.version, false) {
+        if let Some((slot, _)) = self.slot(place, entry.identity.version, false) {
             *slot = 0;
         }
         self.entry_bytes += entry.bytes;
-        self.entries.insert_unique(hash.0, entry, |entry| entry.identity.hash.0);
+        self.entries.insert_unique(place, entry, |entry| entry.identity.place);
         removed
     }
 

@@ -1,8 +1,8 @@
 //! The native base classes of memoized functions and their bound methods: the hit path.
 //!
 //! ```text
-//!   report("ada")  ->  its key, shop.report('ada')  ->  a fresh hit: the result
-//!                      plan.rs, or else `_text`          anything else: `_resume` in _memoize.py
+//!   report("ada")  ->  its key, shop.report('ada')                ->  a fresh hit: the result
+//!                      from a hot value, plan.rs, or else `_text`      anything else: `_resume` in _memoize.py
 //! ```
 
 mod plan;
@@ -18,16 +18,22 @@ use pyo3::{PyTraverseError, PyVisit, intern};
 use super::engine::Engine;
 use super::generations::Levels;
 use super::handle::Cache;
+use super::hot::Atoms;
 use super::key_text::KeyText;
 use super::lookup::Options;
-use super::read_through::{Freshness, Outcome, ReadThrough};
+use super::read_through::{Freshness, NoHit, ReadThrough};
 use super::runtime::unwinding::Run;
 use plan::{Arguments, Plan};
+
+/// The number of the next memoized function. 0 stands for the `get` of a namespace.
+static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
 
 /// The base class of memoized functions. It builds keys and serves hits.
 #[pyclass(frozen, subclass, name = "_Memo", module = "distributed_consistent_cache")]
 pub(super) struct Memo {
     cache: Py<Cache>,
+    /// Identifies it among the hot values.
+    number: u64,
     levels: Levels,
     freshness: Freshness,
     options: Options,
@@ -42,23 +48,34 @@ impl Memo {
     #[inline(always)]
     fn read_through(&self) -> ReadThrough<'_> {
         let levels = Some(&self.levels).filter(|levels| !levels.is_empty());
-        ReadThrough { levels, freshness: self.freshness, options: self.options }
+        ReadThrough { levels, freshness: self.freshness, options: self.options, hits: Some(&self.hits) }
     }
 
     #[inline(always)]
-    fn count<'py>(&self, outcome: Outcome<'py>) -> Outcome<'py> {
-        outcome.inspect(|_| _ = self.hits.fetch_add(1, Ordering::Relaxed))
+    fn call<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
+        let (memo, mut atoms) = (slf.get(), Atoms::new());
+        if let (Some(plan), None, None) = (memo.plan.get(), &memo.awaiting, arguments.instance)
+            && atoms.add_all(arguments.args, arguments.kwargs).is_some()
+        {
+            let (cache, write_key) = (memo.cache.bind(slf.py()), |text: &mut KeyText| plan.write(arguments, text));
+            let resume = |no_hit| Self::call_by_key(slf, arguments, Some(no_hit));
+            return memo.read_through().find_call(cache, (memo.number, &atoms), write_key, resume);
+        }
+        Self::call_by_key(slf, arguments, None)
     }
 
-    fn call<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
+    /// Builds the key of a call, and looks it up unless `no_hit` is the result of that.
+    #[inline(never)]
+    fn call_by_key<'py>(
+        slf: &Bound<'py, Self>,
+        arguments: Arguments<'_, 'py>,
+        no_hit: Option<Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
         let (py, memo, mut text) = (slf.py(), slf.get(), KeyText::new());
         let is_written = memo.plan.get().map_or(Ok(false), |plan| plan.write(arguments, &mut text))?;
-        let mut no_hit = None;
-        if is_written && memo.awaiting.is_none() {
-            match memo.count(memo.read_through().find(memo.cache.bind(py), text.bytes())?) {
-                Ok(result) => return Ok(result),
-                Err(found) => no_hit = Some(found),
-            }
+        if is_written && no_hit.is_none() && memo.awaiting.is_none() {
+            let resume = |no_hit| Self::call_python(slf, arguments, Some(text.bytes()), Some(no_hit));
+            return memo.read_through().find(memo.cache.bind(py), text.bytes(), resume);
         }
         Self::call_python(slf, arguments, is_written.then(|| text.bytes()), no_hit)
     }
@@ -80,11 +97,11 @@ impl Memo {
             // The lookup waits until the coroutine runs, so that it sees what was invalidated before.
             return awaiting.bind(py).run((slf, key, args, kwargs));
         }
-        let outcome = match no_hit {
-            Some(no_hit) => Err(no_hit),
-            None => memo.count(memo.read_through().find_object(memo.cache.bind(py), &key)?),
-        };
-        outcome.or_else(|no_hit| slf.getattr(intern!(py, "_resume"))?.run((key, no_hit, args, kwargs)))
+        let found = no_hit.map_or_else(|| memo.read_through().find_object(memo.cache.bind(py), &key), Ok)?;
+        if !found.is_exact_instance_of::<NoHit>() {
+            return Ok(found);
+        }
+        slf.getattr(intern!(py, "_resume"))?.run((key, found, args, kwargs))
     }
 }
 
@@ -105,6 +122,7 @@ impl Memo {
         // On servers, a result without its function's tag needs another check, in Python.
         let needs_tags = matches!(cache.get().engine, Some(Engine::Servers(_)));
         Ok(Self {
+            number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             levels: Levels::new(&names),
             freshness: Freshness::of(&policy[0], stale, refresh_ahead),
             options: Options { needs_tags, ..cache.get().read_options(None, copy)? },
@@ -131,8 +149,7 @@ impl Memo {
 
     /// Returns the fresh result with this key, or a `_NoHit`.
     fn _find<'py>(&self, text: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
-        let (Ok(result) | Err(result)) = self.count(self.read_through().find_object(self.cache.bind(text.py()), text)?);
-        Ok(result)
+        self.read_through().find_object(self.cache.bind(text.py()), text)
     }
 
     /// The number of calls that were served natively.

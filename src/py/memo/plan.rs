@@ -78,12 +78,13 @@ type Keywords<'py> = SmallVec<[(usize, Bound<'py, PyString>, Bound<'py, PyAny>);
 const EXTRA: usize = usize::MAX;
 
 impl Plan {
-    /// Writes the key of a call to an empty `text`. Returns false if `KeyBuilder.text` must build it.
+    /// Appends the key of a call to `text`. Returns false if `KeyBuilder.text` must build it.
     #[inline]
     pub(super) fn write(&self, arguments: Arguments<'_, '_>, text: &mut KeyText) -> PyResult<bool> {
         text.push(self.prefix.as_bytes());
+        let start = text.len();
         let written = self.write_arguments(arguments, text).and_then(|()| {
-            if text.len() - self.prefix.len() > CHARS_MAX { self.shorten(arguments.args.py(), text) } else { Ok(()) }
+            if text.len() - start > CHARS_MAX { self.shorten(arguments.args.py(), text, start) } else { Ok(()) }
         });
         text.push(b")");
         match written {
@@ -96,7 +97,7 @@ impl Plan {
     #[inline]
     fn write_arguments(&self, arguments: Arguments<'_, '_>, text: &mut KeyText) -> Result<(), Stop> {
         let Arguments { instance, args, kwargs } = arguments;
-        let bound = usize::from(instance.is_some());
+        let (bound, start) = (usize::from(instance.is_some()), text.len());
         let given = bound + args.len();
         if given > self.positional && !self.takes_args {
             return Err(Stop::Unusual);
@@ -114,20 +115,20 @@ impl Plan {
                 true => Some(positional(at)?),
                 false => keywords.iter().find(|keyword| keyword.0 == at).map(|keyword| keyword.2.as_borrowed()),
             };
-            self.write_parameter(at, value.as_deref(), text)
+            self.write_parameter(at, value.as_deref(), text, start)
         };
         for at in 0..self.positional {
             write_parameter(at, text)?;
         }
         for at in self.positional..given {
-            self.separate(text);
+            separate(text, start);
             text.push(b"*");
             self.write_value(&*positional(at)?, text)?;
         }
         for at in self.positional..self.parameters.len() {
             write_parameter(at, text)?;
         }
-        if self.takes_kwargs { self.write_extra(&keywords, text) } else { Ok(()) }
+        if self.takes_kwargs { self.write_extra(&keywords, text, start) } else { Ok(()) }
     }
 
     /// Finds the parameter of each keyword argument. The first `filled` parameters have positional arguments.
@@ -149,12 +150,18 @@ impl Plan {
     }
 
     #[inline(always)]
-    fn write_parameter(&self, at: usize, value: Option<&Bound<'_, PyAny>>, text: &mut KeyText) -> Result<(), Stop> {
+    fn write_parameter(
+        &self,
+        at: usize,
+        value: Option<&Bound<'_, PyAny>>,
+        text: &mut KeyText,
+        start: usize,
+    ) -> Result<(), Stop> {
         let parameter = &self.parameters[at];
         if parameter.is_ignored {
             return if value.is_some() || parameter.default.is_some() { Ok(()) } else { Err(Stop::Unusual) };
         }
-        self.separate(text);
+        separate(text, start);
         if !parameter.label.is_empty() {
             text.push(parameter.label.as_bytes());
         }
@@ -166,7 +173,7 @@ impl Plan {
     }
 
     /// Writes the arguments for `**kwargs`, sorted by name.
-    fn write_extra(&self, keywords: &Keywords<'_>, text: &mut KeyText) -> Result<(), Stop> {
+    fn write_extra(&self, keywords: &Keywords<'_>, text: &mut KeyText, start: usize) -> Result<(), Stop> {
         let mut extra: SmallVec<[_; 4]> = SmallVec::new();
         for (_, name, value) in keywords.iter().filter(|keyword| keyword.0 == EXTRA) {
             let name = name.to_str().ok().filter(|name| is_ascii_identifier(name)).ok_or(Stop::Unusual)?;
@@ -176,20 +183,12 @@ impl Plan {
         }
         extra.sort_unstable_by_key(|&(name, _)| name);
         for (name, value) in extra {
-            self.separate(text);
+            separate(text, start);
             text.push(name.as_bytes());
             text.push(b"=");
             self.write_value(value, text)?;
         }
         Ok(())
-    }
-
-    /// No argument has an empty text, so the first one is that which follows the prefix.
-    #[inline(always)]
-    fn separate(&self, text: &mut KeyText) {
-        if text.len() > self.prefix.len() {
-            text.push(b", ");
-        }
     }
 
     #[inline(always)]
@@ -218,11 +217,11 @@ impl Plan {
         Ok((is_known && !has_attribute(instance, intern!(py, "__cache_key__"))).then_some(name))
     }
 
-    /// Replaces the arguments by their digest if they have too many characters.
+    /// Replaces the arguments, which begin at `start`, by their digest if they have too many characters.
     #[cold]
-    fn shorten(&self, py: Python<'_>, text: &mut KeyText) -> Result<(), Stop> {
-        let arguments = PyString::from_bytes(py, &text.bytes()[self.prefix.len()..])?;
-        text.truncate(self.prefix.len());
+    fn shorten(&self, py: Python<'_>, text: &mut KeyText, start: usize) -> Result<(), Stop> {
+        let arguments = PyString::from_bytes(py, &text.bytes()[start..])?;
+        text.truncate(start);
         write_result(&self.bounded, &arguments, text)
     }
 
@@ -230,6 +229,14 @@ impl Plan {
         [&self.text_of, &self.text_of_self, &self.bounded, self.identities.as_any()]
             .into_iter()
             .try_for_each(|object| visit.call(object))
+    }
+}
+
+/// Writes a comma unless the next argument is the first, which begins at `start`. No argument has an empty text.
+#[inline(always)]
+fn separate(text: &mut KeyText, start: usize) {
+    if text.len() > start {
+        text.push(b", ");
     }
 }
 

@@ -80,6 +80,14 @@ impl FetchedValue {
         read.known.version().map_or(Self::Nothing, |version| Self::Owned(Box::new((lent.keep(), version))))
     }
 
+    /// The value as it is stored and its version, if it was only copied.
+    pub(crate) fn stored(&self) -> Option<(Value<'_>, Version)> {
+        match self {
+            Self::Owned(kept) => Some((kept.0.value(), kept.1)),
+            _ => None,
+        }
+    }
+
     /// A second handle on encoded bytes, or `None` if there are more than `bytes_max`.
     pub(crate) fn duplicate(&self, py: Python<'_>, bytes_max: usize) -> Option<Self> {
         match self {

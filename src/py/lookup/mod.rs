@@ -1,6 +1,8 @@
 //! The hit path: reads a key from in-process nodes or the near cache, checks its tags and decodes its value. Used by `get`,
 //! `get_or_compute`, namespaces and memoized functions. It does no I/O, and keeps the GIL unless a node is busy.
 
+mod calls;
+
 use std::cell::Cell;
 use std::time::Instant;
 
@@ -11,7 +13,7 @@ use super::convert;
 use super::engine::Engine;
 use super::errors::raise;
 use super::handle::{Cache, miss};
-use super::hot::{Heat, Markers, TagMarker};
+use super::hot::{Call, Heat, Markers, TagMarker};
 use super::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::embedded::cluster::get::Answer;
 use crate::embedded::runtime::{Runtime, Wait};
@@ -23,7 +25,7 @@ use crate::model::version::Timestamp;
 use crate::near::Here;
 use crate::store::Visit;
 use crate::store::tags::{all_markers_match, stale_value_removal};
-use crate::telemetry::counters::Call;
+use crate::telemetry::counters::{self, Counters};
 use crate::values::lent::BorrowedValue;
 
 /// A shorter string or number that is stored as it is takes no longer to decode than to find among the hot values.
@@ -37,6 +39,8 @@ pub(super) struct Options {
     pub(super) shares: bool,
     /// A value without tags is [`Lookup::Unknown`].
     pub(super) needs_tags: bool,
+    /// What this process does not have is read from the servers, instead of being [`Lookup::Unknown`].
+    pub(super) asks_servers: bool,
 }
 
 impl Cache {
@@ -48,7 +52,12 @@ impl Cache {
         copy: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Options> {
         let copies = copy.map_or(Ok(self.copies), |copy| convert::truth("copy", copy))?;
-        Ok(Options { quorum: self.quorum("read_quorum", read_quorum)?, shares: !copies, needs_tags: false })
+        Ok(Options {
+            quorum: self.quorum("read_quorum", read_quorum)?,
+            shares: !copies,
+            needs_tags: false,
+            asks_servers: false,
+        })
     }
 }
 
@@ -59,6 +68,14 @@ pub(super) enum Lookup<'py> {
     /// The servers must be asked.
     Unknown,
 }
+
+/// Takes the result of a lookup. It is inlined where a hit is found, so that a hit is not copied through a large `Result`,
+/// which would add a tenth to its time.
+pub(super) trait Then<'py, R>: FnOnce(PyResult<Lookup<'py>>) -> R {}
+impl<'py, R, F: FnOnce(PyResult<Lookup<'py>>) -> R> Then<'py, R> for F {}
+
+/// A key, and the call that it belongs to.
+type Target<'a, 'py> = (Key<'a>, Option<&'a Call<'a, 'py>>);
 
 /// What a read has taken from a node.
 struct Taken {
@@ -97,7 +114,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         Ok(Self { py, cache, engine: cache.engine()?, now: Cell::new(0) })
     }
 
-    #[inline]
+    #[inline(always)]
     fn now(&self) -> u64 {
         if self.now.get() == 0 {
             self.now.set(match self.engine {
@@ -109,7 +126,7 @@ impl<'c, 'py> Reader<'c, 'py> {
     }
 
     /// Whether an entry lives for more than this many milliseconds.
-    #[inline]
+    #[inline(always)]
     pub(super) fn outlives(&self, lifetime: Lifetime, margin_ms: u64) -> bool {
         let now_ms = || match self.engine {
             Engine::Nodes(_) => self.now(),
@@ -132,42 +149,62 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
     }
 
-    /// Looks a key up. Raises as `Cache.get` does.
+    /// Looks a key up. Its value becomes hot under `call`, if there is one. The errors are those of `Cache.get`.
     #[inline(always)]
-    pub(super) fn lookup(&self, key: Key<'_>, options: Options) -> PyResult<Lookup<'py>> {
+    fn lookup<R>(&self, (key, call): Target<'_, 'py>, options: Options, then: impl Then<'py, R>) -> R {
         let mut taken =
             Taken { fetched: FetchedValue::Nothing, hot: None, lifetime: Lifetime::NONE, source: Source::Stored };
-        let take = &mut |read, lent: BorrowedValue<'_>| self.take(key, options.shares, read, lent, &mut taken);
-        match self.read(key, options.quorum, take) {
-            Answer::Hit(timestamp) => match taken {
-                Taken { fetched: FetchedValue::Object(object), lifetime, source: Source::Atom, .. }
-                    if !options.needs_tags =>
-                {
-                    Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime))
-                }
-                taken => self.finish(key, timestamp, taken, options),
-            },
-            Answer::Busy if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
-            Answer::Busy => self.lookup_waiting(key, options.quorum),
-            answer => answer.found().map(|_| Lookup::Miss).map_err(raise),
+        let take = &mut |read, lent: BorrowedValue<'_>| self.take((key, call), options.shares, read, lent, &mut taken);
+        let answer = self.read(key, options.quorum, take);
+        let Taken { fetched, hot, lifetime, source } = taken;
+        let found = match (answer, source, fetched, hot) {
+            (Answer::Hit(timestamp), Source::Atom, FetchedValue::Object(object), _)
+            | (Answer::Hit(timestamp), Source::Hot, _, Some((FetchedValue::Object(object), None)))
+                if !options.needs_tags =>
+            {
+                return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
+            }
+            (Answer::Miss, ..) => return then(Ok(Lookup::Miss)),
+            (Answer::Hit(timestamp), Source::Hot, _, Some(hot)) => {
+                self.finish_hot(key, (timestamp, lifetime), hot, options)
+            }
+            (Answer::Hit(timestamp), _, fetched, _) => {
+                self.finish_stored((key, call), (timestamp, lifetime), fetched, source == Source::Warm, options)
+            }
+            (Answer::Busy, ..) if matches!(self.engine, Engine::Servers(_)) => Ok(Lookup::Unknown),
+            (Answer::Busy, ..) => self.lookup_waiting(key, options.quorum),
+            (answer, ..) => answer.found().map(|_| Lookup::Miss).map_err(raise),
+        };
+        then(self.or_from_servers(key, options, found))
+    }
+
+    #[inline(always)]
+    fn or_from_servers(&self, key: Key<'_>, options: Options, found: PyResult<Lookup<'py>>) -> PyResult<Lookup<'py>> {
+        match found {
+            Ok(Lookup::Unknown) if options.asks_servers => self.lookup_waiting(key, options.quorum),
+            found => found,
         }
     }
 
     /// Takes a value under its node's lock. A read of several owners may call this again with a newer value.
     #[inline(always)]
-    fn take(&self, key: Key<'_>, shares: bool, read: Read, lent: BorrowedValue<'_>, taken: &mut Taken) {
+    fn take(&self, (key, call): Target<'_, 'py>, shares: bool, read: Read, lent: BorrowedValue<'_>, taken: &mut Taken) {
         let Some(version) = read.known.version() else { return };
         let Cache { format, codec, hot, .. } = self.cache;
         taken.lifetime = version.lifetime;
-        if let BorrowedValue::Now(value) = lent
+        let of_call = call.map(|call| hot.note_call(call, version, lent.value(), shares));
+        if let (BorrowedValue::Now(value), None | Some(Heat::Cold)) = (&lent, &of_call)
             && value.bytes().len() < HOT_FROM_BYTES
-            && let Some(object) = format.take_atom(self.py, codec, value)
+            && let Some(object) = format.take_atom(self.py, codec, *value)
         {
             (taken.fetched, taken.source) = (FetchedValue::Object(object), Source::Atom);
             return;
         }
         // A hot object stays in `taken.hot` until the lock is released, because dropping it could run Python code.
-        let heat = if taken.hot.is_none() { hot.find(self.py, key, version, lent.value(), shares) } else { Heat::Cold };
+        let heat = match of_call {
+            None if taken.hot.is_none() => hot.find(self.py, key, version, lent.value(), shares),
+            heat => heat.unwrap_or(Heat::Cold),
+        };
         match heat {
             Heat::Hot(fetched, markers) => (taken.hot, taken.source) = (Some((fetched, markers)), Source::Hot),
             Heat::Warm => (taken.fetched, taken.source) = (FetchedValue::keep(read, lent), Source::Warm),
@@ -175,13 +212,15 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
     }
 
-    /// Checks the tags of a value that was found, and decodes it.
-    #[inline]
-    fn finish(&self, key: Key<'_>, timestamp: Timestamp, taken: Taken, options: Options) -> PyResult<Lookup<'py>> {
-        let Taken { fetched, hot, lifetime, source } = taken;
-        let (Source::Hot, Some((hot, markers))) = (source, hot) else {
-            return self.finish_stored(key, (timestamp, lifetime), fetched, source == Source::Warm, options);
-        };
+    /// Checks the tags of a hot value, and decodes it unless it is an object.
+    #[inline(never)]
+    fn finish_hot(
+        &self,
+        key: Key<'_>,
+        (timestamp, lifetime): (Timestamp, Lifetime),
+        (hot, markers): (FetchedValue, Markers),
+        options: Options,
+    ) -> PyResult<Lookup<'py>> {
         match &markers {
             Some(markers) if !markers.iter().all(|marker| self.is_current(marker)) => {
                 return Ok(self.discard(key, timestamp));
@@ -199,7 +238,7 @@ impl<'c, 'py> Reader<'c, 'py> {
     #[inline(never)]
     fn finish_stored(
         &self,
-        key: Key<'_>,
+        (key, call): Target<'_, 'py>,
         (timestamp, lifetime): (Timestamp, Lifetime),
         fetched: FetchedValue,
         is_warm: bool,
@@ -217,7 +256,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
         self.now.set(0);
         let parts = (self.engine, &self.cache.format, self.unpacker());
-        let value = self.cache.hot.decode_and_admit(self.py, parts, key, fetched, options.shares)?;
+        let value = self.cache.hot.decode_and_admit(self.py, parts, (key, call), fetched, options.shares)?;
         Ok(Lookup::Hit(value, timestamp, lifetime))
     }
 
@@ -265,7 +304,7 @@ impl<'c, 'py> Reader<'c, 'py> {
 
     /// Looks a key up with the GIL released: waits for a busy node, or asks the servers. Never [`Lookup::Unknown`].
     #[inline(never)]
-    pub(super) fn lookup_waiting(&self, key: Key<'_>, quorum: Option<Quorum>) -> PyResult<Lookup<'py>> {
+    fn lookup_waiting(&self, key: Key<'_>, quorum: Option<Quorum>) -> PyResult<Lookup<'py>> {
         let (store, mut fetched, mut lifetime) = (self.engine.store(), FetchedValue::Nothing, Lifetime::NONE);
         let read = || {
             let found = store.read(key, true, quorum, &mut |read, lent| {
@@ -294,26 +333,31 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
     }
 
-    /// [`Self::lookup`], and then the servers if they must be asked. It is timed as a get.
+    /// Looks a key up, and passes the result on.
     #[inline(always)]
-    pub(super) fn get(&self, key: Key<'_>, options: Options) -> PyResult<Lookup<'py>> {
-        let counters = self.engine.counters();
-        let began = counters.is_timed(Call::Get).then(Instant::now);
-        let found = match self.lookup(key, options) {
-            Ok(Lookup::Unknown) => self.lookup_waiting(key, options.quorum),
-            found => found,
-        };
-        began.inspect(|began| counters.took(Call::Get, began.elapsed()));
-        found
+    pub(super) fn get<R>(&self, key: Key<'_>, options: Options, then: impl Then<'py, R>) -> R {
+        let _timer = self.timer(options.asks_servers);
+        self.lookup((key, None), options, then)
     }
 
-    /// [`Self::lookup`] for callers that ask the servers themselves. On nodes it is timed as a get.
-    #[inline(never)]
-    pub(super) fn get_here(&self, key: Key<'_>, options: Options) -> PyResult<Lookup<'py>> {
+    /// Times a sample of the gets. On servers, a caller that does not ask them has not made the whole call.
+    #[inline(always)]
+    fn timer(&self, asks_servers: bool) -> Option<Timer<'c>> {
         let counters = self.engine.counters();
-        let began = (matches!(self.engine, Engine::Nodes(_)) && counters.is_timed(Call::Get)).then(Instant::now);
-        let found = self.lookup(key, options);
-        began.inspect(|began| counters.took(Call::Get, began.elapsed()));
-        found
+        let is_whole = asks_servers || matches!(self.engine, Engine::Nodes(_));
+        (is_whole && counters.is_timed(counters::Call::Get)).then(|| Timer { counters, began: Instant::now() })
+    }
+}
+
+/// Records the time of a get when it is dropped.
+struct Timer<'c> {
+    counters: &'c Counters,
+    began: Instant,
+}
+
+impl Drop for Timer<'_> {
+    #[cold]
+    fn drop(&mut self) {
+        self.counters.took(counters::Call::Get, self.began.elapsed());
     }
 }

@@ -1,0 +1,117 @@
+"""Hot values count in the capacity, cost no entry on a read, and are freed."""
+
+import gc
+import os
+import tracemalloc
+import weakref
+
+import pytest
+
+from distributed_consistent_cache import Cache
+
+CAPACITY = 4 << 20
+
+
+class Row:
+    on_delete = None
+
+    def __del__(self):
+        if self.on_delete is not None:
+            self.on_delete()
+
+
+def page(number):
+    return f"{number}:" + "compressible " * 800
+
+
+def test_decoded_values_stay_within_their_share_and_are_counted():
+    with Cache(nodes=1, node_capacity=CAPACITY, gossip_interval=None) as cache:
+        keys = [f"page:{number}" for number in range(300)]
+        cache.put_many({key: page(key) for key in keys})
+        before = cache.stats().bytes_used
+        tracemalloc.start()
+        try:
+            for _ in range(6):
+                for key in keys:
+                    assert cache.get(key)[0] == page(key)
+            held = tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+        assert CAPACITY / 32 < held <= cache.stats().bytes_used - before <= CAPACITY / 16
+        cache.clear()
+        assert cache.stats().bytes_used < before
+
+
+def test_reads_of_a_full_cache_evict_nothing_and_later_writes_make_room():
+    with Cache(nodes=1, node_capacity=CAPACITY, gossip_interval=None) as cache:
+        cache.put_many({f"key:{number}": os.urandom(2000) for number in range(3000)})
+        cache.put("page", page(1))
+        keys, evictions = list(cache), cache.stats().evictions
+        for key in keys:
+            assert all(cache.get(key)[1] >= 0 for _ in range(3))
+        assert cache.stats().evictions == evictions
+        for number in range(400):
+            cache.put(f"new:{number}", os.urandom(2000))
+            assert cache.get("page")[0] == page(1)
+            assert cache.stats().bytes_used <= CAPACITY
+        assert cache.get("page")[0] is cache.get("page")[0]
+
+
+def test_largest_value_still_fits_while_values_are_hot():
+    with Cache(nodes=1, node_capacity="64KiB", gossip_interval=None, compression=None) as cache:
+        for number in range(10):
+            cache.put(f"key:{number}", "x" * 600)
+            assert [cache.get(f"key:{number}")[0] for _ in range(4)] == ["x" * 600] * 4
+        assert cache.put("large", bytes(48_000))
+        assert cache.get("large")[0] == bytes(48_000)
+
+
+def test_hot_hits_count_as_uses_and_as_hits():
+    with Cache(nodes=1, node_capacity="256KiB", gossip_interval=None) as cache:
+        function = cache.memoize(lambda number: f"result {number}", ttl=600)
+        function(1)
+        hits = cache.stats().hits
+        for number in range(2000):
+            assert function(1) == "result 1"
+            cache.put(f"other:{number}", bytes(500))
+        assert cache.stats().evictions > 1000
+        assert (function.cache_info(), cache.stats().hits - hits) == ((2000, 1), 2000)
+
+
+@pytest.mark.parametrize("end", [Cache.clear, Cache.close])
+def test_shared_object_is_freed_and_may_use_the_cache_meanwhile(end):
+    cache, seen = Cache(nodes=1, gossip_interval=None, copy=False), []
+    cache.put("row", Row())
+    cache.get("row")[0].on_delete = lambda: seen.append(cache.closed or cache.get("row", copy=False)[1] >= -1)
+    assert not seen
+    end(cache)
+    assert seen == [True]
+
+
+def test_cache_in_a_cycle_with_a_shared_object_is_collected():
+    cache = Cache(nodes=1, gossip_interval=None, copy=False)
+    cache.put("rows", [])
+    cache.get("rows")[0].append(cache)
+    assert cache.get("rows")[0] == [cache]
+    gone = weakref.ref(cache)
+    del cache
+    gc.collect()
+    assert gone() is None
+
+
+def test_threads_never_read_a_result_from_before_their_invalidation(run_threads):
+    cache, rows = Cache(nodes=3, node_capacity="256KiB"), [0] * 4
+
+    @cache.memoize(ttl=60, ignore=["rows"])
+    def load(number):
+        return rows[number], page(number)[:900]
+
+    def work(number):
+        for version in range(1, 300):
+            rows[number] = version
+            load.invalidate(number)
+            for other in [*range(4)] * 3:
+                assert load(other)[0] == version or other != number
+
+    with cache:
+        run_threads(4, work)
