@@ -54,7 +54,7 @@ impl Servers {
         let status = self.status();
         log_advice(&status);
         let were_all_in_sync = status.iter().all(|server| server.state == State::Live);
-        let is_recovering = status.iter().any(|server| server.is_quarantined);
+        let is_recovering = backend.shared().history.has_suspects(backend.now_us());
         if let Some(reported) = &mut reported {
             reported.report(&backend.roster(), status, &self.events);
         }

@@ -7,6 +7,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
+use super::skew::{ClockOffset, Spread};
 use crate::model::hybrid_clock::ManualClock;
 use crate::model::version::Timestamp;
 use crate::remote::protocol::request::AHEAD_MAX_MS;
@@ -27,6 +28,7 @@ pub(in crate::remote) struct Clock {
     ahead_us: AtomicI64,
     /// `ahead_us` without jitter, for TTLs.
     steady_ahead_us: AtomicI64,
+    spread: Spread,
     last_us: AtomicU64,
     is_set: AtomicBool,
 }
@@ -51,6 +53,17 @@ impl Clock {
         if self.steady_ahead_us.load(Ordering::Relaxed).abs_diff(ahead_us) > OFFSET_JITTER_US {
             self.steady_ahead_us.store(ahead_us, Ordering::Relaxed);
         }
+    }
+
+    /// Records how far each server's clock is ahead of this process's. Call it after [`Clock::set`].
+    pub(in crate::remote) fn note_servers(&self, offsets: impl Iterator<Item = ClockOffset>, now_us: u64) {
+        self.spread.update(offsets, self.ahead_us(), now_us);
+    }
+
+    /// How far an earlier write can be dated ahead of a later one, because their clients followed different servers: other
+    /// shards or members, or the primaries before and after a failover.
+    pub(in crate::remote) fn spread_us(&self) -> u64 {
+        self.spread.us()
     }
 
     /// Whether a timestamp from this clock is likely to be server time: a server has told its time, and is not far behind.
@@ -79,9 +92,12 @@ impl Clock {
 
     /// Whether `other` is a plausible clock reading. If so, all later timestamps are above it.
     pub(super) fn follows(&self, other: Timestamp, now_us: u64) -> bool {
-        let follows = (CLOCK_TIMESTAMP_MIN_US..=self.time_us(now_us) + AHEAD_MAX_MS * 1000).contains(&other.get());
+        let limit_us = self.time_us(now_us) + AHEAD_MAX_MS * 1000;
+        let follows = (CLOCK_TIMESTAMP_MIN_US..=limit_us).contains(&other.get());
         if follows {
-            self.last_us.fetch_max(other.get(), Ordering::Relaxed);
+            // The next stamp drops an earlier timestamp that is beyond the limit.
+            let next = |last: u64| (last < other.get() || last > limit_us).then_some(other.get());
+            let _ = self.last_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
         }
         follows
     }
@@ -110,6 +126,14 @@ mod tests {
         assert!(clock.stamp(NOW) > first && clock.stamp(NOW - 1_000_000) > first, "even if the clock goes back");
         let ahead = Timestamp::new(NOW + 4_000_000).expect("in range");
         assert!(clock.follows(ahead, NOW) && clock.stamp(NOW) > ahead);
+    }
+
+    #[test]
+    fn timestamp_is_followed_right_after_the_clock_was_corrected() {
+        let (clock, ahead) = (Clock::default(), Timestamp::new(NOW + 1_000_000).expect("in range"));
+        clock.stamp(NOW + 3_600_000_000);
+        clock.set(-3_600_000_000);
+        assert!(clock.follows(ahead, NOW + 3_600_000_000) && clock.stamp(NOW + 3_600_000_000) > ahead);
     }
 
     #[test]

@@ -121,7 +121,9 @@ impl Servers {
             // A primary that is found at the start may have been promoted long ago.
             let is_late = self.first_us.is_some_and(|first_us| now.sent_us > first_us + TOLERATED_US);
             let follows_known = |(id, _)| self.known.values().any(|known| known.offsets.iter().any(|at| at.1 == id));
-            return now.may_be_successor && now.promoted_from().is_some_and(|from| is_late || follows_known(from));
+            // One that has restarted since its promotion no longer reports it.
+            let has_old_data = now.promoted_from().is_some() || now.replication.is_some_and(|of| !of.started_empty);
+            return now.may_be_successor && (is_late && has_old_data || now.promoted_from().is_some_and(follows_known));
         };
         // `master_replid` alone also changes when the first replica attaches, which loses nothing.
         now.run != last.run || now.promoted_from().is_some_and(|from| Some(from) != last.promoted_from())
@@ -152,8 +154,8 @@ impl History {
         }
     }
 
-    /// Records a heartbeat, and quarantines the server if necessary. `time_us` is `now_us` in server time. With `verifies`, a
-    /// server that is new or has changed is not read until [`History::verified`] is called.
+    /// Records a heartbeat, and quarantines the server if necessary. `time_us` is `now_us` by the fastest server clock.
+    /// With `verifies`, a server that is new or has changed is not read until [`History::verified`] is called.
     pub fn observe(&self, now: &Observation, (now_us, time_us): (u64, u64), verifies: bool) -> Option<Loss> {
         self.change(|servers| {
             let known = servers.known.get(&now.name);
@@ -181,10 +183,18 @@ impl History {
                 // Without INFO, every new connection may lead to another server.
                 let is_blind = now.run == 0 && now.replication.is_none();
                 let is_new_link = known.is_some_and(|known| known.last.link != now.link);
-                (is_blind && is_new_link).then_some(Loss { replay_from_us: 0, intact_until_us: None })
+                let may_have_succeeded = is_new && now.may_be_successor && !is_empty;
+                (is_blind && is_new_link || may_have_succeeded)
+                    .then_some(Loss { replay_from_us: 0, intact_until_us: None })
             };
             if let Some(quarantine_us) = quarantine_us.filter(|_| !is_harmless) {
                 servers.quarantined.insert(now.server, (time_us, now_us + quarantine_us));
+            } else if has_changed
+                && !is_harmless
+                && servers.quarantined.get(&now.server).is_none_or(|of| of.1 <= now_us)
+            {
+                // No record is suspect, but heartbeats stay frequent: only they show a clear marker that is stored again.
+                servers.quarantined.insert(now.server, (0, now_us + WITHOUT_OUTAGE_US));
             }
             if verifies && (is_new || has_changed) {
                 let (server, history_id) = (now.server, now.history_id());
@@ -303,6 +313,12 @@ mod tests {
     #[test]
     fn planned_failover_is_replayed_without_a_quarantine() {
         assert_eq!(after(&seen(4, 2, (8, 30), Some((7, 31)))), (loss(3, 3), false));
+    }
+
+    #[test]
+    fn cluster_primary_that_restarted_after_its_promotion_is_a_loss() {
+        let successor = Observation { name: "replica".into(), may_be_successor: true, ..seen(4, 2, (8, 0), None) };
+        assert_eq!(after(&successor), (loss(0, 0), true));
     }
 
     #[test]

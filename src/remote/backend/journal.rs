@@ -30,6 +30,13 @@ const ENTRY_BYTES: usize = 120;
 pub enum Invalidation {
     /// A put: those with an older timestamp.
     Put(Timestamp),
+    /// A failed put with the clock's timestamp: those with an older timestamp, and earlier ones from a faster clock.
+    PutCurrent {
+        /// The put's timestamp.
+        timestamp: Timestamp,
+        /// Tells its value from another with the same timestamp.
+        digest: u64,
+    },
     /// A remove: those up to this timestamp.
     Remove(Timestamp),
     /// A remove without a timestamp that could not read the key: those written so far, whatever unit their timestamps have.
@@ -50,19 +57,49 @@ pub enum Invalidation {
 
 impl Invalidation {
     /// The timestamp of the tombstone that applies it to a key with the record `held`. `None` if there is nothing to do.
-    pub fn tombstone(self, held: Option<Header>) -> Option<Timestamp> {
+    /// A record from before the call can be dated up to `spread_us` after it.
+    pub fn tombstone(self, held: Option<Header>, spread_us: u64) -> Option<Timestamp> {
         let up_to = |timestamp| held.is_none_or(|held| held.version < Version::remove(timestamp)).then_some(timestamp);
         let record = held.filter(|held| !held.is_placeholder());
-        let written_by = |ms| record.filter(|held| held.written_ms <= ms).map(|held| held.version.timestamp);
+        let written_by = |ms: u64| {
+            record
+                .filter(|held| held.written_ms <= ms.saturating_add(spread_us / 1000))
+                .map(|held| held.version.timestamp)
+        };
+        let is_ahead =
+            |own: Timestamp, of: Timestamp| own.get().checked_sub(of.get()).is_some_and(|us| us <= spread_us);
         match self {
             Self::Put(timestamp) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
+            Self::PutCurrent { timestamp, digest } => {
+                match record.filter(|held| !held.is_remove()).map(|held| held.version) {
+                    Some(own)
+                        if is_ahead(own.timestamp, timestamp) && (own.timestamp, own.digest) != (timestamp, digest) =>
+                    {
+                        Some(own.timestamp)
+                    }
+                    _ => Self::Put(timestamp).tombstone(held, spread_us),
+                }
+            }
             Self::Remove(timestamp) => up_to(timestamp),
             Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
+                Some(own) if is_ahead(own, timestamp) => up_to(own),
                 // The tombstone takes the record's own timestamp, so that the user's next version is not rejected.
                 Some(own) if own > timestamp || !was_of_clock(own) => written_by(written_ms),
                 _ => up_to(timestamp),
             },
             Self::RemoveOther { written_ms, known } => written_by(written_ms).filter(|&own| Some(own) != known),
+        }
+    }
+
+    /// Whether this acknowledged write has replaced whatever a failed call wanted to remove. It has not if it began before that
+    /// call, as a slow fill does.
+    fn replaces(self, failed: Self) -> bool {
+        match (self, failed) {
+            (
+                Self::Put(own) | Self::Remove(own),
+                Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. },
+            ) => own >= timestamp || !was_of_clock(own),
+            _ => false,
         }
     }
 }
@@ -94,6 +131,8 @@ struct Entries {
     dropped_until_us: u64,
     /// Since when the cache must be cleared.
     clear_since_us: Option<u64>,
+    /// That clear is not only for an overflow of failed invalidations.
+    is_clear_requested: bool,
     counts: JournalReport,
 }
 
@@ -171,8 +210,7 @@ impl Journal {
     /// Records an acknowledged write. If the epoch has changed, the server that acknowledged it may be the one that was replaced.
     pub fn acknowledged(&self, key: &[u8], invalidation: Invalidation, epoch: u64, now_us: u64) {
         self.change(|entries| {
-            // The write has replaced whatever an earlier call of this process wanted to remove.
-            entries.remove_pending(key, |pending| matches!(pending.invalidation, Invalidation::RemoveCurrent { .. }));
+            entries.remove_pending(key, |pending| invalidation.replaces(pending.invalidation));
             if epoch == self.epoch() {
                 entries.push_recent(key.into(), invalidation, now_us);
             } else {
@@ -214,17 +252,6 @@ impl Journal {
         self.entries.lock().dropped_until_us > since_us
     }
 
-    /// Whether a pending invalidation of this key covers the record.
-    pub fn covers(&self, key: &[u8], header: Header) -> bool {
-        let entries = self.entries.lock();
-        entries
-            .pending
-            .get(key)
-            .into_iter()
-            .flatten()
-            .any(|pending| pending.invalidation.tombstone(Some(header)).is_some())
-    }
-
     /// The pending invalidations of one key, or of all keys.
     pub fn pending(&self, key: Option<&[u8]>) -> Vec<(Box<[u8]>, Pending)> {
         let entries = self.entries.lock();
@@ -249,7 +276,7 @@ impl Journal {
 
     /// Makes a clear of the whole cache pending.
     pub fn request_clear(&self, now_us: u64) {
-        self.change(|entries| entries.clear_since_us = Some(now_us));
+        self.change(|entries| (entries.clear_since_us, entries.is_clear_requested) = (Some(now_us), true));
     }
 
     /// Whether a clear is pending.
@@ -257,11 +284,17 @@ impl Journal {
         self.has_work() && self.entries.lock().clear_since_us.is_some()
     }
 
+    /// Whether the pending clear is from [`Journal::request_clear`].
+    pub fn is_clear_requested(&self) -> bool {
+        self.entries.lock().is_clear_requested
+    }
+
     /// Records a clear that began at `began_us`.
     pub fn cleared(&self, began_us: u64) {
         self.change(|entries| {
             entries.counts.clears +=
                 u64::from(entries.clear_since_us.take_if(|since_us| *since_us <= began_us).is_some());
+            entries.is_clear_requested &= entries.clear_since_us.is_some();
             if entries.dropped_until_us < began_us {
                 entries.dropped_until_us = 0;
             }
@@ -305,20 +338,50 @@ mod tests {
     fn repeated_put_removes_only_older_records_and_cancels_a_fill() {
         let put = Invalidation::Put(at(8));
         assert_eq!(
-            [value(7, 0), value(8, 0), value(9, 0), None].map(|held| put.tombstone(held)),
+            [value(7, 0), value(8, 0), value(9, 0), None].map(|held| put.tombstone(held, 0)),
             [Some(at(7)), None, None, None]
         );
-        assert_eq!(put.tombstone(Some(Header::placeholder(5, 0))), Some(at(7)));
+        assert_eq!(put.tombstone(Some(Header::placeholder(5, 0)), 0), Some(at(7)));
     }
 
     #[test]
     fn retried_remove_keeps_a_users_version_numbers_usable() {
         let remove = Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 };
-        assert_eq!(remove.tombstone(value(7, 100)), Some(at(7)));
-        assert_eq!(remove.tombstone(value(8, 101)), None, "written after the remove");
-        assert_eq!(remove.tombstone(value(CLOCK - 1, 999)), Some(at(CLOCK)));
-        assert_eq!(remove.tombstone(value(CLOCK + 1, 101)), None);
-        assert_eq!(remove.tombstone(Some(Header::placeholder(5, 0))), Some(at(CLOCK)));
+        assert_eq!(remove.tombstone(value(7, 100), 0), Some(at(7)));
+        assert_eq!(remove.tombstone(value(8, 101), 0), None, "written after the remove");
+        assert_eq!(remove.tombstone(value(CLOCK - 1, 999), 0), Some(at(CLOCK)));
+        assert_eq!(remove.tombstone(value(CLOCK + 1, 101), 0), None);
+        assert_eq!(remove.tombstone(Some(Header::placeholder(5, 0)), 0), Some(at(CLOCK)));
+    }
+
+    #[test]
+    fn retry_removes_a_record_from_a_faster_clock() {
+        let (put, remove) = (
+            Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 },
+            Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 },
+        );
+        for failed in [put, remove] {
+            assert_eq!(failed.tombstone(value(CLOCK + 2_000, 102), 2_000), Some(at(CLOCK + 2_000)));
+            assert_eq!(failed.tombstone(value(CLOCK + 3_000, 103), 2_000), None, "written after the call");
+        }
+        assert_eq!(put.tombstone(value(CLOCK, 100), 2_000), None, "the put itself");
+        let other = Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 2 };
+        assert_eq!(other.tombstone(value(CLOCK, 100), 0), Some(at(CLOCK)));
+        assert_eq!(
+            remove.tombstone(value(CLOCK + 2_000, 5_100), 2_000),
+            Some(at(CLOCK + 2_000)),
+            "dated after a clear"
+        );
+    }
+
+    #[test]
+    fn failed_remove_stays_pending_when_an_earlier_fill_is_acknowledged() {
+        let journal = Journal::default();
+        journal.failed(b"key", Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 }, 1);
+        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK - 1)), 0, 2);
+        assert!(journal.has_work());
+        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK + 1)), 0, 3);
+        assert!(!journal.has_work());
     }
 
     #[test]

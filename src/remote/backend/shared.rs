@@ -101,7 +101,8 @@ impl Shared {
     /// Takes note of a primary's heartbeat. Call it before the server is read. Returns whether it may have lost writes.
     pub fn observe(&self, observation: &Observation, now_us: u64) -> bool {
         let verifies = self.settings.on_data_loss == OnDataLoss::Clear && !self.settings.read_only;
-        let loss = self.history.observe(observation, (now_us, self.clock.time_us(now_us)), verifies);
+        let latest_us = self.clock.time_us(now_us) + self.clock.spread_us();
+        let loss = self.history.observe(observation, (now_us, latest_us), verifies);
         if let Some(loss) = loss {
             self.journal.replay(loss.replay_from_us);
             if loss.intact_until_us.is_some_and(|until_us| self.journal.has_dropped_since(until_us)) {

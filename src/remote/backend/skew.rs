@@ -1,6 +1,12 @@
 //! Estimates how far the servers' clocks are ahead of this process's, from the times in heartbeat replies (Marzullo, 1984).
 
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
+
 use crate::remote::protocol::request::AHEAD_MAX_MS;
+
+/// A server's clock counts for the [`Spread`] for at least this long. Its timestamps are in the past by then.
+const PERIOD_US: u64 = 2 * AHEAD_MAX_MS * 1000;
 
 /// One server's clock, compared with this process's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,6 +32,43 @@ impl ClockOffset {
     }
 }
 
+/// The distance between the fastest and the slowest server clock that heartbeats have shown recently.
+#[derive(Debug, Default)]
+pub(super) struct Spread {
+    /// The lowest and the highest offset, in the current period and in the one before.
+    periods: [[AtomicI64; 2]; 2],
+    /// When the current period ends. 0 before the first.
+    until_us: AtomicU64,
+}
+
+impl Spread {
+    /// Adds the servers' offsets. Those far from the common one are ignored, as clients ignore those clocks.
+    pub(super) fn update(&self, offsets: impl Iterator<Item = ClockOffset>, common_us: i64, now_us: u64) {
+        let mut offsets = offsets.filter_map(|of| of.ahead_us).peekable();
+        if offsets.peek().is_none() {
+            return;
+        }
+        let ([current, before], until_us) = (&self.periods, self.until_us.load(Relaxed));
+        if now_us >= until_us {
+            for (current, before) in current.iter().zip(before) {
+                let last_us = current.swap(common_us, Relaxed);
+                before.store(if until_us == 0 { common_us } else { last_us }, Relaxed);
+            }
+            self.until_us.store(now_us + PERIOD_US, Relaxed);
+        }
+        for us in offsets.filter(|us| us.abs_diff(common_us) <= AHEAD_MAX_MS * 1000) {
+            current[0].fetch_min(us, Relaxed);
+            current[1].fetch_max(us, Relaxed);
+        }
+    }
+
+    /// The distance, up to [`AHEAD_MAX_MS`].
+    pub(super) fn us(&self) -> u64 {
+        let [current, before] = self.periods.each_ref().map(|period| period.each_ref().map(|us| us.load(Relaxed)));
+        current[1].max(before[1]).abs_diff(current[0].min(before[0])).min(AHEAD_MAX_MS * 1000)
+    }
+}
+
 /// The common offset of all servers: the median, so that one wrong clock changes nothing. 0 if none is known.
 pub fn common_offset_us(offsets: impl Iterator<Item = ClockOffset>) -> i64 {
     let mut ahead: Vec<i64> = offsets.filter_map(|offset| offset.ahead_us).collect();
@@ -44,6 +87,17 @@ pub const fn is_slow(skew_us: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn spread_remembers_a_replaced_clock_through_an_outage_and_then_forgets_it() {
+        let spread = Spread::default();
+        let after = |second: u64, offsets: &[i64]| {
+            spread.update(offsets.iter().map(|&us| ClockOffset { ahead_us: Some(us) }), offsets[0], second * 1_000_000);
+            spread.us()
+        };
+        assert_eq!(after(1, &[7_000, 7_500, 3_600_000_000]), 500);
+        assert_eq!([after(100, &[5_000]), after(105, &[5_000]), after(110, &[5_000])], [2_500, 2_500, 0]);
+    }
 
     #[test]
     fn slow_replies_of_a_busy_server_do_not_move_the_estimate() {

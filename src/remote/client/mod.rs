@@ -82,8 +82,7 @@ impl<B: Backend> Client<B> {
         let near = self.near();
         let tokens: Vec<_> = near.iter().flat_map(|near| keys.iter().map(|key| near.begin(*key))).collect();
         self.send_due_touches();
-        let mut outcomes = read.await;
-        self.hide_doubtful(keys, &mut outcomes);
+        let outcomes = self.read_checked(keys, read).await;
         if let Some(near) = near {
             let (now_ms, now_us) = (self.backend.now_ms(), self.backend.now_us());
             for ((&key, token), outcome) in keys.iter().zip(tokens).zip(&outcomes) {
@@ -129,9 +128,9 @@ impl<B: Backend> Client<B> {
     /// Those of [`Client::read_many`].
     pub async fn peek(&self, key: Key<'_>) -> Result<Lookup, Error> {
         self.backend.ready().await?;
-        let mut outcomes = self.backend.read_many(&[key], Fetch::Header, None).await;
-        self.hide_doubtful(&[key], &mut outcomes);
-        single(outcomes).map(|outcome| outcome.lookup)
+        let keys = [key];
+        single(self.read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None)).await)
+            .map(|outcome| outcome.lookup)
     }
 
     /// The header of a key's value on the servers, or `None` for a miss.

@@ -124,12 +124,7 @@ impl<B: Backend> Client<B> {
 
     /// The newest timestamp that any replica has for a key, including a tombstone's.
     pub async fn newest_timestamp(&self, key: Key<'_>) -> Option<Timestamp> {
-        self.newest_version(key).await.map(|version| version.timestamp)
-    }
-
-    async fn newest_version(&self, key: Key<'_>) -> Option<Version> {
-        let replicas = self.inspect(key).await.ok()?;
-        replicas.iter().filter_map(|replica| replica.held.flatten()).map(|held| held.version).max()
+        newest_version(&self.inspect(key).await.ok()?).map(|version| version.timestamp)
     }
 
     /// Why a write with the timestamp `tried` was rejected. `by_clock` says that the cache's clock made the timestamp.
@@ -144,7 +139,12 @@ impl<B: Backend> Client<B> {
             // This process's own clock was ahead, and a heartbeat has corrected it since.
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
-        let Some(known) = self.newest_version(key).await else { return RejectReason::Older };
+        let replicas = self.inspect(key).await.unwrap_or_default();
+        if by_clock && !replicas.is_empty() && replicas.iter().all(|replica| replica.held.is_none()) {
+            // No server answers any more. The retry fails, and so the journal invalidates the value that won.
+            return RejectReason::ByClockAhead(Duration::ZERO);
+        }
+        let Some(known) = newest_version(&replicas) else { return RejectReason::Older };
         if !by_clock && known.timestamp == tried && known.kind() == Kind::Put {
             return RejectReason::Tied;
         }
@@ -175,8 +175,7 @@ impl<B: Backend> Client<B> {
             let is_new = |name: &&Vec<u8>| !is_function_marker(name) && seen.insert(KeyPrint::of(name));
             let keys: Vec<_> = names.iter().filter(is_new).filter_map(|name| Key::new(name).ok()).collect();
             self.backend.ready().await?;
-            let mut outcomes = self.backend.read_many(&keys, Fetch::Header, None).await;
-            self.hide_doubtful(&keys, &mut outcomes);
+            let outcomes = self.read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None)).await;
             let live = keys.into_iter().zip(outcomes).filter_map(|(key, outcome)| match outcome.ok()?.lookup {
                 Lookup::Hit(record) => Some((key, record.header)),
                 Lookup::Miss(_) => None,
@@ -230,4 +229,8 @@ impl<B: Backend> Client<B> {
             }
         }
     }
+}
+
+fn newest_version(replicas: &[Replica]) -> Option<Version> {
+    replicas.iter().filter_map(|replica| replica.held.flatten()).map(|held| held.version).max()
 }

@@ -3,13 +3,14 @@
 
 use super::Client;
 use crate::model::error::Error;
+use crate::model::hybrid_clock::was_of_clock;
 use crate::model::key::Key;
 use crate::model::node_set::NodeSet;
 use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
 use crate::remote::backend::history::Unverified;
 use crate::remote::backend::journal::{Invalidation, Pending};
-use crate::remote::backend::{Backend, Other, Replica, WriteOptions, WriteOutcome, writes};
+use crate::remote::backend::{Backend, Lookup, Other, ReadOutcome, Replica, WriteOptions, WriteOutcome, writes};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::Header;
 use crate::remote::protocol::request::{Request, Response};
@@ -48,7 +49,7 @@ impl<B: Backend> Client<B> {
             {
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
-                    None => self.invalidation_for(timestamp, write.by_clock, write.value.is_some()),
+                    None => self.invalidation_for(timestamp, write.by_clock, write.value.map(|_| write.version.digest)),
                 };
                 return self.retry_later(write.key, invalidation);
             }
@@ -59,17 +60,18 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    /// The invalidation that stands for a failed put or remove.
-    fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, is_put: bool) -> Invalidation {
-        match (by_clock, is_put) {
+    /// The invalidation that stands for a failed remove, or for a failed put of a value with this digest.
+    fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, digest: Option<u64>) -> Invalidation {
+        match (by_clock, digest) {
             // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
             (true, _) if !self.backend.shared().clock.is_plausible(timestamp, self.backend.now_us()) => {
                 Invalidation::RemoveOther { written_ms: u64::MAX, known: None }
             }
-            (_, true) => Invalidation::Put(timestamp),
+            (true, Some(digest)) => Invalidation::PutCurrent { timestamp, digest },
+            (false, Some(_)) => Invalidation::Put(timestamp),
             // Without a reply, it is unknown which unit the key's timestamps have.
-            (true, false) => Invalidation::RemoveCurrent { timestamp, written_ms: self.written_ms() },
-            (false, false) => Invalidation::Remove(timestamp),
+            (true, None) => Invalidation::RemoveCurrent { timestamp, written_ms: self.written_ms() },
+            (false, None) => Invalidation::Remove(timestamp),
         }
     }
 
@@ -96,8 +98,36 @@ impl<B: Backend> Client<B> {
 
     /// Treats a put or remove that was not sent like one that failed.
     pub fn invalidate_later(&self, key: Key<'_>, timestamp: Timestamp, by_clock: bool, is_put: bool) {
-        self.retry_later(key, self.invalidation_for(timestamp, by_clock, is_put));
+        self.retry_later(key, self.invalidation_for(timestamp, by_clock, is_put.then_some(0)));
         self.invalidate(key);
+    }
+
+    /// Runs a read of these keys, and turns hits that may be stale into misses.
+    pub(super) async fn read_checked(
+        &self,
+        keys: &[Key<'_>],
+        read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
+    ) -> Vec<Result<ReadOutcome, Error>> {
+        // A retry can overtake the read, and would no longer be pending when the old record arrives.
+        let (journal, mut pending) = (&self.backend.shared().journal, Vec::new());
+        if journal.has_work() {
+            pending.extend(keys.iter().map(|key| journal.pending(Some(key.bytes()))));
+        }
+        let mut outcomes = read.await;
+        for (pending, outcome) in pending.iter().zip(&mut outcomes) {
+            if matches!(outcome, Ok(ReadOutcome { lookup: Lookup::Hit(record), .. }) if self.is_covered(pending, record.header))
+            {
+                *outcome = Ok(ReadOutcome { lookup: Lookup::Miss(Miss::Removed), is_cacheable: false });
+            }
+        }
+        self.hide_doubtful(keys, &mut outcomes);
+        outcomes
+    }
+
+    /// Whether one of a key's pending invalidations covers its record.
+    fn is_covered(&self, pending: &[(Box<[u8]>, Pending)], header: Header) -> bool {
+        let spread_us = self.backend.shared().clock.spread_us();
+        pending.iter().any(|(_, pending)| pending.invalidation.tombstone(Some(header), spread_us).is_some())
     }
 
     /// Whether [`Client::doubt`] can find anything.
@@ -111,18 +141,23 @@ impl<B: Backend> Client<B> {
     #[cold]
     pub(super) fn doubt(&self, key: Key<'_>, header: Header) -> Option<Miss> {
         let (backend, shared) = (&self.backend, self.backend.shared());
-        if shared.journal.covers(key.bytes(), header) || self.is_clear_due() {
+        if self.is_covered(&shared.journal.pending(Some(key.bytes())), header) || self.is_clear_due() {
             return Some(Miss::Removed);
         }
-        let is_suspect = |&server: &_| shared.history.is_suspect(server, Some(header), backend.now_us());
+        // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.
+        let is_dated = was_of_clock(header.version.timestamp)
+            || backend.last_clear().is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
+        let is_suspect = |&server: &_| shared.history.is_suspect(server, is_dated.then_some(header), backend.now_us());
         backend.owners_of(backend.partition_of(key)).iter().any(is_suspect).then_some(Miss::ServerDown)
     }
 
-    /// A pending clear waits until every key has a reachable server. It would otherwise be repeated throughout an outage.
+    /// A clear for an overflow waits until every key has a reachable server. It would otherwise be repeated throughout an outage.
     fn is_clear_due(&self) -> bool {
-        self.backend.shared().journal.needs_clear() && {
+        let journal = &self.backend.shared().journal;
+        journal.needs_clear() && {
             let roster = self.backend.roster();
-            roster.servers.iter().filter(|server| server.state <= State::Unheard).count() < usize::from(roster.replicas)
+            let down = roster.servers.iter().filter(|server| server.state <= State::Unheard).count();
+            down < usize::from(roster.replicas) || journal.is_clear_requested() && down < roster.servers.len()
         }
     }
 
@@ -159,7 +194,7 @@ impl<B: Backend> Client<B> {
             }
             let (epoch, mut removes, mut waiting) = (journal.epoch(), Vec::new(), Vec::new());
             for ((&key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
-                match tombstone_for(pending.invalidation, &replicas) {
+                match tombstone_for(pending.invalidation, &replicas, backend.shared().clock.spread_us()) {
                     None => drop(failing.insert(backend.first_owner(key))),
                     Some(None) => journal.repeated(key.bytes(), pending, None, epoch, backend.now_us()),
                     Some(Some(timestamp)) => {
@@ -225,7 +260,7 @@ impl<B: Backend> Client<B> {
 }
 
 /// The tombstone that applies an invalidation to these replicas, if one is needed. `None` if no replica answered.
-fn tombstone_for(invalidation: Invalidation, replicas: &[Replica]) -> Option<Option<Timestamp>> {
+fn tombstone_for(invalidation: Invalidation, replicas: &[Replica], spread_us: u64) -> Option<Option<Timestamp>> {
     if replicas.iter().any(|replica| replica.other == Some(Other::Foreign)) {
         return Some(None);
     }
@@ -235,8 +270,9 @@ fn tombstone_for(invalidation: Invalidation, replicas: &[Replica]) -> Option<Opt
         Some(held) if replica.other.is_none() => held,
         _ => Some(Header::placeholder(0, 0)),
     };
-    let for_older = replicas.iter().filter_map(|replica| invalidation.tombstone(Some(older(replica)?))).max();
+    let for_older =
+        replicas.iter().filter_map(|replica| invalidation.tombstone(Some(older(replica)?), spread_us)).max();
     let spares_newest =
         |&timestamp: &Timestamp| newest.is_none_or(|of| of.is_remove() || timestamp < of.version.timestamp);
-    Some(invalidation.tombstone(newest).or(for_older.filter(spares_newest)))
+    Some(invalidation.tombstone(newest, spread_us).or(for_older.filter(spares_newest)))
 }

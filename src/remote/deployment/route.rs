@@ -175,8 +175,11 @@ impl<T: Transport> Deployment<T> {
             batches[at].requests.push(pending.request);
             indexes[at].push(pending.index);
         }
-        for batch in batches.iter_mut().filter(|batch| mode == Mode::ReadsClear && !batch.is_asking) {
-            batch.requests.extend(layout.primary(batch.server).and_then(|of| of.metadata).map(Request::ReadMarker));
+        for batch in batches.iter_mut().filter(|batch| !batch.is_asking) {
+            // A heartbeat that got `CLUSTERDOWN` has not read the marker.
+            let primary =
+                layout.primary(batch.server).filter(|of| mode == Mode::ReadsClear || of.clear_state.is_none());
+            batch.requests.extend(primary.and_then(|of| of.metadata).map(Request::ReadMarker));
         }
         (batches, indexes)
     }
