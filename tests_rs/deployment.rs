@@ -32,11 +32,6 @@ fn seeds_violate_no_invariant_and_exercise_hits_and_failures() {
 }
 
 #[test]
-fn put_of_a_client_that_missed_a_clear_causes_no_miss_for_others() {
-    assert_eq!(deployment::run(19_660).err(), None);
-}
-
-#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed);
@@ -48,8 +43,22 @@ fn same_seed_gives_the_same_run() {
 
 #[test]
 fn seeds_reach_every_redirect_and_error() {
-    let mut missing =
-        vec!["Moved(", "Ask(", "TRYAGAIN", "CLUSTERDOWN", "READONLY", "NOREPLICAS", "Purge(", "near: true"];
+    let mut missing = vec![
+        "Moved(",
+        "Ask(",
+        "TRYAGAIN",
+        "CLUSTERDOWN",
+        "READONLY",
+        "NOREPLICAS",
+        "Purge(",
+        "near: true",
+        "Quarantined",
+        "Guard(",
+        "Unmet(",
+        "Lag(",
+        "Save(",
+        "Evict",
+    ];
     for seed in 0..500 {
         let (_, log) = deployment::run_with_log(seed);
         missing.retain(|text| !log.iter().any(|line| line.contains(text)));

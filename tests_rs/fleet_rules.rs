@@ -245,3 +245,25 @@ fn cached_miss_is_dropped_when_the_lease_finds_a_value() {
     assert_eq!(block_on(reader.lease_fill(key("key"), 7, 1000)), Ok((true, Some(None))));
     assert_eq!(cached(), near::Here::Unknown);
 }
+
+#[test]
+fn full_server_stays_cold_until_it_has_stored_its_resync() {
+    for (servers, client, full) in either() {
+        servers.restart(full, |server| (server.memory, server.is_full) = (Memory::default(), true));
+        second(&client);
+        assert_eq!(client.backend.view().state(full as u8), State::Cold);
+        servers.servers.borrow_mut()[full].is_full = false;
+        second(&client);
+        assert_eq!(client.backend.view().state(full as u8), State::Live);
+        assert!(!while_down(&servers, 1 - full, || put(&client, "key", "older", 4)).expect("one is up").newest);
+    }
+}
+
+#[test]
+fn resync_does_not_push_records_into_a_server_that_evicts() {
+    for (servers, client, full) in either() {
+        servers.restart(full, |server| (server.memory, server.is_evicting) = (Memory::default(), true));
+        second(&client);
+        assert_eq!((client.backend.view().state(full as u8), held(&servers, full)), (State::Live, None));
+    }
+}

@@ -39,6 +39,8 @@ mod pretenders;
 mod public_api;
 mod recency;
 #[cfg(feature = "fleet")]
+mod recovery;
+#[cfg(feature = "fleet")]
 mod resp;
 mod scans;
 #[cfg(feature = "monitor")]

@@ -2691,8 +2691,8 @@ class Violation:
     @property
     def invariant(self) -> str:
         """Which promise: "I1" to "I21", by their numbers in
-        docs/reliability.md; "F1" to "F6" of a fleet of servers, in
-        docs/fleet-rules.md; "D1" to "D6" of a deployment, in
+        docs/reliability.md; "F1" to "F7" of a fleet of servers, in
+        docs/fleet-rules.md; "D1" to "D7" of a deployment, in
         docs/testing.md; or "a panic".
         """
     @property

@@ -5,12 +5,15 @@ use std::cell::Cell;
 use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::known::Read;
+use crate::model::value::Value;
 use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
 use crate::near::{Here, Usage};
 use crate::remote::backend::{Backend, Lookup, WriteOptions, WriteOutcome};
 use crate::remote::client::Client;
+use crate::remote::client::fill::Begun;
 use crate::remote::protocol::record::{Header, Record};
+use crate::remote::protocol::transport::Transport;
 use crate::store::retry::Attempt;
 use crate::values::lent::BorrowedValue;
 
@@ -27,6 +30,23 @@ pub(super) fn read_near(client: &Client<impl Backend>, key: Key<'_>) -> Option<L
         Here::Nothing(why) => Some(Lookup::Miss(why)),
         Here::Unknown | Here::Busy => None,
     }
+}
+
+/// Runs a guarded fill as `get_or_compute` does, but computes even if the key has a value or another client has the lease.
+pub(super) async fn fill(
+    client: &Client<impl Backend>,
+    key: Key<'_>,
+    compute: impl AsyncFnOnce() -> Vec<u8>,
+) -> Result<WriteOutcome, Error> {
+    let fills = [(key, client.backend.transport().ticket())];
+    let Begun { timestamp, guard, .. } = client.begin_fills(&fills).await?.pop().ok_or(Error::Closed)?;
+    let value = compute().await;
+    let options = WriteOptions { guards: vec![guard], releases: vec![fills[0].1], ..WriteOptions::default() };
+    client
+        .store_and_end_fills(&[Write::put(key, timestamp, Value::new(&value)?)], options)
+        .await?
+        .pop()
+        .ok_or(Error::Closed)?
 }
 
 /// Writes as a `Cache` does, and returns the last try.

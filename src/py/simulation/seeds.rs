@@ -238,8 +238,8 @@ pub(crate) struct Violation {
     /// The seed of the execution in which it was seen.
     seed: u64,
     /// Which promise: "I1" to "I21", by their numbers in
-    /// docs/reliability.md; "F1" to "F6" of a fleet of servers, in
-    /// docs/fleet-rules.md; "D1" to "D6" of a deployment, in
+    /// docs/reliability.md; "F1" to "F7" of a fleet of servers, in
+    /// docs/fleet-rules.md; "D1" to "D7" of a deployment, in
     /// docs/testing.md; or "a panic".
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.

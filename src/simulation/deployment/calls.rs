@@ -5,15 +5,16 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::event::Call;
+use super::history::{Change, Found, Outcome, Span};
 use super::listeners;
 use super::network::{Client, Network};
-use super::oracle::{Change, Found, Outcome, Span};
+use super::plan::RECOVERY_US;
 use crate::model::key::Key;
 use crate::model::value::Value;
 use crate::model::write::Write;
 use crate::remote::backend::{Backend, HEARTBEAT_MS, Lookup};
 use crate::remote::background::{EARLY_HEARTBEAT, heartbeat_pause};
-use crate::simulation::client::{read_near, write_as_users_do};
+use crate::simulation::client::{fill, read_near, write_as_users_do};
 use crate::telemetry::counters::Miss;
 
 /// What the tasks of one client share.
@@ -46,9 +47,15 @@ impl Process {
             listeners::follow(&self.network, self.number, &self.client);
             listeners::trust_near(&self.network, self.number, &self.client);
             self.client.recover().await;
-            if last_repair_us.is_none_or(|at_us| self.now_us() >= at_us + HEARTBEAT_MS * 1000) {
+            self.client.renew_fills().await;
+            let is_recovering = backend.shared().history.has_suspects(backend.now_us());
+            if is_recovering || last_repair_us.is_none_or(|at_us| self.now_us() >= at_us + HEARTBEAT_MS * 1000) {
                 backend.repair_tick().await;
                 last_repair_us = Some(self.now_us());
+            }
+            let roster = backend.roster();
+            if roster.up().count() < roster.servers.len() {
+                backend.shared().request_heartbeat();
             }
             backend.transport().wait(early_us, || false).await;
             backend.transport().wait(pause_us - early_us, || backend.shared().take_heartbeat_request()).await;
@@ -61,7 +68,31 @@ impl Process {
             Call::Put(key) => self.change(Change::Put, Some(key)).await,
             Call::Remove(key) => self.change(Change::Remove, Some(key)).await,
             Call::Clear => self.change(Change::Clear, None).await,
+            Call::Fill(key, compute_us) => self.fill(&self.keys[key], compute_us).await,
         }
+    }
+
+    /// A guarded fill. Its entry in the oracle's history begins with its computation, which reads the database.
+    async fn fill(&self, name: &[u8], compute_us: u64) {
+        let (Ok(key), mut begun) = (Key::new(name), None) else { return };
+        let compute = async || {
+            let began_us = self.now_us();
+            let number = self.network.borrow_mut().oracle.begin_change(self.number, Change::Fill, Some(name), began_us);
+            let left_us = (self.network.borrow().faults_end_us + RECOVERY_US).saturating_sub(began_us);
+            self.client.backend.transport().wait(compute_us.min(left_us), || false).await;
+            let span = self.span_since(began_us);
+            self.network.borrow_mut().oracle.end_computation(number, span);
+            begun = Some((number, span));
+            number.to_be_bytes().to_vec()
+        };
+        let result = fill(&self.client, key, compute).await.map(|outcome| outcome.newest);
+        let mut network = self.network.borrow_mut();
+        network.counts.writes += 1;
+        if let Some((number, _)) = begun {
+            let now_us = network.events.now_us();
+            network.oracle.end_fill(number, now_us);
+        }
+        network.note(|| format!("{begun:?} Fill of {}: {result:?}", name.escape_ascii()));
     }
 
     async fn get(&self, indexes: Range<usize>) {
@@ -123,7 +154,7 @@ impl Process {
         let outcome = match result {
             Ok(true) => Outcome::Acknowledged,
             Ok(false) => Outcome::Rejected,
-            Err(_) => Outcome::Unknown,
+            Err(_) => Outcome::Failed,
         };
         network.oracle.end_change(number, span, outcome);
     }

@@ -53,6 +53,8 @@ pub(super) enum Call {
     Put(usize),
     Remove(usize),
     Clear,
+    /// A guarded fill whose computation takes this many microseconds.
+    Fill(usize, u64),
 }
 
 /// A primary stops answering.
@@ -77,7 +79,7 @@ pub(super) enum Fault {
     },
     /// Promotes a shard's replica. The old primary's connections stay open.
     Failover(usize),
-    /// The primary refuses connections, and later restarts with its data.
+    /// The primary refuses connections, and later restarts with its data, or from its snapshot if it has one.
     Crash(Outage),
     /// The primary is suspended, and later answers what it was sent meanwhile.
     Freeze(Outage),
@@ -102,6 +104,12 @@ pub(super) enum Fault {
         for_us: u64,
     },
     RestartClient(usize),
+    /// A shard's replica receives no more writes, so the next failover loses them.
+    Lag(usize),
+    /// A shard's primary writes a snapshot.
+    Save(usize),
+    /// Every primary evicts a few keys of any kind.
+    Evict,
 
     MoveKey {
         range: usize,

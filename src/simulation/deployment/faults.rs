@@ -1,10 +1,10 @@
-//! Migrations, failovers and outages. Each fault schedules its own later steps.
+//! Migrations, failovers, outages and evictions. Each fault schedules its own later steps.
 //!
 //! Invariant: no step comes after the plan's `faults_end_us`.
 
 use super::event::{Event, Fault, Outage};
 use super::network::Network;
-use super::nodes::{Kind, SENTINELS};
+use super::nodes::{Kind, Node, SENTINELS};
 use super::plan::pick;
 
 impl Network {
@@ -25,12 +25,19 @@ impl Network {
                 let (node, until_us) = (self.begin_outage(outage), self.end_of(outage.for_us));
                 self.nodes.all[node].frozen_until_us = until_us.max(self.nodes.all[node].frozen_until_us);
             }
-            Fault::RestartNode(node) => {
-                let server = &mut self.nodes.all[node].server;
-                (server.is_up, server.run) = (true, self.events.chance.bits() | 1);
+            Fault::RestartNode(node) => self.restart(node),
+            Fault::Lag(shard) => {
+                let primary = &mut self.nodes.all[self.nodes.truth.primaries[shard]];
+                primary.lagging.get_or_insert_with(|| (primary.server.backup(), now_us));
             }
+            Fault::Save(shard) => {
+                let primary = &mut self.nodes.all[self.nodes.truth.primaries[shard]];
+                primary.snapshot = Some((primary.server.backup(), now_us));
+            }
+            Fault::Evict => self.evict(),
             Fault::Partition { client, shard, for_us } => {
                 self.oracle.disturb_shard(shard);
+                self.oracle.losses.hinder(Some(client), self.end_of(for_us));
                 self.partitions.push((Some(client), self.nodes.truth.primaries[shard], self.end_of(for_us)));
             }
             Fault::PartitionSentinel { sentinel, for_us } => {
@@ -39,6 +46,7 @@ impl Network {
             }
             Fault::Slow { shard, by_us, for_us } => {
                 self.oracle.disturb_shard(shard);
+                self.oracle.losses.hinder(None, self.end_of(for_us));
                 self.nodes.all[self.nodes.truth.primaries[shard]].slow = (by_us, self.end_of(for_us));
             }
             Fault::Gossip(node) if self.nodes.is_running(node, now_us) || now_us >= self.faults_end_us => {
@@ -64,6 +72,10 @@ impl Network {
         let longest_us = pick(&mut self.events.chance, &[5_000, 500_000, 8_000_000]);
         for step in steps {
             let lag_us = self.events.chance.below(longest_us);
+            if longest_us > 500_000 && self.nodes.kind != Kind::Single {
+                // Some clients may find the new primary long before others.
+                self.oracle.losses.hinder(None, self.end_of(lag_us));
+            }
             self.schedule(lag_us, step);
         }
     }
@@ -85,6 +97,41 @@ impl Network {
         self.nodes.truth.primaries[shard]
     }
 
+    fn evict(&mut self) {
+        for &node in &self.nodes.truth.primaries {
+            let server = &mut self.nodes.all[node].server;
+            let had_marker = server.cleared_here().is_some();
+            (0..self.events.chance.below(4)).for_each(|_| server.evict(&mut self.events.chance));
+            if had_marker && server.cleared_here().is_none() {
+                self.oracle.losses.evict_marker(self.events.now_us());
+            }
+            server.changed.1.iter().for_each(|key| self.oracle.losses.evict(key, self.events.now_us()));
+            self.counts.evictions += server.changed.1.len() as u64;
+        }
+    }
+
+    fn restart(&mut self, node: usize) {
+        let (run, Node { server, snapshot, lagging, .. }) = (self.events.chance.bits() | 1, &mut self.nodes.all[node]);
+        // Its replica copies it anew.
+        *lagging = None;
+        let Some((backup, saved_us)) = snapshot.clone() else { return server.start(run) };
+        server.promote(backup, run);
+        let continued = server.replication;
+        server.start(run);
+        // From Redis 7 on, the snapshot of a primary with replicas names its replication id and offset.
+        if self.events.chance.permille(500) {
+            server.replication = continued;
+        }
+        self.lose_writes(node, saved_us);
+    }
+
+    /// A primary has gone back to its data of `since_us`.
+    fn lose_writes(&mut self, node: usize, since_us: u64) {
+        self.nodes.drop_foreign_keys(node);
+        self.oracle.disturb_shard(node / 2);
+        self.oracle.losses.lose(node / 2, since_us, self.events.now_us());
+    }
+
     fn fail_over(&mut self, shard: usize) {
         let (nodes, now_us) = (&mut self.nodes, self.events.now_us());
         let (old, new) = (nodes.truth.primaries[shard], nodes.truth.primaries[shard] ^ 1);
@@ -92,7 +139,10 @@ impl Network {
         let (true, Ok([from, to])) = (nodes.is_running(new, now_us), nodes.all.get_disjoint_mut([old, new])) else {
             return;
         };
-        to.server.catch_up_with(&from.server);
+        let (backup, lost_since_us) =
+            from.lagging.take().map_or_else(|| (from.server.backup(), None), |(of, us)| (of, Some(us)));
+        to.server.promote(backup, self.events.chance.bits());
+        from.snapshot = None;
         (nodes.truth.primaries[shard], nodes.truth.epoch) = (new, nodes.truth.epoch + 1);
         nodes.update_view(new);
         match nodes.kind {
@@ -115,7 +165,11 @@ impl Network {
         if self.nodes.kind != Kind::Cluster {
             self.oracle.disturb_shard(shard);
         }
+        if let Some(since_us) = lost_since_us {
+            self.lose_writes(new, since_us);
+        }
         self.oracle.fail_over(shard);
+        self.oracle.losses.fail_over(shard, now_us);
         self.spread_configuration();
     }
 

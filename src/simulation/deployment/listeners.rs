@@ -21,6 +21,7 @@ impl Network {
             if self.nodes.all[node].server.changed.1.is_empty() {
                 continue;
             }
+            self.nodes.all[node].server.replicate();
             let keys = std::mem::take(&mut self.nodes.all[node].server.changed.1);
             let listens = |listener: &Listener| listener.stream.as_ref().is_some_and(|stream| stream.node == node);
             let numbers: Vec<_> =

@@ -5,15 +5,18 @@
 //!   nodes.rs, faults.rs        roles, slots and redirects; migrations, failovers and outages
 //!   network.rs, listeners.rs   the clients' transport, and their invalidation streams
 //!   world.rs, calls.rs         the event loop, and the clients' tasks
-//!   oracle.rs                  the invariants D1 to D6
+//!   oracle.rs, history.rs      the invariants D1 to D7, and the calls that they are checked on
+//!   losses.rs                  when a lost invalidation must be in force again
 //! ```
 //!
-//! Replication loses no acknowledged write here. Invariant: the same seed gives the same run.
+//! Invariant: the same seed gives the same run.
 
 mod calls;
 mod event;
 mod faults;
+mod history;
 mod listeners;
+mod losses;
 mod network;
 mod nodes;
 mod oracle;

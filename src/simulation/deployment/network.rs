@@ -176,6 +176,10 @@ impl Network {
             if let Some(&Response::PrimaryEpoch(epoch)) = reply.responses.first() {
                 self.oracle.learn_epoch(client, epoch);
             }
+            if let Some(&Response::Time(time_us)) = reply.responses.get(1) {
+                self.oracle
+                    .learn_clock(client, time_us.cast_signed() - (EPOCH_US + self.events.now_us()).cast_signed());
+            }
         }
         Some(batches.into_iter().filter_map(|(_, reply)| reply))
     }
@@ -263,6 +267,6 @@ impl Transport for SimulatedTransport {
     }
 
     fn ticket(&self) -> u64 {
-        self.network.borrow_mut().next_number()
+        self.network.borrow_mut().events.chance.bits() | 1
     }
 }

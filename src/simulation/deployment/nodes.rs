@@ -13,6 +13,7 @@ use crate::remote::protocol::request::{Hello, Request, Response, SlotReport};
 use crate::remote::protocol::slot::{SLOTS, Slot};
 use crate::remote::protocol::transport::TransportError;
 use crate::simulation::fleet::server::Server;
+use crate::simulation::fleet::server::recovery::Backup;
 use crate::wire::ServerError;
 
 /// How many Sentinels monitor a service.
@@ -51,6 +52,10 @@ pub(super) struct Node {
     pub(super) frozen_until_us: u64,
     /// The extra delay of its messages, and when that ends.
     pub(super) slow: (u64, u64),
+    /// What its replica has if that lags, and since when.
+    pub(super) lagging: Option<(Backup, u64)>,
+    /// What it would restart from, and when that was saved. Without one, a restart loses nothing.
+    pub(super) snapshot: Option<(Backup, u64)>,
 }
 
 /// All nodes, and the true configuration.
@@ -75,11 +80,17 @@ impl Nodes {
         let (starts, owners) = ranges.iter().copied().unzip();
         let truth = View { owners, primaries: (0..shards).map(|shard| 2 * shard).collect(), epoch: 0 };
         let node = |number: usize| Node {
-            server: Server { run: number as u64 + 1, is_up: true, ..Server::default() },
+            server: {
+                let mut server = Server::default();
+                server.start(number as u64 + 1);
+                server
+            },
             address: format!("node:{number}").into(),
             view: truth.clone(),
             frozen_until_us: 0,
             slow: (0, 0),
+            lagging: None,
+            snapshot: None,
         };
         let all = (0..2 * shards + if kind == Kind::Sentinel { SENTINELS } else { 0 }).map(node).collect();
         let importers = vec![None; ranges.len()];
@@ -123,7 +134,18 @@ impl Nodes {
         self.all[node].view.clone_from(&self.truth);
     }
 
-    /// Answers one request. `now_us` is virtual time, and `clock_us` what the servers' clocks show.
+    /// Deletes the keys of slots that a node's shard neither owns nor imports, as a cluster node does that has older data.
+    pub(super) fn drop_foreign_keys(&mut self, node: usize) {
+        let (shard, mut server) = (node / 2, std::mem::take(&mut self.all[node].server));
+        let is_foreign = |slot| {
+            let range = self.range_of(slot);
+            self.truth.owners[range] != shard && self.importers[range] != Some(shard)
+        };
+        while server.migrate_key(&mut Server::default(), &self.keyspace, is_foreign) {}
+        self.all[node].server = server;
+    }
+
+    /// Answers one request. `now_us` is virtual time, and `clock_us` what a correct clock shows.
     ///
     /// # Errors
     /// `READONLY`, which fails the whole batch.
@@ -151,7 +173,7 @@ impl Nodes {
             Request::Hello => {
                 Response::Hello(Hello { is_cluster, is_primary: !self.is_replica(node), run: server.run })
             }
-            Request::Time => Response::Time(clock_us),
+            Request::Time => Response::Time(server.clock_us(clock_us)),
             Request::Memory => Response::Memory(None),
             Request::Slots => Response::Slots(Box::new(self.slot_report(view))),
             Request::PrimaryEpoch(_) => Response::PrimaryEpoch(view.epoch),
@@ -161,7 +183,13 @@ impl Nodes {
             _ if request.is_write() && self.is_superseded(node) => {
                 Response::Failed(error("NOREPLICAS Not enough good replicas to write."))
             }
-            _ => self.all[node].server.answer(request, clock_us),
+            _ => {
+                let server = &mut self.all[node].server;
+                if request.is_write() {
+                    server.replicate();
+                }
+                server.answer(request, clock_us)
+            }
         })
     }
 

@@ -1,7 +1,8 @@
 //! The invariants of a deployment. The oracle sees only when calls began and ended and what they returned, never versions.
 //!
 //! A change is a put, a remove or a clear. It is due for a read if it was acknowledged more than `staleness` before the read
-//! began, or at any time before to the same client. It supersedes every change that ended before it began.
+//! began, or at any time before to the same client. It supersedes every change that ended before it began, and every fill
+//! that began to compute before it. A change that failed, or that a server has lost, is due within the limits of `losses.rs`.
 //!
 //! | | |
 //! |---|---|
@@ -11,8 +12,11 @@
 //! | D4 | No call fails on slots whose shards had no fault. Migrations, or one planned failover in a cluster, are no fault. |
 //! | D5 | No such call takes as long as the timeout, so it has not waited for another shard. |
 //! | D6 | Every call succeeds from 2 s after the last fault. A quarantine ends at most 1.5 s later. |
+//! | D7 | A read returns no late fill: one whose key was changed while it computed. |
 
 use super::event::Event;
+use super::history::{Change, Entry, Found, Outcome, Span};
+use super::losses::{BOUND_US, Losses};
 use super::nodes::Kind;
 use super::plan::{Plan, RECOVERY_US};
 use crate::near;
@@ -22,58 +26,6 @@ use crate::simulation::fleet::network::TIMEOUT_US;
 
 /// The longest quarantine of a server.
 const QUARANTINE_US: u64 = 1_500_000;
-
-/// Who made a call, and when.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Span {
-    pub(super) client: usize,
-    pub(super) began_us: u64,
-    pub(super) ended_us: u64,
-}
-
-/// The result of reading one key.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Found {
-    Value(Vec<u8>),
-    Miss {
-        is_near: bool,
-    },
-    /// An error, or a miss because no server answered.
-    Failure,
-    /// A miss because the server may have lost invalidations.
-    Quarantined,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
-    Put,
-    Remove,
-    Clear,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Acknowledged,
-    /// It lost to a newer change.
-    Rejected,
-    /// It is still running or has failed, so it may take effect at any time.
-    Unknown,
-}
-
-#[derive(Debug)]
-struct Entry {
-    change: Change,
-    /// `None` for a clear.
-    key: Option<Vec<u8>>,
-    span: Span,
-    outcome: Outcome,
-}
-
-impl Entry {
-    fn supersedes(&self, other: &Self, grace_us: u64) -> bool {
-        other.outcome != Outcome::Unknown && other.span.ended_us + grace_us < self.span.began_us
-    }
-}
 
 #[derive(Clone, Copy, Default)]
 struct ClientState {
@@ -85,6 +37,8 @@ struct ClientState {
     epoch: u64,
     /// When it last reached a superseded primary that no Sentinel had told it about.
     misled_us: Option<u64>,
+    /// How far the fastest server clock that it has seen is ahead.
+    fastest_us: Option<i64>,
 }
 
 #[derive(Clone, Copy)]
@@ -98,6 +52,7 @@ struct RangeState {
 /// The history of one run, and its first violation.
 pub(super) struct Oracle {
     pub(super) violation: Option<Violation>,
+    pub(super) losses: Losses,
     history: Vec<Entry>,
     clients: Vec<ClientState>,
     /// Each key and its slot range.
@@ -109,6 +64,9 @@ pub(super) struct Oracle {
     failed_over: u64,
     has_faults: bool,
     is_cluster: bool,
+    /// How far the servers' clocks differ.
+    skew_us: u64,
+    fastest_us: i64,
     recovered_us: u64,
 }
 
@@ -120,8 +78,16 @@ impl Oracle {
             ..ClientState::default()
         };
         let nodes = &plan.nodes;
+        let clocks = || nodes.all.iter().map(|node| node.server.ahead_us);
+        let mut losses = Losses::default();
+        if plan.lost_permille > 0 {
+            losses.hinder(None, plan.faults_end_us);
+        }
         Self {
             violation: None,
+            losses,
+            fastest_us: clocks().max().unwrap_or(0),
+            skew_us: clocks().max().zip(clocks().min()).map_or(0, |(most, least)| most.abs_diff(least)),
             history: Vec::new(),
             clients: plan.clients.iter().map(|of| client(of.near_staleness_ms)).collect(),
             keys: plan.keys.iter().map(|key| (key.clone(), nodes.range_of(nodes.keyspace.slot(key)))).collect(),
@@ -174,17 +140,23 @@ impl Oracle {
     }
 
     pub(super) fn freeze_client(&mut self, client: usize, until_us: u64) {
+        self.losses.hinder(Some(client), until_us);
         self.clients[client].frozen_until_us = until_us.max(self.clients[client].frozen_until_us);
     }
 
     pub(super) fn restart_client(&mut self, client: usize, now_us: u64) {
         let state = &mut self.clients[client];
-        *state = ClientState { is_connected: false, started_us: now_us, epoch: 0, ..*state };
+        *state = ClientState { is_connected: false, started_us: now_us, epoch: 0, fastest_us: None, ..*state };
     }
 
     /// A client has received a Sentinel's epoch.
     pub(super) fn learn_epoch(&mut self, client: usize, epoch: u64) {
         self.clients[client].epoch = epoch.max(self.clients[client].epoch);
+    }
+
+    /// A client has received a server's time.
+    pub(super) fn learn_clock(&mut self, client: usize, ahead_us: i64) {
+        self.clients[client].fastest_us = self.clients[client].fastest_us.max(Some(ahead_us));
     }
 
     /// A client has reached a node that still acts as the primary of `epoch`. If the Sentinels have not told it better, it
@@ -198,13 +170,31 @@ impl Oracle {
     /// Adds a change to the history, and returns its number.
     pub(super) fn begin_change(&mut self, client: usize, change: Change, key: Option<&[u8]>, now_us: u64) -> u64 {
         let span = Span { client, began_us: now_us, ended_us: now_us };
-        self.history.push(Entry { change, key: key.map(<[u8]>::to_vec), span, outcome: Outcome::Unknown });
+        self.history.push(Entry {
+            change,
+            key: key.map(<[u8]>::to_vec),
+            span,
+            outcome: Outcome::Unknown,
+            returned_us: u64::MAX,
+            unseen_us: 0,
+        });
         self.history.len() as u64 - 1
+    }
+
+    pub(super) fn end_computation(&mut self, number: u64, span: Span) {
+        self.history[number as usize].span = span;
+    }
+
+    pub(super) fn end_fill(&mut self, number: u64, now_us: u64) {
+        self.history[number as usize].returned_us = now_us;
     }
 
     pub(super) fn end_change(&mut self, number: u64, span: Span, outcome: Outcome) {
         let entry = &mut self.history[number as usize];
-        (entry.span, entry.outcome) = (span, outcome);
+        (entry.span, entry.outcome, entry.returned_us) = (span, outcome, span.ended_us);
+        if outcome == Outcome::Failed {
+            entry.unseen_us = self.clients[span.client].fastest_us.map_or(0, |us| us.abs_diff(self.fastest_us));
+        }
         let keys =
             entry.key.clone().map_or_else(|| self.keys.iter().map(|(key, _)| key.clone()).collect(), |key| vec![key]);
         let (is_clear, keys) = (entry.change == Change::Clear, keys.iter().map(Vec::as_slice).collect::<Vec<_>>());
@@ -212,7 +202,7 @@ impl Oracle {
         if is_clear && self.disturbed | self.failed_over != 0 && span.began_us < self.recovered_us {
             return;
         }
-        if outcome == Outcome::Unknown {
+        if outcome == Outcome::Failed {
             self.check_failure(span, keys[0]);
         }
         self.check_duration(span, &keys);
@@ -221,6 +211,23 @@ impl Oracle {
     pub(super) fn check_read(&mut self, read: Span, key: &[u8], found: &Found) {
         let problem = match *found {
             Found::Quarantined if (self.recovered_us..self.recovered_us + QUARANTINE_US).contains(&read.began_us) => {
+                None
+            }
+            // A client that was frozen cannot tell a planned failover from an outage.
+            Found::Quarantined
+                if self.failed_over != 0
+                    && self.clients[read.client].frozen_until_us > 0
+                    && read.began_us < self.recovered_us =>
+            {
+                None
+            }
+            // A bulk call that has waited for another shard has no time left to retry after `TRYAGAIN`.
+            Found::Failure
+                if self.range(key).migrated_us.is_some()
+                    && self.disturbed != 0
+                    && read.ended_us >= read.began_us + TIMEOUT_US
+                    && read.began_us < self.recovered_us =>
+            {
                 None
             }
             Found::Failure | Found::Quarantined => return self.check_failure(read, key),
@@ -243,22 +250,66 @@ impl Oracle {
         let is_misled = client.misled_us.is_some_and(|at_us| read.began_us <= at_us + client.staleness_us);
         // A new client can read from a primary before any clear marker has reached it, if shards do not answer.
         let may_lack_marker = self.is_cluster && self.disturbed != 0 && read.began_us < self.recovered_us;
-        self.changes_of(key).filter(move |Entry { change, span, outcome, .. }| {
+        let shards = self.range(key).shards;
+        self.changes_of(key).filter(move |entry @ Entry { change, span, .. }| {
             if may_lack_marker && *change == Change::Clear && span.began_us < client.started_us {
                 return false;
             }
             let is_own = span.client == read.client && span.began_us >= client.started_us;
             let is_old = span.ended_us + client.staleness_us < read.began_us;
-            *outcome == Outcome::Acknowledged && !is_misled && (is_old || is_own && span.ended_us < read.began_us)
+            let is_due = match self.repeated_from_us(entry, shards) {
+                _ if entry.outcome == Outcome::Unknown => false,
+                // A client can read a promoted server before its heartbeat shows the loss.
+                _ if is_own && self.losses.lost_us(*span, shards).is_none() => span.ended_us < read.began_us,
+                Some(from_us) => is_old && self.is_repeated(*span, from_us, read),
+                None => is_old,
+            };
+            is_due && !is_misled
         })
+    }
+
+    /// From when a change depends on its client's journal, because it failed or one of these shards may have lost it.
+    fn repeated_from_us(&self, entry: &Entry, shards: u64) -> Option<u64> {
+        if entry.outcome == Outcome::Failed {
+            return Some(entry.span.ended_us);
+        }
+        let evicted_us = self.losses.marker_evicted_us(entry.span).filter(|_| entry.change == Change::Clear);
+        self.losses.lost_us(entry.span, shards).into_iter().chain(evicted_us).min()
+    }
+
+    /// Whether a read must reflect a change that had to be repeated from `from_us` on.
+    fn is_repeated(&self, change: Span, from_us: u64, read: Span) -> bool {
+        let reader = self.clients[read.client];
+        // A hit in the near cache may have been read this early.
+        let fetched_us = read.began_us.saturating_sub(reader.staleness_us);
+        // A client that connects after a failover or an outage does not know of it, and quarantines nothing.
+        let is_unaware = reader.started_us > 0 && fetched_us < reader.started_us + BOUND_US;
+        change.ended_us + BOUND_US < read.began_us
+            && self.clients[change.client].started_us <= change.began_us
+            && !self.losses.is_hindered(change.client, from_us, fetched_us)
+            && !is_unaware
     }
 
     fn judge_value(&self, read: Span, key: &[u8], value: &[u8]) -> Option<(&'static str, String)> {
         let put = value.try_into().ok().and_then(|number| self.history.get(u64::from_be_bytes(number) as usize));
-        let Some(put) = put.filter(|put| put.change == Change::Put && put.key.as_deref() == Some(key)) else {
+        let Some(put) =
+            put.filter(|put| matches!(put.change, Change::Put | Change::Fill) && put.key.as_deref() == Some(key))
+        else {
             return Some(("D1", format!("{value:?}, which was never put there")));
         };
-        let newer = self.due(read, key).find(|newer| newer.supersedes(put, 0))?;
+        // No staleness is allowed here: the value must never have been stored. Other primaries learn of a clear later.
+        let is_during = |other: &&Entry| {
+            put.change == Change::Fill
+                && other.change != Change::Clear
+                && other.outcome == Outcome::Acknowledged
+                && put.span.began_us < other.span.began_us
+                && other.span.ended_us < put.span.ended_us
+                && self.repeated_from_us(other, self.range(key).shards).is_none()
+        };
+        if let Some(Entry { change, span, .. }) = self.changes_of(key).find(is_during) {
+            return Some(("D7", format!("the fill of {:?}, which was late for {change:?} {span:?}", put.span)));
+        }
+        let newer = self.due(read, key).find(|newer| newer.supersedes(put, newer.unseen_us))?;
         Some(("D2", format!("the value of {:?}, after {:?} {:?}", put.span, newer.change, newer.span)))
     }
 
@@ -276,13 +327,26 @@ impl Oracle {
             (0, true) => RECOVERY_US,
             _ => AHEAD_MAX_MS * 1000 + TIMEOUT_US,
         };
-        let put = self.due(read, key).rfind(|entry| entry.change == Change::Put)?;
+        let put =
+            self.due(read, key).rfind(|entry| entry.change == Change::Put && entry.outcome == Outcome::Acknowledged)?;
+        let shards = self.range(key).shards;
+        if self.losses.is_evicted_since(key, put.span.began_us) || self.losses.has_lost_since(put.span.began_us, shards)
+        {
+            return None;
+        }
+        // With its record gone, a change from a faster clock no longer raises the put's timestamp, and its replay removes the put.
+        let skew_us = if self.losses.is_any() { self.skew_us } else { 0 };
         let is_superseded = |other: &Entry| match other.change {
             // A put that fails invalidates its key later. One that is replayed hides the value that it replaces.
             Change::Put if self.has_faults && other.span.ended_us >= read.began_us => false,
-            Change::Put => other.outcome != Outcome::Unknown || self.disturbed == 0 && !self.has_faults,
-            Change::Remove => put.supersedes(other, 0),
-            Change::Clear => put.supersedes(other, clear_grace_us),
+            Change::Fill if self.failed_over != 0 || self.losses.is_any() => {
+                other.returned_us < read.began_us || other.span.began_us == other.span.ended_us
+            }
+            Change::Put if skew_us > 0 && other.span.began_us < put.span.began_us => put.supersedes(other, skew_us),
+            Change::Put => other.is_settled() || self.disturbed == 0 && !self.has_faults,
+            Change::Remove => put.supersedes(other, skew_us),
+            Change::Clear => put.supersedes(other, clear_grace_us + self.skew_us),
+            Change::Fill => true,
         };
         self.changes_of(key).all(is_superseded).then(|| ("D3", format!("a miss, after Put {:?}", put.span)))
     }

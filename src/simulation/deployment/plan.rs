@@ -49,17 +49,31 @@ impl Plan {
         let clients = (0..2 + seed % 2).map(client).collect();
         let (nodes, faults_end_us) = (nodes(chance, kind, &keys[0]), 2_000_000 + chance.below(4_000_000));
         let mut plan = Self { nodes, clients, keys, events: Vec::new(), faults_end_us, lost_permille: 0 };
+        plan.set_clocks(chance);
         plan.add_calls(chance);
         match chance.below(20) {
             0 => {}
             1..6 if kind == Kind::Cluster => plan.add_faults(chance, 0, 5),
+            6..9 => {
+                let kind = 10 + chance.below(3);
+                plan.add_faults(chance, kind, 3);
+            }
             _ => {
                 let kinds = chance.bits() & chance.bits() | 1 << chance.below(4);
-                (0..10).filter(|kind| kinds >> kind & 1 == 1).for_each(|kind| plan.add_faults(chance, kind, 3));
+                (0..13).filter(|kind| kinds >> kind & 1 == 1).for_each(|kind| plan.add_faults(chance, kind, 3));
                 plan.lost_permille = if chance.permille(150) { 1 + chance.below(60) } else { 0 };
             }
         }
         plan
+    }
+
+    /// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
+    fn set_clocks(&mut self, chance: &mut Chance) {
+        let common_us = pick(chance, &[0, 0, 3_600_000_000, -3_600_000_000]);
+        let spread_us = pick(chance, &[1, 1, 100_000, 4_000_000]);
+        for node in &mut self.nodes.all {
+            node.server.ahead_us = common_us + chance.below(spread_us).cast_signed();
+        }
     }
 
     fn add_calls(&mut self, chance: &mut Chance) {
@@ -67,6 +81,7 @@ impl Plan {
         let (pause_us, clears_permille) = (30_000 + chance.below(150_000), pick(chance, &[0, 0, 0, 30]));
         // A stale entry survives long enough to be noticed only if writes are rare.
         let writes_permille = pick(chance, &[80, 200, 500]);
+        let fills_permille = pick(chance, &[0, 30, 150]);
         let (mut at_us, recovered_us) = (START_US, self.faults_end_us + RECOVERY_US);
         while at_us < recovered_us {
             let key = index(chance, keys);
@@ -74,6 +89,10 @@ impl Plan {
                 (true, _) => Call::Clear,
                 (_, true) if chance.permille(250) => Call::Remove(key),
                 (_, true) => Call::Put(key),
+                _ if chance.permille(fills_permille) => {
+                    let longest_us = pick(chance, &[10_000, 600_000, 4_000_000]);
+                    Call::Fill(key, chance.below(longest_us))
+                }
                 _ => Call::Get(key..keys.min(key + pick(chance, &[1, 1, 4]))),
             };
             self.events.push((at_us, Event::Call(index(chance, clients), call)));
@@ -108,6 +127,20 @@ impl Plan {
                 (4 | 9, _) => Fault::Partition { client, shard, for_us },
                 (5, _) => Fault::Slow { shard, by_us: chance.below(200_000), for_us },
                 (6, _) => Fault::FreezeClient { client, for_us },
+                (10 | 11, _) => {
+                    let longest_us = pick(chance, &[500_000, 4_000_000]);
+                    let before = Event::Fault(if kind == 10 { Fault::Lag(shard) } else { Fault::Save(shard) });
+                    self.events.push((at_us.saturating_sub(chance.below(longest_us)).max(START_US), before));
+                    match kind {
+                        10 => pick(chance, &[Fault::Failover(shard), Fault::Crash(outage), Fault::Freeze(outage)]),
+                        _ => Fault::Crash(Outage { failover_us: None, ..outage }),
+                    }
+                }
+                (12, _) => {
+                    let later = (at_us..self.faults_end_us.min(at_us + for_us)).step_by(150_000).skip(1);
+                    self.events.extend(later.map(|at_us| (at_us, Event::Fault(Fault::Evict))));
+                    Fault::Evict
+                }
                 _ => Fault::RestartClient(client),
             };
             self.events.push((at_us, Event::Fault(fault)));

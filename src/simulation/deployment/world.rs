@@ -42,6 +42,8 @@ impl World {
         (network.lost_permille, network.counts.faults) = (lost_permille, faults as u64);
         network.log = keeps_log.then(Vec::new);
         network.note(|| format!("{kind:?}, {plans:?}, loss {lost_permille} in 1000, faults until {faults_end_us} us"));
+        let clocks: Vec<_> = network.nodes.all.iter().map(|node| node.server.ahead_us).collect();
+        network.note(|| format!("the nodes' clocks are ahead by {clocks:?} us"));
         let network = Rc::new(RefCell::new(network));
         let mut world = Self { network, plans, keys: keys.into(), processes: Vec::new(), tasks: Tasks::default() };
         for number in 0..world.plans.len() {

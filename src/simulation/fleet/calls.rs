@@ -14,8 +14,9 @@ use crate::model::hash::KeyHash;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::write::Write;
-use crate::remote::backend::Lookup;
-use crate::simulation::client::{read_near, write_as_users_do};
+use crate::remote::backend::{Backend, Lookup};
+use crate::remote::protocol::transport::Transport;
+use crate::simulation::client::{fill, read_near, write_as_users_do};
 use crate::simulation::world::Counts;
 
 pub(super) async fn run_read(
@@ -53,6 +54,33 @@ pub(super) async fn run_read(
     }
 }
 
+pub(super) async fn run_fill(
+    fleet: &Client,
+    client: usize,
+    (name, value): (&[u8], Vec<u8>),
+    compute_ms: u64,
+    network: &Rc<RefCell<Network>>,
+    oracle: &Rc<RefCell<Oracle>>,
+) {
+    let (Ok(key), now_us) = (Key::new(name), || network.borrow().events.now_us()) else { return };
+    let compute = async || {
+        let began_us = now_us();
+        oracle.borrow_mut().begin_fill(name, &value, began_us);
+        fleet.backend.transport().sleep(compute_ms).await;
+        let view = fleet.backend.view();
+        let is_owner = |(id, _): &(NodeId, usize)| view.owners(key.hash()).any(|owner| owner == *id);
+        let owners: Vec<_> = members(&view.topology).into_iter().filter(is_owner).map(|(_, place)| place).collect();
+        oracle.borrow_mut().end_computation((name, &value), &owners, began_us);
+        value.clone()
+    };
+    let ended = fill(fleet, key, compute).await;
+    let mut oracle = oracle.borrow_mut();
+    oracle.tell(now_us(), || format!("client {client} filled {} in {compute_ms} ms: {ended:?}", name.escape_ascii()));
+    if let Some(outcome) = ended.ok().filter(|outcome| outcome.newest) {
+        oracle.acknowledge(&network.borrow(), (name, None), outcome.version, None);
+    }
+}
+
 pub(super) async fn run_clear(
     fleet: &Client,
     client: usize,
@@ -77,6 +105,7 @@ pub(super) async fn run_write(
     counts: &Rc<RefCell<Counts>>,
 ) {
     let (key, name) = (write.key, write.key.bytes());
+    let began_us = network.borrow().events.now_us();
     let ended = write_as_users_do(fleet, write).await;
     let now_us = network.borrow().events.now_us();
     oracle.borrow_mut().tell(now_us, || {
@@ -88,7 +117,12 @@ pub(super) async fn run_write(
     match ended {
         Ok(outcome) if outcome.newest => {
             let value = write.value.map(|value| value.whole().into_owned());
-            oracle.borrow_mut().acknowledge(&network.borrow(), (name, value.as_deref()), outcome.version);
+            oracle.borrow_mut().acknowledge(
+                &network.borrow(),
+                (name, value.as_deref()),
+                outcome.version,
+                Some(began_us),
+            );
         }
         Ok(_) => {}
         Err(_) => counts.borrow_mut().refused += 1,

@@ -78,6 +78,8 @@ fn begin(seed: u64) -> Result<(World, u64), Violation> {
         let client = clears.below(clients as u64) as usize;
         world.plan(clears.below(ends_us), Happening::Call(client, Operation::Clear));
     }
+    plan_fills(&world, &mut Chance::new(seed ^ 0xF111), (clients, keys), ends_us);
+    set_clocks(&world, &mut Chance::new(seed ^ 0xC10C));
     for kind in (0..KINDS).filter(|&kind| has(kind)) {
         for _ in 0..1 + chance.below(4) {
             let from_us = chance.below(ends_us);
@@ -85,6 +87,34 @@ fn begin(seed: u64) -> Result<(World, u64), Violation> {
         }
     }
     Ok((world, ends_us))
+}
+
+/// Guarded fills. Many race with a remove, and some with the eviction of its tombstone too.
+fn plan_fills(world: &World, chance: &mut Chance, (clients, keys): (usize, u64), ends_us: u64) {
+    let evicting = if chance.permille(500) { world.network.borrow().servers.len() } else { 0 };
+    for _ in 0..chance.below(2) * chance.below(16) {
+        let (key, at_us) = (key_of(chance.below(keys)), chance.below(ends_us));
+        let longest_ms = [10, 600, 3_000][chance.below(3) as usize];
+        let compute_ms = 1 + chance.below(longest_ms);
+        let [filler, remover] = [(); 2].map(|()| chance.below(clients as u64) as usize);
+        world.plan(at_us, Happening::Call(filler, Operation::Fill { key: key.clone(), compute_ms }));
+        let removed_us = at_us + chance.below(2 * compute_ms * 1000);
+        if removed_us < (at_us + compute_ms * 1000).min(ends_us) {
+            world.plan(removed_us, Happening::Call(remover, Operation::Remove { key, timestamp: None }));
+            for server in 0..evicting {
+                world.plan(removed_us + 10_000, Happening::Fault(Fault::Evict(server, 3)));
+            }
+        }
+    }
+}
+
+/// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
+fn set_clocks(world: &World, chance: &mut Chance) {
+    let common_us = [0, 0, 3_600_000_000, -3_600_000_000][chance.below(4) as usize];
+    let spread_us = [1, 1, 100_000, 4_000_000][chance.below(4) as usize];
+    for server in &mut world.network.borrow_mut().servers {
+        server.ahead_us = common_us + chance.below(spread_us).cast_signed();
+    }
 }
 
 /// The name of a key.
@@ -121,6 +151,10 @@ fn plan(
         }
         2 => fault(from_us, Fault::Evict(server, 1 + chance.below(4) as u8)),
         3 => fault(from_us, Fault::Flush(server)),
+        4 if from_us.is_multiple_of(3) => {
+            fault(from_us, Fault::Evicting(server, true));
+            fault(until_us, Fault::Evicting(server, false));
+        }
         4 => {
             fault(from_us, Fault::Full(server, true));
             fault(until_us, Fault::Full(server, false));

@@ -85,9 +85,9 @@ impl World {
         network.slow_us.clear();
         let mut chance = network.events.chance.clone();
         for (place, server) in network.servers.iter_mut().enumerate() {
-            server.is_full = false;
+            (server.is_full, server.is_evicting) = (false, false);
             if !server.is_up {
-                (server.is_up, server.run) = (true, chance.bits() | 1);
+                server.start(chance.bits() | 1);
                 self.oracle.borrow_mut().disturb((0, place), 0);
             }
         }

@@ -58,6 +58,13 @@ pub enum Operation {
         /// How long it lives from now on.
         ttl_ms: Option<u64>,
     },
+    /// A guarded fill.
+    Fill {
+        /// Of which key.
+        key: Vec<u8>,
+        /// How long its computation takes.
+        compute_ms: u64,
+    },
     /// Everything is cleared.
     Clear,
     /// A new server joins.
@@ -86,6 +93,8 @@ pub enum Fault {
     Flush(usize),
     /// It has no room, or has room again.
     Full(usize, bool),
+    /// It is full and evicts, or has room again.
+    Evicting(usize, bool),
     /// It takes so much longer to answer.
     Slow(usize, u64),
     /// A client and a server do not hear each other, or do again.
@@ -117,6 +126,7 @@ impl Fault {
             | Self::Evict(server, _)
             | Self::Flush(server)
             | Self::Full(server, _)
+            | Self::Evicting(server, _)
             | Self::Slow(server, _)
             | Self::Cut(_, server, _) => Some(server),
             Self::Die(_) | Self::Freeze(..) => None,

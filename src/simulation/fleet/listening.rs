@@ -37,10 +37,10 @@ impl Network {
     /// Tells clients what servers have changed since this was called last.
     pub fn tell_changes(&mut self) {
         for place in 0..self.servers.len() {
-            let (is_all, changed) = std::mem::take(&mut self.servers[place].changed);
-            if !is_all && changed.is_empty() {
+            if !self.servers[place].changed.0 && self.servers[place].changed.1.is_empty() {
                 continue;
             }
+            let (is_all, changed) = std::mem::take(&mut self.servers[place].changed);
             let run = self.servers[place].run;
             let hear = |(pair, hearing): (&Pair, &Hearing)| (pair.1 == place && hearing.run == run).then_some(*pair);
             let pairs: Vec<Pair> = self.hearings.of.iter().filter_map(hear).collect();

@@ -22,6 +22,8 @@ struct Acknowledged {
     version: Version,
     /// When it counts as written.
     written_ms: u64,
+    /// When its call began. `None` for a fill.
+    began_us: Option<u64>,
     at_us: u64,
     /// Servers that had it, or something newer, at that moment.
     takers: Vec<usize>,
@@ -39,7 +41,7 @@ struct Cleared {
 #[derive(Default)]
 pub struct Oracle {
     cleared: Vec<Cleared>,
-    /// When a value was last acknowledged.
+    /// When a value was last acknowledged, or when its computation began.
     ended_us: BTreeMap<Vec<u8>, u64>,
     acknowledged: BTreeMap<Vec<u8>, Vec<Acknowledged>>,
     /// Every value that was ever put, and under which keys.
@@ -48,6 +50,10 @@ pub struct Oracle {
     lost_us: BTreeMap<usize, u64>,
     /// When something was last wrong between a client and a server.
     wrong_us: BTreeMap<Pair, u64>,
+    /// The values of late fills, each with the time of the write that it was late for, and the key's owners.
+    late: BTreeMap<Vec<u8>, (u64, Vec<usize>)>,
+    /// Until when a server was full and evicted.
+    pub evicting_us: BTreeMap<usize, u64>,
     /// When the ring document last changed.
     pub changed_us: u64,
     /// When a server was last emptied while it ran.
@@ -78,6 +84,22 @@ impl Oracle {
         self.put.entry(value.to_vec()).or_default().insert(key.to_vec());
     }
 
+    /// A fill begins to compute this value.
+    pub fn begin_fill(&mut self, key: &[u8], value: &[u8], now_us: u64) {
+        self.begin(key, value);
+        self.ended_us.insert(value.to_vec(), now_us);
+    }
+
+    /// A fill is about to store its value. It is late if all these owners took a write that began during its computation.
+    pub fn end_computation(&mut self, (key, value): (&[u8], &[u8]), owners: &[usize], began_us: u64) {
+        let is_during = |write: &&Acknowledged| {
+            write.began_us > Some(began_us) && owners.iter().all(|owner| write.takers.contains(owner))
+        };
+        if let Some(write) = self.acknowledged.get(key).into_iter().flatten().rfind(is_during) {
+            self.late.insert(value.to_vec(), (write.at_us, owners.to_vec()));
+        }
+    }
+
     /// A clear that began at this time was acknowledged.
     pub fn acknowledge_clear(&mut self, network: &Network, began_us: u64) {
         let last = last_clear(network);
@@ -86,7 +108,13 @@ impl Oracle {
     }
 
     /// A write was acknowledged.
-    pub fn acknowledge(&mut self, network: &Network, (key, value): (&[u8], Option<&[u8]>), version: Version) {
+    pub fn acknowledge(
+        &mut self,
+        network: &Network,
+        (key, value): (&[u8], Option<&[u8]>),
+        version: Version,
+        began_us: Option<u64>,
+    ) {
         let (now_us, at_us) = (network.now_us(), network.events.now_us());
         if let Some(value) = value {
             self.ended_us.insert(value.to_vec(), at_us);
@@ -98,7 +126,13 @@ impl Oracle {
         let written_ms = network.servers.iter().filter_map(written).max().unwrap_or(0);
         let has = |server: &usize| held(network, *server, key).is_some_and(|held| held.header.version >= version);
         let takers: Vec<usize> = (0..network.servers.len()).filter(has).collect();
-        self.acknowledged.entry(key.to_vec()).or_default().push(Acknowledged { version, written_ms, at_us, takers });
+        self.acknowledged.entry(key.to_vec()).or_default().push(Acknowledged {
+            version,
+            written_ms,
+            began_us,
+            at_us,
+            takers,
+        });
     }
 
     /// A server lost something of what it had before this time.
@@ -113,6 +147,15 @@ impl Oracle {
 
     fn has_kept(&self, server: usize, since_us: u64) -> bool {
         self.lost_us.get(&server).is_none_or(|&lost_us| lost_us < since_us)
+    }
+
+    /// Whether a server that may lack a write has been evicting since. Repair does not copy to it, so it counts as having evicted
+    /// the write.
+    fn is_crowded_out(&self, write: &Acknowledged) -> bool {
+        let may_lack = |server: &usize| !write.takers.contains(server) || !self.has_kept(*server, write.at_us);
+        self.evicting_us
+            .iter()
+            .any(|(server, &until_us)| until_us.saturating_add(STALE_US) >= write.at_us && may_lack(server))
     }
 
     /// A client read a key of these owners, from then on, and found this.
@@ -130,6 +173,13 @@ impl Oracle {
         if self.put.get(value).is_none_or(|put_under| !put_under.contains(key)) {
             self.fail("F1", now_us, format!("{} has a value that was never put there", name(key)));
         }
+        // No eviction excuses this. A server that went back to its snapshot can have the fill's guard again.
+        if let Some((at_us, owners)) = self.late.get(value)
+            && owners.iter().all(|&owner| self.has_kept(owner, *at_us))
+        {
+            let what = format!("client {client} reads a fill of {} that was late for a write at {at_us}", name(key));
+            return self.fail("F7", now_us, what);
+        }
         // What is below something that was forgotten, or never had room, is as good as a new write.
         let refused = network.servers.iter().filter_map(|server| server.refused.get(key)).max().copied();
         let forgotten = forgotten(network, key).max(refused);
@@ -146,8 +196,9 @@ impl Oracle {
                 && network.slow_us.get(&server).is_none_or(|&us| us == 0)
                 && self.wrong_us.get(&(client, server)).is_none_or(|&wrong_us| wrong_us < stale_us)
         };
+        let ended_us = self.ended_us.get(value).copied();
         let is_old = |clear: &&Cleared| {
-            let is_before = self.ended_us.get(value).is_some_and(|&ended_us| ended_us < clear.began_us);
+            let is_before = ended_us.is_some_and(|ended_us| ended_us < clear.began_us);
             let hears = |server: &usize| self.has_kept(*server, clear.at_us) && is_calm(*server);
             is_before && clear.at_us < stale_us && clear.takers.iter().any(hears)
         };
@@ -160,7 +211,11 @@ impl Oracle {
         let newer = self.acknowledged.get(key).into_iter().flatten().filter(stays).find(|known| {
             let hears =
                 |server: &usize| owners.contains(server) && self.has_kept(*server, known.at_us) && is_calm(*server);
-            known.version > version && known.at_us < stale_us && known.takers.iter().any(hears)
+            let is_put_later = ended_us.is_none_or(|ended_us| ended_us > known.at_us);
+            known.version > version
+                && known.at_us < stale_us
+                && known.takers.iter().any(hears)
+                && !(is_put_later && self.is_crowded_out(known))
         });
         if let Some(newer) = newer.filter(|newer| self.changed_us < newer.at_us.min(stale_us)) {
             let what = format!(
@@ -194,7 +249,8 @@ impl Oracle {
         let held = |server: &usize| held(network, *server, key).map(|held| held.header.version);
         let newest_held = owners.iter().map(held).max().flatten();
         // What has ended is no value anywhere, and may be forgotten sooner in one place than in another.
-        let has_not_ended = |version: &Version| !version.lifetime.is_expired(now_us / 1000);
+        let latest_us = network.servers.iter().map(|server| server.clock_us(now_us)).max().unwrap_or(now_us);
+        let has_not_ended = |version: &Version| !version.lifetime.is_expired(latest_us / 1000);
         let all: Vec<_> = owners.iter().map(|server| held(server).filter(has_not_ended)).collect();
         if all.iter().any(|one| *one != all[0]) {
             self.fail("F3", at_us, format!("owners {owners:?} of {} have {all:?}", name(key)));
@@ -216,9 +272,8 @@ impl Oracle {
             !all.filter(|known| !stays(known)).any(|known| known.version > last.version && known.at_us > last.at_us)
         };
         let acknowledged = last.filter(survives).filter(is_there).map(|known| known.version).filter(has_not_ended);
-        // A full owner may have evicted a tombstone, so a value that only a server out of sync holds is dropped.
-        // That owner may have left since.
-        let may_be_dropped = network.servers.len() > 1 && network.servers.iter().any(|server| server.was_full);
+        // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
+        let may_be_dropped = last.is_some_and(|last| self.is_crowded_out(last));
         if newest_held < acknowledged && !is_forgotten && !may_be_dropped {
             self.fail("F5", at_us, format!("{} was acknowledged as {acknowledged:?}, and is {all:?}", name(key)));
         }
@@ -238,7 +293,9 @@ fn last_clear(network: &Network) -> Option<Header> {
 /// What a server has of a key that was not cleared.
 fn held<'n>(network: &'n Network, server: usize, key: &[u8]) -> Option<&'n Record<'static>> {
     let held = network.servers[server].held(key, network.now_us());
-    held.filter(|held| !last_clear(network).is_some_and(|clear| clear.clears(&held.header)))
+    held.filter(|held| {
+        !held.header.is_placeholder() && !last_clear(network).is_some_and(|clear| clear.clears(&held.header))
+    })
 }
 
 /// The newest of a key that any server forgot by itself.

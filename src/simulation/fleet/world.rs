@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::calls::{run_clear, run_read, run_write};
+use super::calls::{run_clear, run_fill, run_read, run_write};
 use super::happening::{Comeback, Fault, Happening, Operation};
 use super::hearing::PAUSE_US;
 use super::network::{Client, Event, Line, Network, members};
@@ -200,6 +200,8 @@ impl World {
             loop {
                 crate::remote::protocol::transport::Transport::sleep(fleet.backend.transport(), HEARTBEAT_MS).await;
                 fleet.backend.heartbeat().await;
+                fleet.recover().await;
+                fleet.renew_fills().await;
             }
         });
         let clients = Rc::clone(&self.clients);
@@ -217,7 +219,9 @@ impl World {
 }
 
 fn server(chance: &mut crate::embedded::runtime::simulated::Chance, hints_max: u64) -> Server {
-    Server { run: chance.bits() | 1, is_up: true, hints_max, ..Server::default() }
+    let mut server = Server { hints_max, ..Server::default() };
+    server.start(chance.bits() | 1);
+    server
 }
 
 impl World {
@@ -229,9 +233,9 @@ impl World {
         let joins = self.network.borrow().servers.len();
         if matches!(operation, Operation::Add) {
             let mut network = self.network.borrow_mut();
-            let hints_max = network.servers[0].hints_max;
+            let Server { hints_max, ahead_us, .. } = network.servers[0];
             let joining = server(&mut network.events.chance, hints_max);
-            network.servers.push(joining);
+            network.servers.push(Server { ahead_us, ..joining });
         }
         self.spawn(client, async move {
             let stamp =
@@ -245,6 +249,9 @@ impl World {
                         let _ = fleet.touch(key, lifetime).await;
                     }
                     return;
+                }
+                Operation::Fill { key, compute_ms } => {
+                    return run_fill(&fleet, client, (&key, value), compute_ms, &network, &oracle).await;
                 }
                 Operation::Clear => return run_clear(&fleet, client, &network, &oracle).await,
                 Operation::Add => {
@@ -309,12 +316,12 @@ impl World {
                 if server_.is_up {
                     return;
                 }
-                (server_.run, server_.is_up) = (run, true);
                 match comeback {
-                    Comeback::Whole => return,
+                    Comeback::Whole => return server_.start(run),
                     Comeback::Old => server_.memory = server_.saved.clone(),
                     Comeback::Empty => server_.memory = Memory::default(),
                 }
+                server_.start(run);
                 oracle.lose(server, now_us);
             }
             Fault::Save(server) => network.servers[server].saved = network.servers[server].memory.clone(),
@@ -333,7 +340,11 @@ impl World {
                 network.servers[server].changed.0 = true;
                 oracle.lose(server, now_us);
             }
-            Fault::Full(server, is_full) => network.servers[server].set_full(is_full),
+            Fault::Full(server, is_full) => network.servers[server].is_full = is_full,
+            Fault::Evicting(server, is_evicting) => {
+                network.servers[server].is_evicting = is_evicting;
+                oracle.evicting_us.insert(server, if is_evicting { u64::MAX } else { now_us });
+            }
             Fault::Slow(server, us) => {
                 disturb(server);
                 network.slow_us.insert(server, us);

@@ -1,4 +1,4 @@
-//! Moving data between modelled servers: `MIGRATE` of single keys, and a replica that catches up with its primary.
+//! Moving data between modelled servers: `MIGRATE` of single keys.
 
 use super::Server;
 use crate::remote::protocol::keyspace::Keyspace;
@@ -45,12 +45,5 @@ impl Server {
             return false;
         }
         true
-    }
-
-    /// Takes over all data of `primary`, and invalidates the keys that change.
-    pub fn catch_up_with(&mut self, primary: &Self) {
-        let (old, new) = (&self.memory.records, &primary.memory.records);
-        self.changed.1.extend(old.keys().chain(new.keys()).filter(|&key| old.get(key) != new.get(key)).cloned());
-        self.memory = primary.memory.clone();
     }
 }

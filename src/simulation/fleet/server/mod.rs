@@ -6,6 +6,7 @@
 
 mod edits;
 mod migration;
+pub mod recovery;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -86,16 +87,18 @@ pub struct Server {
     pub is_up: bool,
     /// It refuses what takes more memory.
     pub is_full: bool,
-    /// It has been full at some time.
-    pub was_full: bool,
+    /// It reports that it is full, but accepts writes, because it evicts.
+    pub is_evicting: bool,
     /// It keeps so many hints for another.
     pub hints_max: u64,
     /// How far its clock is ahead, in microseconds.
-    pub ahead_us: u64,
+    pub ahead_us: i64,
     /// The newest of each key that it evicted, that ended there, or gave way because there was no room.
     pub forgotten: BTreeMap<Vec<u8>, Version>,
     /// The newest of each key that it was not given for want of room, which is as if it had evicted it.
     pub refused: BTreeMap<Vec<u8>, Version>,
+    /// The newest fill of each key that it accepted. If another replica rejects that, it is deleted, which is like an eviction.
+    pub filled: BTreeMap<Vec<u8>, Version>,
     /// The last clear that it ever heard of.
     pub cleared: Option<Header>,
     /// What was changed since clients were told: everything, or these keys.
@@ -103,10 +106,9 @@ pub struct Server {
 }
 
 impl Server {
-    /// Fills the server, or gives it room again.
-    pub const fn set_full(&mut self, is_full: bool) {
-        self.is_full = is_full;
-        self.was_full |= is_full;
+    /// What its clock shows when the true time is `now_us`.
+    pub const fn clock_us(&self, now_us: u64) -> u64 {
+        now_us.saturating_add_signed(self.ahead_us)
     }
 
     /// What a key has at this time.
@@ -183,6 +185,9 @@ impl Server {
             Request::Forget(key, upto) => {
                 let is_old = self.cleared_here().is_some_and(|cleared| cleared.clears(&upto));
                 if !is_old && self.held(&key, now_us).is_none_or(|held| held.header.version <= upto.version) {
+                    if self.filled.get(&*key) == Some(&upto.version) {
+                        self.forget(&key);
+                    }
                     self.memory.records.remove(&*key);
                     self.changed.1.push(key.to_vec());
                 }
@@ -201,9 +206,9 @@ impl Server {
                 let hints = self.memory.hints.get(&member_id).into_iter().flatten();
                 Response::Hints(hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header)).collect())
             }
-            Request::Brought(member_id, hints) => self.brought(member_id, hints, (now_us + self.ahead_us) / 1000),
+            Request::Brought(member_id, hints) => self.brought(member_id, hints, self.clock_us(now_us) / 1000),
             Request::Begin(subject, ticket) => self.begin(subject, ticket),
-            Request::End(subject, ticket) => self.end(subject, ticket, (now_us + self.ahead_us) / 1000),
+            Request::End(subject, ticket) => self.end(subject, ticket, self.clock_us(now_us) / 1000),
             Request::Topology => self.topology(),
             Request::StoreTopology(text) => {
                 let rank = Topology::parse(&text).map(|topology| topology.rank());
@@ -270,7 +275,7 @@ impl Server {
     }
 
     /// The last clear that it knows now.
-    fn cleared_here(&self) -> Option<Header> {
+    pub fn cleared_here(&self) -> Option<Header> {
         self.memory.metadata.as_ref().and_then(|metadata| metadata.cleared)
     }
 
@@ -296,7 +301,7 @@ impl Server {
             Missed { member_id, keys: Some(count).filter(|_| all.is_none() && count == hints) }
         };
         Heartbeat {
-            time_us: now_us + self.ahead_us,
+            time_us: self.clock_us(now_us),
             run: self.run,
             filled: metadata.filled,
             whole_since_s: metadata.whole_since_s,
@@ -305,7 +310,7 @@ impl Server {
             topology: self.rank().unwrap_or_default(),
             caught_up: member_ids.iter().filter_map(|id| Some((*id, *metadata.caught_up.get(id)?))).collect(),
             has_no_touch: true,
-            has_room: !self.is_full,
+            has_room: !self.is_full && !self.is_evicting,
             memory: self.is_full.then(|| request::Memory { bytes_used: 1, bytes_max: 1, policy: "noeviction".into() }),
         }
     }

@@ -28,7 +28,7 @@ impl Server {
         }
         let held = self.held(&put.key, now_us).map(|record| record.header);
         let version = put.record.header.version;
-        let is_ahead = |of: Version| of.timestamp.get() > now_us + self.ahead_us + AHEAD_MAX_MS * 1000;
+        let is_ahead = |of: Version| of.timestamp.get() > self.clock_us(now_us) + AHEAD_MAX_MS * 1000;
         if put.by_clock && is_ahead(version) {
             return PutResult::Ahead;
         }
@@ -52,7 +52,7 @@ impl Server {
             Some(held) => Known::Live(held.version),
         };
         if put.guard.is_some_and(|guard| held != Some(guard))
-            || !put.only.holds(version, known.at((now_us + self.ahead_us) / 1000))
+            || !put.only.holds(version, known.at(self.clock_us(now_us) / 1000))
         {
             return PutResult::Unmet(held);
         }
@@ -75,6 +75,9 @@ impl Server {
                 .filter(|_| !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.guard.is_none())
             {
                 put.record.header.written_ms = put.record.header.written_ms.max(held.written_ms);
+            }
+            if put.guard.is_some() {
+                remember(&mut self.filled, &put.key, version);
             }
             let until_us = put.keep_ms.map(|ms| now_us + ms.min(1 << 40) * 1000);
             self.changed.1.push(put.key.to_vec());

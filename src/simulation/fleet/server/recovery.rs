@@ -1,0 +1,42 @@
+//! What a modelled server loses and reports when it restarts or is promoted.
+
+use super::{Memory, Server};
+use crate::remote::protocol::durability::Replication;
+
+/// A server's data at one moment: a snapshot on its disk, or the state of a replica.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    memory: Memory,
+    replication: Replication,
+}
+
+impl Server {
+    /// Its current data.
+    pub fn backup(&self) -> Backup {
+        Backup { memory: self.memory.clone(), replication: self.replication.unwrap_or_default() }
+    }
+
+    /// Advances the replication offset, as every change does.
+    pub const fn replicate(&mut self) {
+        if let Some(replication) = &mut self.replication {
+            replication.offset += 1;
+        }
+    }
+
+    /// Continues from a backup under the replication id `id`, and invalidates the keys that change.
+    pub fn promote(&mut self, Backup { memory, replication }: Backup, id: u64) {
+        let (old, new) = (&self.memory.records, &memory.records);
+        self.changed.1.extend(old.keys().chain(new.keys()).filter(|&key| old.get(key) != new.get(key)).cloned());
+        self.memory = memory;
+        let promoted_from = Some((replication.id, replication.offset + 1));
+        self.replication = Some(Replication { id, offset: replication.offset, promoted_from, started_empty: false });
+    }
+
+    /// Starts a new run that does not report where its data came from.
+    pub fn start(&mut self, run: u64) {
+        let started_empty =
+            self.memory.records.is_empty() && self.memory.metadata.is_none() && self.memory.numbered.is_empty();
+        (self.run, self.is_up) = (run, true);
+        self.replication = Some(Replication { id: run, started_empty, ..Replication::default() });
+    }
+}

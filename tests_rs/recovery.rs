@@ -1,0 +1,250 @@
+//! Invalidations of a deployment that simulated seeds once lost, each step by step on two modelled servers.
+
+use std::cell::{Cell, RefCell};
+use std::future::{poll_fn, ready};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
+
+use distributed_consistent_cache::Error;
+use distributed_consistent_cache::model::ids::NodeId;
+use distributed_consistent_cache::model::value::Value;
+use distributed_consistent_cache::model::write::Write;
+use distributed_consistent_cache::remote::backend::{Backend, Lookup, Settings, Shared, WriteOptions, WriteOutcome};
+use distributed_consistent_cache::remote::client::Client;
+use distributed_consistent_cache::remote::deployment::{Config, Deployment, Seeds};
+use distributed_consistent_cache::remote::protocol::keyspace::Keyspace;
+use distributed_consistent_cache::remote::protocol::member::Member;
+use distributed_consistent_cache::remote::protocol::request::{Hello, Request, Response, SlotReport};
+use distributed_consistent_cache::remote::protocol::slot::SLOTS;
+use distributed_consistent_cache::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
+use distributed_consistent_cache::simulation::fleet::direct::Direct;
+use distributed_consistent_cache::store::RejectReason;
+use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::wire::ServerError;
+
+use crate::fleet::{at, key};
+
+/// One client's connections to the single server "0", or to a cluster of "0" and "1". A reply arrives at the second poll.
+struct Connections {
+    servers: Direct,
+    members: RefCell<Vec<Member>>,
+    is_cut: Cell<bool>,
+    is_cluster_down: Cell<bool>,
+}
+
+type TestClient = Client<Deployment<Connections>>;
+
+impl Connections {
+    fn answer(&self, id: NodeId, requests: &[Request<'_>]) -> Option<BatchReply> {
+        let number: usize = self.members.borrow().iter().find(|of| of.member_id.id == id)?.address.parse().ok()?;
+        let (mut servers, now_us) = (self.servers.servers.borrow_mut(), self.now_us());
+        let is_cluster = servers.len() > 1;
+        let server = Some(&mut servers[number]).filter(|server| server.is_up && !self.is_cut.get())?;
+        let link = server.run;
+        let answer = |request: &Request<'_>| match request {
+            Request::Hello => Response::Hello(Hello { is_cluster, is_primary: true, run: server.run }),
+            Request::Time => Response::Time(server.clock_us(now_us)),
+            Request::Memory => Response::Memory(None),
+            Request::Slots => {
+                let ranges = vec![(0, SLOTS / 2, "0".into()), (SLOTS / 2 + 1, SLOTS - 1, "1".into())];
+                Response::Slots(Box::new(SlotReport { ranges, replicas: vec![] }))
+            }
+            Request::ReadClear(_) if self.is_cluster_down.get() => {
+                Response::Retry(ServerError::of(b"CLUSTERDOWN").into())
+            }
+            _ => server.answer(request.clone().into_owned(), now_us),
+        };
+        Some(BatchReply { link, took_us: 0, responses: requests.iter().map(answer).collect() })
+    }
+}
+
+impl Transport for Connections {
+    fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
+        for batch in &mut batches {
+            if let Some(reply) = self.answer(batch.server, &batch.requests) {
+                batch.reply = Ok(reply);
+            }
+        }
+        let mut polls = [Poll::Pending, Poll::Ready(batches)].into_iter();
+        poll_fn(move |_| polls.next().expect("not polled after it is ready"))
+    }
+
+    fn send_no_reply(&self, _: Vec<ServerBatch<'_>>) {}
+
+    fn set_members(&self, members: &[Member]) {
+        self.members.replace(members.to_vec());
+    }
+
+    fn sleep(&self, ms: u64) -> impl Future<Output = ()> {
+        block_on(self.servers.sleep(ms));
+        ready(())
+    }
+
+    fn now_us(&self) -> u64 {
+        self.servers.now_us()
+    }
+
+    fn ticket(&self) -> u64 {
+        self.servers.ticket()
+    }
+}
+
+fn connect(servers: &Direct) -> TestClient {
+    let transport = Connections {
+        servers: servers.clone(),
+        members: RefCell::default(),
+        is_cut: Cell::default(),
+        is_cluster_down: Cell::default(),
+    };
+    let (seeds, keyspace) = (Seeds::Server("0".into()), Keyspace::new("shop:"));
+    let config = Config { seeds, keyspace, tombstone_ms: 60_000, timeout_ms: 250 };
+    let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
+    block_on(backend.heartbeat());
+    Client { backend }
+}
+
+/// 100 ms pass, and the client does its background work.
+fn tick(client: &TestClient) {
+    block_on(client.backend.transport().sleep(100));
+    block_on(client.backend.heartbeat());
+    block_on(client.recover());
+    block_on(client.backend.repair_tick());
+}
+
+async fn put(client: &TestClient, name: &str) -> Result<WriteOutcome, Error> {
+    let write = Write::put(key(name), client.backend.stamp(), Value::new(b"value")?).by_clock(true);
+    client.write(write, &WriteOptions::default()).await
+}
+
+fn has(client: &TestClient, name: &str) -> bool {
+    matches!(block_on(client.read(key(name))), Ok(Lookup::Hit(_)))
+}
+
+/// Lets a call's first request reach the server.
+fn begin(call: Pin<&mut impl Future>) {
+    assert!(call.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+}
+
+/// Runs a call that fails, because its client reaches no server.
+fn fail<T>(client: &TestClient, call: impl Future<Output = Result<T, Error>>) {
+    client.backend.transport().is_cut.set(true);
+    assert!(block_on(call).is_err());
+    client.backend.transport().is_cut.set(false);
+}
+
+#[test]
+fn clear_raises_unless_every_primary_stores_it_and_is_delivered_later() {
+    for down in 0..2 {
+        let servers = Direct::new(2);
+        let client = connect(&servers);
+        servers.servers.borrow_mut()[down].is_up = false;
+        assert_eq!(block_on(client.clear()), Err(Error::Quorum { required: 2, reached: 1 }));
+        assert!(!client.backend.shared().journal.needs_clear(), "the marker is copied, and later writes stay");
+        servers.servers.borrow_mut()[down].is_up = true;
+        tick(&client);
+        assert_eq!(servers.servers.borrow()[down].cleared, client.backend.last_clear());
+        assert_eq!(block_on(client.clear()), Ok(()));
+    }
+}
+
+#[test]
+fn failed_clear_is_retried_while_one_primary_is_still_down() {
+    let servers = Direct::new(2);
+    let client = connect(&servers);
+    fail(&client, client.clear());
+    servers.servers.borrow_mut()[1].is_up = false;
+    tick(&client);
+    assert!(servers.servers.borrow()[0].cleared.is_some() && !client.backend.shared().journal.needs_clear());
+}
+
+#[test]
+fn read_after_a_heartbeat_that_got_clusterdown_sees_the_latest_clear() {
+    let servers = Direct::new(2);
+    let (client, reader) = (connect(&servers), connect(&servers));
+    block_on(put(&client, "key")).expect("stored");
+    block_on(client.clear()).expect("stored");
+    reader.backend.transport().is_cluster_down.set(true);
+    block_on(reader.backend.heartbeat());
+    assert!(!has(&reader, "key"));
+}
+
+#[test]
+fn put_of_a_client_that_missed_a_clear_causes_no_miss_for_others() {
+    let servers = Direct::new(1);
+    let (client, unaware) = (connect(&servers), connect(&servers));
+    block_on(client.clear()).expect("stored");
+    block_on(put(&client, "key")).expect("stored");
+    block_on(servers.sleep(10));
+    let mut call = pin!(put(&unaware, "key"));
+    begin(call.as_mut());
+    assert!(has(&client, "key"));
+}
+
+#[test]
+fn read_that_a_retry_overtakes_does_not_return_the_removed_value() {
+    let client = connect(&Direct::new(1));
+    block_on(put(&client, "key")).expect("stored");
+    fail(&client, client.remove_by_clock(key("key"), None));
+    block_on(client.backend.heartbeat());
+    let mut read = pin!(client.read(key("key")));
+    begin(read.as_mut());
+    tick(&client);
+    assert!(!client.backend.shared().journal.has_work());
+    assert!(matches!(block_on(read), Ok(Lookup::Miss(_))));
+}
+
+/// A server with a value that was written while its clock was 3 seconds ahead, and a client that has seen both clocks.
+fn with_value_dated_ahead() -> (Direct, TestClient) {
+    let servers = Direct::new(1);
+    servers.servers.borrow_mut()[0].ahead_us = 3_000_000;
+    let client = connect(&servers);
+    block_on(put(&connect(&servers), "key")).expect("stored");
+    servers.servers.borrow_mut()[0].ahead_us = 0;
+    tick(&client);
+    assert!(has(&client, "key"));
+    (servers, client)
+}
+
+#[test]
+fn retry_removes_a_value_that_a_faster_clock_dated_ahead() {
+    for is_put in [false, true] {
+        let (servers, client) = with_value_dated_ahead();
+        match is_put {
+            true => fail(&client, put(&client, "key")),
+            false => fail(&client, client.remove_by_clock(key("key"), None)),
+        }
+        tick(&client);
+        assert!(!has(&connect(&servers), "key"));
+    }
+}
+
+#[test]
+fn rejected_put_is_tried_again_if_no_server_can_tell_what_it_lost_to() {
+    let (_, client) = with_value_dated_ahead();
+    let outcome = block_on(put(&client, "key")).expect("answered");
+    assert!(!outcome.newest);
+    client.backend.transport().is_cut.set(true);
+    let reason = block_on(client.why_refused(key("key"), outcome.version.timestamp, true));
+    assert!(matches!(reason, RejectReason::ByClockAhead(_)), "{reason:?}");
+}
+
+#[test]
+fn quarantine_covers_a_value_that_a_faster_clock_dated_ahead() {
+    let (servers, client) = with_value_dated_ahead();
+    servers.restart(0, |_| {});
+    assert!(!has(&client, "key"));
+    block_on(servers.sleep(1_500));
+    assert!(has(&client, "key"));
+}
+
+#[test]
+fn quarantine_covers_a_version_number_that_was_written_just_after_a_clear() {
+    let servers = Direct::new(1);
+    let client = connect(&servers);
+    block_on(client.clear()).expect("stored");
+    let write = Write::put(key("key"), at(7), Value::new(b"value").expect("short"));
+    block_on(connect(&servers).write(write, &WriteOptions::default())).expect("stored");
+    assert!(has(&client, "key"));
+    servers.restart(0, |_| {});
+    assert!(!has(&client, "key"));
+}
