@@ -101,7 +101,7 @@ class Mutant:
     @property
     def simulator(self) -> str:
         """The example that runs the seeds for this mutant, followed by its options."""
-        if self.edits[0].file.startswith("src/remote/deployment/"):
+        if self.edits[0].file.startswith("src/remote/deployment/") or re.match(r"D\d", self.breaks):
             return "fleet_days --deployment"
         return "fleet_days" if self.edits[0].file.startswith(("src/remote/", "src/near/")) else "simulate"
 

@@ -87,6 +87,8 @@ impl Invalidation {
                 Some(own) if own > timestamp || !was_of_clock(own) => written_by(written_ms),
                 _ => up_to(timestamp),
             },
+            // The lowest tombstone cancels a running fill, and rejects no write.
+            Self::RemoveOther { .. } if record.is_none() => held.map(|placeholder| placeholder.version.timestamp),
             Self::RemoveOther { written_ms, known } => written_by(written_ms).filter(|&own| Some(own) != known),
         }
     }
@@ -372,6 +374,12 @@ mod tests {
             Some(at(CLOCK + 2_000)),
             "dated after a clear"
         );
+    }
+
+    #[test]
+    fn retry_without_a_timestamp_cancels_a_fill() {
+        let remove = Invalidation::RemoveOther { written_ms: u64::MAX, known: None };
+        assert_eq!([Some(Header::placeholder(5, 0)), None].map(|held| remove.tombstone(held, 0)), [Some(at(0)), None]);
     }
 
     #[test]
