@@ -13,7 +13,7 @@ import sys
 from collections.abc import Coroutine
 from itertools import count
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
 from ._compute.function_results import FunctionResults
 from ._compute.generations import ROOT, Path, Purpose, find_path
@@ -311,9 +311,6 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
         __name__: str
         __qualname__: str
 
-        @property
-        def __func__(self) -> Memoized[..., _Result]: ...
-
         def __call__(self, /, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
             """Call the method through the cache."""
 
@@ -330,20 +327,23 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
     def __reduce__(self) -> tuple[Any, ...]:
         return BoundMemoized, (self.__func__, self.__self__)
 
+    def _unbound(self) -> Memoized[..., _Result]:
+        return cast("Memoized[..., _Result]", self.__func__)
+
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
-        return self.__func__.key_for(self.__self__, *args, **kwargs)
+        return self._unbound().key_for(self.__self__, *args, **kwargs)
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        return self.__func__.invalidate(self.__self__, *args, **kwargs)
+        return self._unbound().invalidate(self.__self__, *args, **kwargs)
 
     def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
-        return self.__func__.refresh(self.__self__, *args, **kwargs)
+        return self._unbound().refresh(self.__self__, *args, **kwargs)
 
     def invalidate_all(self) -> Any:
-        return self.__func__.invalidate_all()
+        return self._unbound().invalidate_all()
 
     def cache_info(self) -> MemoizeInfo:
-        return self.__func__.cache_info()
+        return self._unbound().cache_info()
 
     def __repr__(self) -> str:
         return f"<{self.__func__!r} of {self.__self__!r}>"

@@ -91,7 +91,7 @@ impl Scope {
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (options, mut seen) = (self.cache.get().read_options(read_quorum, copy)?, Seen::default());
-        self.read((key, default), options, &mut seen)?.map_or_else(|| NoHit::new(key.py(), None, &seen), Ok)
+        self.read((key, default), options, &mut seen)?.map_or_else(|| NoHit::object(key.py(), None, &seen), Ok)
     }
 
     /// Returns a fresh value if this process has it, or a `_NoHit`. options:

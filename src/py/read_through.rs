@@ -29,7 +29,7 @@ pub(super) struct NoHit {
 }
 
 impl NoHit {
-    pub(super) fn new<'py>(
+    pub(super) fn object<'py>(
         py: Python<'py>,
         found: Option<Bound<'py, PyTuple>>,
         seen: &Seen,
@@ -106,7 +106,7 @@ impl ReadThrough<'_> {
     ) -> PyResult<Bound<'py, PyAny>> {
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
             Some(key) => self.find(cache, key.as_bytes(), Ok),
-            None => NoHit::new(cache.py(), None, &Seen::default()),
+            None => NoHit::object(cache.py(), None, &Seen::default()),
         }
     }
 
@@ -120,7 +120,7 @@ impl ReadThrough<'_> {
     ) -> PyResult<Bound<'py, PyAny>> {
         let (reader, mut seen, mut text) = (Reader::new(cache.py(), cache.get())?, Seen::default(), None);
         if !self.find_prefix(cache, &reader, &mut text, &mut seen)? {
-            return otherwise(NoHit::new(cache.py(), None, &seen)?);
+            return otherwise(NoHit::object(cache.py(), None, &seen)?);
         }
         let key = text.as_mut().map_or(key, |text| {
             text.push(key);
@@ -146,7 +146,7 @@ impl ReadThrough<'_> {
     ) -> PyResult<Bound<'py, PyAny>> {
         let (reader, mut seen, mut text) = (Reader::new(cache.py(), cache.get())?, Seen::default(), None);
         if !self.find_prefix(cache, &reader, &mut text, &mut seen)? {
-            return otherwise(NoHit::new(cache.py(), None, &seen)?);
+            return otherwise(NoHit::object(cache.py(), None, &seen)?);
         }
         let prefix = text.as_ref().map_or(&[][..], KeyText::bytes);
         let write_key = |text: &mut KeyText| {
@@ -215,5 +215,5 @@ fn no_hit<'py>(reader: &Reader<'_, 'py>, found: PyResult<Lookup<'py>>, seen: &Se
         Err(error) if is_unreadable(reader.py, &error) => Some(reader.entry(Lookup::Miss, None)?),
         found => Some(reader.entry(found?, None)?),
     };
-    NoHit::new(reader.py, found, seen)
+    NoHit::object(reader.py, found, seen)
 }

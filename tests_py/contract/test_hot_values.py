@@ -45,7 +45,9 @@ def cache(make_cache):
     ],
     ids=["str", "bytes", "tuple", "plain classes"],
 )
-def test_immutable_value_is_shared_until_it_is_overwritten(cache, value):
+@pytest.mark.parametrize("options", [{"signing_key": b"k" * 32}, {"compression": None}], ids=["signed", "as it is"])
+def test_immutable_value_is_shared_until_it_is_overwritten(make_cache, options, value):
+    cache = make_cache(**options)
     cache.put("key", value, 1)
     assert heat(lambda: cache.get("key")[0]) == value
     cache.put("key", PAGE + "new", 2)

@@ -115,3 +115,28 @@ def test_threads_never_read_a_result_from_before_their_invalidation(run_threads)
 
     with cache:
         run_threads(4, work)
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_forked_child_has_usable_hot_values(run_program):
+    program = """
+        import os, threading, warnings
+        from distributed_consistent_cache import Cache
+
+        warnings.simplefilter("ignore", DeprecationWarning)
+        cache = Cache(nodes=1)
+        function = cache.memoize(lambda number: str(number) * 600, ttl=60)
+
+        def read():
+            while True:
+                function(1)
+
+        threading.Thread(target=read, daemon=True).start()
+        for _ in range(5):
+            if (child := os.fork()) == 0:
+                results = [function(2) for _ in range(12)]
+                cache.clear()
+                os._exit(results[-1] is not results[-2] or results[-1] != "2" * 600)
+            print(os.waitpid(child, 0)[1], end="")
+    """
+    assert run_program(program).strip() == "00000"

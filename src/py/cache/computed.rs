@@ -89,7 +89,7 @@ impl Cache {
         };
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
             Some(key) => read.find(slf, key.as_bytes(), compute),
-            None => compute(NoHit::new(slf.py(), None, &Seen::default())?),
+            None => compute(NoHit::object(slf.py(), None, &Seen::default())?),
         }
     }
 

@@ -37,7 +37,7 @@ const SLOTS_MAX: usize = 1 << 15;
 
 /// What is kept of a value.
 pub(in crate::py) enum Content {
-    /// The object, which nobody can change.
+    /// A deeply immutable object.
     Immutable(Py<PyAny>),
     /// The object, for callers that passed `copy=False`.
     Mutable(Py<PyAny>),

@@ -202,6 +202,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
         // A hot object stays in `taken.hot` until the lock is released, because dropping it could run Python code.
         let heat = match of_call {
+            None if !shares && format.is_plainly_mutable(codec, lent.value()) => Heat::Cold,
             None if taken.hot.is_none() => hot.find(self.py, key, version, lent.value(), shares),
             heat => heat.unwrap_or(Heat::Cold),
         };

@@ -15,7 +15,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use super::buffers;
 use super::decode::{FetchedValue, Unpacker, decode_plain};
 use super::encode::{Encoded, encode};
-use super::objects::{TAG_MAX, byte_array, bytes_object};
+use super::objects::{MEMOIZE, STOP, TAG_MAX, byte_array, bytes_object};
 use crate::model::key::Key;
 use crate::model::known::Read;
 use crate::model::shown::Quoted;
@@ -135,6 +135,13 @@ impl Format {
             return None;
         }
         decode_plain(py, stored.bytes()).map(Bound::unbind)
+    }
+
+    /// Whether a value is stored as it is and its last opcode shows that it is mutable, as for a dict, a list or an
+    /// instance. The pickle of a string or a tuple ends with `MEMOIZE`.
+    #[inline(always)]
+    pub(crate) fn is_plainly_mutable(&self, codec: &ValueCodec, stored: Value<'_>) -> bool {
+        !self.is_own() && codec.is_raw(stored.form()) && !stored.bytes().ends_with(&[MEMOIZE, STOP])
     }
 
     /// The value that was taken from a node, with no node held. `key` is for the message of an error.
