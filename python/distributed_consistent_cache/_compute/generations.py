@@ -38,6 +38,9 @@ _FIRST: Final = "x"
 # A process remembers the generations of this many namespaces.
 _REMEMBERED_MAX: Final = 10_000
 
+# A larger batch is sent as MGET, which unlike GET takes a key of another type for a missing one.
+_GUESSED_LEVELS_MAX: Final = 6
+
 
 class Purpose(enum.Enum):
     """What a path is needed for. That decides what happens if a marker is missing and cannot be stored."""
@@ -128,7 +131,7 @@ class Guess(NamedTuple):
     @classmethod
     def of(cls, cache: Cache[Any], names: tuple[str, ...], key: object) -> Guess | None:
         """Return a guess, or None if a generation is unknown or the markers are cheap to read."""
-        if not (cache._always_asks_servers and isinstance(key, str)):
+        if not (cache._always_asks_servers and isinstance(key, str)) or len(names) > _GUESSED_LEVELS_MAX:
             return None
         prefix, expected, remembered = "", {}, singleflight_of(cache).generations
         for name in names:
