@@ -1,10 +1,9 @@
 """The thread that calls the `credentials=` callable of `Cache.connect`. Rust imports this module by name."""
 
-import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from ._threads import log_raised
+from ._threads import log_raised, start_thread
 
 if TYPE_CHECKING:
     from ._core import _CredentialSlot
@@ -36,7 +35,7 @@ def restart(provider: Callable[[], object], slot: "_CredentialSlot") -> None:
 
 
 def _start_thread(provider: Callable[[], object], slot: "_CredentialSlot", pause: float | None) -> None:
-    threading.Thread(target=_refresh, args=(provider, slot, pause), name="cache-credentials", daemon=True).start()
+    start_thread("cache-credentials", _refresh, provider, slot, pause)
 
 
 def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: float | None) -> None:

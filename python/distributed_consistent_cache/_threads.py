@@ -4,18 +4,30 @@ Callbacks are called from Python, not from Rust. At exit, Python may stop any th
 which is safe only if that thread has no Rust frames on its stack.
 """
 
+import _thread
 import logging
 import signal
 import sys
+import threading
 import traceback
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
+from ._green import unpatched
 from ._text import shown
 
 if TYPE_CHECKING:
     from types import TracebackType
 
     from ._core import Event, _Feed
+
+
+def start_thread(name: str, target: Callable[..., object], *args: Any) -> None:
+    """Start a daemon thread. It is a real thread even after monkey-patching, so it may block in native code."""
+    if (start := unpatched("_thread", "start_new_thread")) is _thread.start_new_thread:
+        threading.Thread(target=target, args=args, name=name, daemon=True).start()
+    else:
+        start(target, args)
 
 
 def listen(feed: "_Feed") -> None:

@@ -7,6 +7,7 @@ use pyo3::prelude::*;
 use super::bulk::stopped::saying;
 use super::engine::Engine;
 use super::errors::raise;
+use super::green::wait_for;
 use super::handle::Handle;
 use super::pickle::objects::LARGE_BYTES;
 use super::{convert, timestamps};
@@ -79,7 +80,7 @@ pub(super) fn put_tagged(
         let put = Write::put_expiring(key, timestamp, value, cache.store().lifetime(ttl));
         cache.store().write(cache.codec.pack_with(put, &tags::write(stamped))?.write(), None)
     };
-    py.detach(put).map(|outcome| outcome.newest).map_err(raise)
+    wait_for(py, put)?.map(|outcome| outcome.newest).map_err(raise)
 }
 
 /// Compresses, signs and writes a value.
@@ -100,7 +101,7 @@ fn put_at(
                 Engine::Servers(servers) => servers.write(packed.write(), by.quorum),
             }
         };
-        return py.detach(put).map_err(raise);
+        return wait_for(py, put)?.map_err(raise);
     }
     let put = Write::put_expiring(key, timestamp, value, lifetime).by_clock(by_clock);
     if codec.passes_through(&put) {
@@ -123,7 +124,7 @@ pub(super) fn remove(
             Engine::Nodes(cluster) => cluster.remove_by_clock(key, stamp, by.quorum, by.via),
             Engine::Servers(servers) => servers.remove_by_clock(key, stamp, by.quorum),
         };
-        py.detach(remove).map_err(raise)?
+        wait_for(py, remove)?.map_err(raise)?
     } else {
         write(py, cache.engine, by, Write::remove(key, stamp))?
     };
@@ -137,7 +138,7 @@ pub(super) fn remove(
 fn write(py: Python<'_>, engine: &Engine, by: By, write: Write<'_>) -> PyResult<Outcome> {
     match engine {
         Engine::Nodes(cluster) => write_on_nodes(py, cluster, by, write),
-        Engine::Servers(servers) => py.detach(|| servers.write(write, by.quorum)).map_err(raise),
+        Engine::Servers(servers) => wait_for(py, || servers.write(write, by.quorum))?.map_err(raise),
     }
 }
 

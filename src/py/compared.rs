@@ -6,6 +6,7 @@ use std::future::ready;
 use pyo3::prelude::*;
 
 use super::errors::raise;
+use super::green::wait_for;
 use super::handle::Handle;
 use super::{convert, timestamps};
 use crate::model::config::Quorum;
@@ -53,7 +54,7 @@ pub(super) fn compare_and_put(
     };
     let why = |tried: Attempt| ready(Ok(store.why_refused(key, tried.timestamp, true)));
     let put = || block_on(retry_after_skew(write()?, only, why, || ready(write())));
-    let (tried, reason) = py.detach(put).map_err(raise)?;
+    let (tried, reason) = wait_for(py, put)?.map_err(raise)?;
     if let Some(reason) = reason.filter(|_| tried.by_clock) {
         timestamps::tell(py, store, key, tried.timestamp, true, reason)?;
     }
@@ -75,5 +76,5 @@ pub(super) fn compare_and_remove(
         let (by_clock, timestamp) = of_remove(cache.store(), seen);
         cache.store().write(Write::remove(key, timestamp).only(only).by_clock(by_clock), quorum)
     };
-    py.detach(remove).map(|outcome| outcome.newest && outcome.was_live).map_err(raise)
+    wait_for(py, remove)?.map(|outcome| outcome.newest && outcome.was_live).map_err(raise)
 }

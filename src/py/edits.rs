@@ -8,11 +8,12 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use super::asyncio::answer::{PendingCall, Timed, begin};
-use super::asyncio::awaited::LoopExecutor;
+use super::asyncio::executor::LoopExecutor;
 use super::convert;
 use super::engine::Engine;
 use super::errors::{is_serialization, raise};
 use super::fill::{Fill, keys_of};
+use super::green::wait_for;
 use super::handle::Cache;
 use super::pickle::decode::FetchedValue;
 use super::pickle::objects::LARGE_BYTES;
@@ -55,7 +56,7 @@ impl Caller<'_, '_> {
         };
         match self.executor {
             Some(executor) => PendingCall::into_py_any(begin(&executor.0, timed, future, true, finish), py),
-            None => finish(py, py.detach(|| block_on(future))),
+            None => finish(py, wait_for(py, || block_on(future))?),
         }
     }
 

@@ -156,12 +156,8 @@ impl Listeners {
             evicted: Mutex::default(),
         };
         let start = || {
-            let arguments = PyDict::new(py);
-            arguments.set_item("target", py.import("distributed_consistent_cache._threads")?.getattr("listen")?)?;
-            arguments.set_item("args", (Py::new(py, feed)?,))?;
-            arguments.set_item("name", "cache-events")?;
-            arguments.set_item("daemon", true)?;
-            py.import("threading")?.getattr("Thread")?.run_with((), Some(&arguments))?.run_method("start", ())?;
+            let threads = py.import("distributed_consistent_cache._threads")?;
+            threads.run_method("start_thread", ("cache-events", threads.getattr("listen")?, Py::new(py, feed)?))?;
             Ok(())
         };
         start().inspect_err(|_| self.is_running.store(false, Ordering::Release))

@@ -13,6 +13,7 @@ use pyo3::types::{PyBool, PyList};
 use super::convert;
 use super::engine::Engine;
 use super::errors::raise;
+use super::green::wait_for;
 use super::handle::Cache;
 use super::timestamps::seconds_left;
 use crate::embedded::cluster::fills::NodeFill;
@@ -144,7 +145,7 @@ impl Cache {
                 Ok(block_on(Arc::clone(servers).begin_fills(keys))?.into_iter().map(Fill::on_servers).collect())
             }
         };
-        py.detach(begin).map_err(raise)
+        wait_for(py, begin)?.map_err(raise)
     }
 
     /// Stores the values that were set, and ends the fills. Returns for each
@@ -153,7 +154,7 @@ impl Cache {
         let results = match self.engine()? {
             Engine::Servers(servers) => {
                 let end = Arc::clone(servers).end_fills(Arc::clone(&self.codec), take_server_fills(&fills)?);
-                py.detach(|| block_on(end)).map_err(raise)?
+                wait_for(py, || block_on(end))?.map_err(raise)?
             }
             Engine::Nodes(_) => {
                 let (states, codec) =

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use super::bulk::stopped::{CLEAR, Call};
 use super::errors::raise;
+use super::green::wait_for;
 use super::handle::Cache;
 use super::runtime::interrupts::{interruptible, with_signals};
 use super::timestamps;
@@ -112,7 +113,7 @@ impl KeyIterator {
             };
             let Some(cache) = self.cache.lock().as_ref().map(|cache| cache.clone_ref(py)) else { return Ok(None) };
             let store = cache.get().engine()?.store();
-            let some = py.detach(|| store.some_keys(from)).map_err(raise)?;
+            let some = wait_for(py, || store.some_keys(from))?.map_err(raise)?;
             py.check_signals()?;
             let Some((keys, next)) = some else {
                 let ended = self.cache.lock().take();

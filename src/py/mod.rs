@@ -20,6 +20,7 @@ mod events;
 mod fill;
 mod generations;
 mod given;
+mod green;
 mod handle;
 mod hot;
 mod key_text;
@@ -58,7 +59,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     errors::add_to(module)?;
     module.add_class::<asyncio::answer::PendingCall>()?;
-    module.add_class::<asyncio::awaited::LoopExecutor>()?;
+    module.add_class::<asyncio::executor::LoopExecutor>()?;
     module.add_class::<credentials::CredentialSlot>()?;
     module.add_class::<fill::Fill>()?;
     module.add_class::<handle::Cache>()?;

@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 
 use super::convert;
 use super::errors::timestamp_warning;
+use super::green::wait_and_catch;
 use crate::model::hybrid_clock;
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
@@ -105,8 +106,8 @@ pub(super) fn explain_rejection(
     tried: Timestamp,
     by_clock: bool,
 ) -> (RejectReason, PyResult<()>) {
-    let reason = py.detach(|| store.why_refused(key, tried, by_clock));
-    (reason, tell(py, store, key, tried, by_clock, reason))
+    let (reason, thrown) = wait_and_catch(py, || store.why_refused(key, tried, by_clock));
+    (reason, thrown.map_or_else(|| tell(py, store, key, tried, by_clock, reason), Err))
 }
 
 /// Repeats an unconditional put that was rejected, if it lost only to clock skew: see [`retry_after_skew`].

@@ -73,9 +73,20 @@ impl LocalExecutor {
 
     /// Starts a task and polls it once. Returns its id if it is still pending; a turn is then due.
     pub fn begin(&self, future: Task, is_write: bool) -> Option<u64> {
-        let id = self.0.next_id.fetch_add(1, Ordering::Relaxed);
-        let waker = Waker::from(Arc::new(TaskWaker { id, woken: Arc::clone(&self.0.woken) }));
+        let (id, waker) = self.new_waker();
         self.poll(id, PendingTask { future, waker, is_write })
+    }
+
+    /// An id and its waker. For a future that its caller polls itself, in [`LocalExecutor::during`], each turn after a wake-up
+    /// reports the id.
+    pub fn new_waker(&self) -> (u64, Waker) {
+        let id = self.0.next_id.fetch_add(1, Ordering::Relaxed);
+        (id, Waker::from(Arc::new(TaskWaker { id, woken: Arc::clone(&self.0.woken) })))
+    }
+
+    /// Runs code whose requests use this executor's connections.
+    pub fn during<T>(&self, run: impl FnOnce() -> T) -> T {
+        self.0.connections.during(run)
     }
 
     /// Cancels a task, unless it writes.
@@ -99,9 +110,7 @@ impl LocalExecutor {
             }
             for id in woken {
                 let task = self.0.pending.lock().remove(&id);
-                if let Some(task) = task
-                    && self.poll(id, task).is_none()
-                {
+                if task.and_then(|task| self.poll(id, task)).is_none() {
                     finished.push(id);
                 }
             }
@@ -112,7 +121,7 @@ impl LocalExecutor {
 
     /// Polls a task. Returns its id if it is still pending.
     fn poll(&self, id: u64, mut task: PendingTask) -> Option<u64> {
-        let polled = self.0.connections.during(|| task.future.as_mut().poll(&mut Context::from_waker(&task.waker)));
+        let polled = self.during(|| task.future.as_mut().poll(&mut Context::from_waker(&task.waker)));
         match polled {
             Poll::Ready(()) => None,
             Poll::Pending => {

@@ -1,16 +1,49 @@
 //! Runs a future on the calling thread, without an async runtime.
 //!
 //! Protocol code is written once, as `async` functions. Synchronous callers use it with a transport that blocks on its
-//! sockets, so the future never waits for a waker: it is pending only to give the caller a chance to cancel.
+//! sockets, so the future never waits for a waker: it is pending only to give the caller a chance to cancel. Under a [`Scheduler`]
+//! the transport does not block, and the scheduler runs other work until the future is woken.
 
-use std::pin::pin;
+use std::cell::RefCell;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// Polls `future` until it is ready. It must not depend on a waker.
+/// Runs other work on this thread while a call waits.
+pub trait Scheduler {
+    /// Wakes the call.
+    fn waker(&self) -> &Waker;
+
+    /// Returns when the call has been woken, or earlier.
+    fn wait(&self);
+}
+
+thread_local! {
+    static SCHEDULER: RefCell<Option<Rc<dyn Scheduler>>> = const { RefCell::new(None) };
+}
+
+/// Runs `run` under this scheduler, or under none.
+pub fn with_scheduler<T>(scheduler: Option<Rc<dyn Scheduler>>, run: impl FnOnce() -> T) -> T {
+    struct Before(Option<Rc<dyn Scheduler>>);
+    impl Drop for Before {
+        fn drop(&mut self) {
+            SCHEDULER.set(self.0.take());
+        }
+    }
+    let _before = Before(SCHEDULER.replace(scheduler));
+    run()
+}
+
+/// Whether the running call is under a scheduler.
+pub fn has_scheduler() -> bool {
+    SCHEDULER.try_with(|scheduler| scheduler.borrow().is_some()).unwrap_or(false)
+}
+
+/// Polls `future` until it is ready.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let mut future = pin!(future);
+    let (mut future, scheduler) = (pin!(future), current());
     loop {
-        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        if let Poll::Ready(output) = step(future.as_mut(), scheduler.as_deref()) {
             return output;
         }
     }
@@ -20,12 +53,25 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 ///
 /// A cancelled protocol step leaves the servers as a crash of this process would, and other clients recover from that.
 pub fn block_on_while<T>(future: impl Future<Output = T>, mut should_continue: impl FnMut() -> bool) -> Option<T> {
-    let mut future = pin!(future);
+    let (mut future, scheduler) = (pin!(future), current());
     loop {
-        match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        match step(future.as_mut(), scheduler.as_deref()) {
             Poll::Ready(output) => return Some(output),
             Poll::Pending if !should_continue() => return None,
             Poll::Pending => {}
         }
     }
+}
+
+fn current() -> Option<Rc<dyn Scheduler>> {
+    SCHEDULER.try_with(|scheduler| scheduler.borrow().clone()).ok().flatten()
+}
+
+#[inline]
+fn step<F: Future>(future: Pin<&mut F>, scheduler: Option<&dyn Scheduler>) -> Poll<F::Output> {
+    let polled = future.poll(&mut Context::from_waker(scheduler.map_or(Waker::noop(), Scheduler::waker)));
+    if let (Poll::Pending, Some(scheduler)) = (&polled, scheduler) {
+        scheduler.wait();
+    }
+    polled
 }

@@ -140,13 +140,22 @@ impl EventLoop {
 
     /// Runs one step of a task, whose requests then use these connections.
     pub fn during<T>(self: &Arc<Self>, run: impl FnOnce() -> T) -> T {
+        Self::with_present(Some(Arc::clone(self)), run)
+    }
+
+    /// Runs code that is not part of the running task.
+    pub fn outside<T>(run: impl FnOnce() -> T) -> T {
+        Self::with_present(None, run)
+    }
+
+    fn with_present<T>(present: Option<Arc<Self>>, run: impl FnOnce() -> T) -> T {
         struct Before(Option<Arc<EventLoop>>);
         impl Drop for Before {
             fn drop(&mut self) {
                 PRESENT.set(self.0.take());
             }
         }
-        let _before = Before(PRESENT.replace(Some(Arc::clone(self))));
+        let _before = Before(PRESENT.replace(present));
         run()
     }
 

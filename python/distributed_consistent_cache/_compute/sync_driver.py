@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import threading
-import time
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
+from .. import _green
 from .refresh import close_connections
 from .singleflight import Waiter
 
@@ -21,14 +21,13 @@ _Result = TypeVar("_Result")
 
 
 class _ThreadWaiter(Waiter):
-    """A waiter that blocks a thread on a lock."""
+    """A waiter that blocks a thread or a greenlet."""
 
     __slots__ = ("gate",)
 
     def __init__(self) -> None:
         super().__init__()
-        self.gate = threading.Lock()
-        self.gate.acquire()
+        self.gate = _green.closed_gate()
 
     def wake(self) -> bool:
         # It may have been woken already.
@@ -103,10 +102,12 @@ class SyncDriver:
 
     async def sleep(self, waiter: Waiter, timeout: float | None) -> bool:
         assert isinstance(waiter, _ThreadWaiter), "the waiter belongs to another driver"
-        return waiter.gate.acquire(timeout=-1 if timeout is None else min(timeout, threading.TIMEOUT_MAX))
+        if timeout is None:
+            return waiter.gate.acquire()
+        return waiter.gate.acquire(timeout=min(timeout, threading.TIMEOUT_MAX))
 
     async def pause(self, seconds: float) -> None:
-        time.sleep(seconds)
+        _green.sleep(seconds)
 
     def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
         def work() -> None:
@@ -117,7 +118,8 @@ class SyncDriver:
                 close_connections()
 
         try:
-            # A daemon thread, so that a refresh does not delay the program's exit.
+            # A daemon thread, so that a refresh does not delay the program's exit. After monkey-patching it is a
+            # greenlet, as the factory's sockets and pools need.
             threading.Thread(target=contextvars.Context().run, args=(work,), name="cache-refresh", daemon=True).start()
         except RuntimeError:
             return False

@@ -9,6 +9,7 @@ Invariant: only this user can reach the server. It keeps running, and is restart
 cache open. That includes a forked child that has not used the cache yet.
 """
 
+import contextlib
 import fcntl
 import hashlib
 import importlib.util
@@ -17,18 +18,19 @@ import logging
 import os
 import re
 import shutil
+import signal
 import stat
-import subprocess
 import sys
 import tempfile
-import threading
 import time
 import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache, CacheError
+from .._green import sleep, unpatched
 from .._text import shown
+from .._threads import start_thread
 from . import supervisor
 
 if TYPE_CHECKING:
@@ -129,14 +131,14 @@ class User:
             # The supervisor holds the lock while it checks for users, and while it shuts down.
             if time.monotonic() - started > TIMEOUT_SECONDS:
                 raise _error(f"the server in {self.folder} did not shut down in time")
-            time.sleep(0.002)
+            sleep(0.002)
         # The mtime tells the supervisor about a user that comes and goes between two checks.
         os.utime(self.lock)
 
     def __call__(self, event: "Event") -> None:
         """Handle an event of the cache: restart the server if it is down."""
         if event.kind == "server_down":
-            threading.Thread(target=_restart, args=(weakref.ref(self),), name="cache-local", daemon=True).start()
+            start_thread("cache-local", _restart, weakref.ref(self))
 
 
 def update_settings(folder: Path, **changes: Any) -> None:
@@ -151,13 +153,17 @@ def update_settings(folder: Path, **changes: Any) -> None:
 
 def start(folder: Path) -> None:
     """Start the server unless it is running. Raises `CacheError` if it cannot be started."""
-    if supervisor.is_ready(folder / supervisor.SOCKET):
-        return
+    if not supervisor.is_ready(folder / supervisor.SOCKET):
+        _supervise(folder)
+
+
+def _supervise(folder: Path) -> None:
+    """Start a supervisor unless there is one, and wait until its server is ready."""
     server = program()
     if server is None:
         raise _error(HOW_TO_INSTALL)
-    _run([_python(), "-I", "-S", supervisor.__file__, str(folder), server])
-    if not supervisor.is_ready(folder / supervisor.SOCKET):
+    is_ready = _run([_python(), "-I", "-S", supervisor.__file__, str(folder), server])
+    if not (is_ready or supervisor.is_ready(folder / supervisor.SOCKET)):
         raise _error(f"{server} failed to start; its log is {folder / supervisor.LOG}")
 
 
@@ -167,13 +173,13 @@ def _restart(user: "weakref.ref[User]") -> None:
     while (one := user()) is not None:
         try:
             one.hold()
-            start(one.folder)
+            _supervise(one.folder)
             break
         except (CacheError, OSError) as error:
             logger = logging.getLogger("distributed_consistent_cache")
             logger.warning("the server of a local cache is down: %s", shown(str(error)))
         del one
-        time.sleep(pause)
+        sleep(pause)
         pause = min(2 * pause, RETRY_SECONDS_MAX)
 
 
@@ -201,17 +207,29 @@ def _python() -> str:
     raise _error("there is no python3 on the PATH, and it is needed to supervise the server")
 
 
-def _run(command: list[str]) -> None:
-    """Run a program in its own session, so that signals such as Ctrl-C do not reach the processes that it leaves."""
-    devnull = subprocess.DEVNULL
-    process = subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull, cwd="/", start_new_session=True)
+def _run(command: list[str]) -> bool:
+    """Run a program, and return whether it is known to have succeeded.
+
+    It gets its own session, so that signals such as Ctrl-C do not reach the processes that it leaves. This does not use
+    `subprocess`, which works only on the main thread under gevent.
+    """
+    devnull = [(os.POSIX_SPAWN_OPEN, descriptor, os.devnull, os.O_RDWR, 0) for descriptor in range(3)]
+    pid = unpatched("os", "posix_spawn")(command[0], command, os.environ, file_actions=devnull, setsid=True)
+    wait, until, ended = unpatched("os", "waitpid"), time.monotonic() + TIMEOUT_SECONDS, (0, 0)
     try:
-        process.wait(TIMEOUT_SECONDS)
-    except subprocess.TimeoutExpired:
-        raise _error(f"the server did not respond within {TIMEOUT_SECONDS:g} seconds") from None
+        while (ended := wait(pid, os.WNOHANG))[0] == 0:
+            if time.monotonic() > until:
+                raise _error(f"the server did not respond within {TIMEOUT_SECONDS:g} seconds")
+            sleep(0.002)
+    except ChildProcessError:
+        # A handler of SIGCHLD has collected it.
+        ended = pid, 1
     finally:
-        process.kill()
-        process.wait()
+        if ended[0] == 0:
+            os.kill(pid, signal.SIGKILL)
+            with contextlib.suppress(ChildProcessError):
+                wait(pid, 0)
+    return ended[1] == 0
 
 
 def _error(why: str) -> CacheError:

@@ -269,4 +269,8 @@ def main(folder: Path, program: str) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]), sys.argv[2]))
+    # Keep neither the caller's files nor its working directory in use.
+    os.closerange(3, min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
+    arguments = Path(sys.argv[1]).absolute(), str(Path(sys.argv[2]).absolute())
+    os.chdir("/")
+    sys.exit(main(*arguments))

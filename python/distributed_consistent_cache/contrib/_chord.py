@@ -9,11 +9,11 @@ first worker died before it was counted, so members plus repeats is an upper bou
 from __future__ import annotations
 
 import math
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.exceptions import ChordError
 
+from .. import _green
 from .._core import NoLiveNodeError
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class Chord:
         while not self._call("add", self._claim_key, _FINISHING, ttl=lease_seconds):
             if self.is_finished():
                 return False
-            time.sleep(_POLL_SECONDS)
+            _green.sleep(_POLL_SECONDS)
         self.has_claim = True
         return True
 

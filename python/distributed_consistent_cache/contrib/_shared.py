@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
 from .._core import CacheError, SerializationError, ValueTooLargeError
+from .._green import holding
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -105,12 +106,12 @@ class Shared:
     def open_async_cache(self) -> AsyncCache[Any]:
         """Return the `AsyncCache`, creating it if needed. Blocks and raises as `cache` does."""
         cache = self.cache()
-        with self._creation_lock:
+        with holding(self._creation_lock):
             self._async_cache = self._async_cache or AsyncCache(cache)
             return self._async_cache
 
     def _get_or_create(self) -> Cache[Any]:
-        with self._creation_lock:
+        with holding(self._creation_lock):
             if self._cache is None:
                 if time.monotonic() < self._retry_at:
                     raise self._error

@@ -8,12 +8,12 @@ process creates the value.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 
+from .. import _green
 from .._compute.policy import system_random
 from .._core import CacheError
 from ._shared import Shared
@@ -120,7 +120,7 @@ class _Mutex(CacheMutex):
         while not self._lease(holder, self._ms):
             if not wait:
                 return False
-            time.sleep(pause)
+            _green.sleep(pause)
             pause = min(2 * pause, _POLL_SECONDS_MAX)
         self._holders.append(holder)
         return True

@@ -17,6 +17,7 @@ use pyo3::types::PyBool;
 
 use super::answer::{PendingCall, Timed, begin};
 use super::awaited_many::{Many, read_next, remove_next, tell, write_next};
+use super::executor::LoopExecutor;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::key::Key;
@@ -41,11 +42,6 @@ use crate::store::Store;
 use crate::store::retry::Written;
 use crate::telemetry::counters::Call;
 use crate::values::lent::BorrowedValue;
-
-/// Runs the server calls of one event loop. Only the loop's thread may use
-/// it.
-#[pyclass(frozen, name = "_Conversations", module = "distributed_consistent_cache")]
-pub(in crate::py) struct LoopExecutor(pub(in crate::py) Arc<LocalExecutor>);
 
 /// The cache's servers and the key's bytes.
 fn servers_and_key(cache: &Bound<'_, Cache>, key: &Bound<'_, PyAny>) -> PyResult<(Arc<Servers>, Vec<u8>)> {

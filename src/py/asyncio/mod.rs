@@ -3,3 +3,4 @@
 pub(super) mod answer;
 pub(super) mod awaited;
 pub(super) mod awaited_many;
+pub(super) mod executor;

@@ -17,6 +17,7 @@ use crate::model::key::Key;
 use crate::py::convert;
 use crate::py::engine::Engine;
 use crate::py::errors::{is_serialization, raise};
+use crate::py::green::wait_for;
 use crate::py::handle::Handle;
 use crate::py::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::store::{Found, Store};
@@ -136,13 +137,13 @@ pub(in crate::py) fn get_many<'py>(
                 }
                 answers.into_iter().map(Answer::found).collect()
             }
-            Engine::Servers(servers) => py.detach(|| {
+            Engine::Servers(servers) => wait_for(py, || {
                 servers.read_many(&hashed, quorum, &mut |at, read, lent| fetched[at] = FetchedValue::keep(read, lent))
-            }),
+            })?,
         };
         for (key, (answer, fetched)) in hashed.iter().zip(answers.iter_mut().zip(&fetched)) {
             if let (Ok(Some(seen)), Some(value)) = (&*answer, fetched.tagged())
-                && !py.detach(|| cache.store().keep_current(*key, *seen, value))
+                && !wait_for(py, || cache.store().keep_current(*key, *seen, value))?
             {
                 *answer = Ok(None);
             }

@@ -18,6 +18,7 @@ use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
+use crate::py::green::wait_for;
 use crate::py::handle::Handle;
 use crate::py::pickle::encode::{Encoded, Later};
 use crate::py::runtime::unwinding::Run;
@@ -136,10 +137,10 @@ pub(in crate::py) fn put_many<'py>(
             }
             store.write(codec.pack(write)?.write(), quorum)
         };
-        let mut outcomes = py.detach(|| match engine {
+        let mut outcomes = wait_for(py, || match engine {
             Engine::Nodes(_) => each(&puts, |put| put.key.hash(), |put, buffer| write(put, put.timestamp, buffer)),
             Engine::Servers(servers) => write_together(&**servers, codec, &puts, lifetime, quorum),
-        });
+        })?;
         let mut warned = Ok(());
         for (put, tried) in puts.iter().zip(&mut outcomes) {
             let Some(Ok(outcome @ Outcome { newest: false, .. })) = *tried else { continue };

@@ -12,6 +12,7 @@ use crate::model::version::Timestamp;
 use crate::model::write::Write;
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
+use crate::py::green::wait_for;
 use crate::py::{convert, timestamps};
 use crate::store::{Outcome, Store};
 use crate::system::block_on::block_on;
@@ -88,12 +89,12 @@ pub(in crate::py) fn remove_many(
         let (batch, ending) = removes.batch(py);
         let hashed = removes.hashed(py, &batch)?;
         let timestamp = removes.timestamp;
-        let outcomes = py.detach(|| match engine {
+        let outcomes = wait_for(py, || match engine {
             Engine::Nodes(_) => remove_each(store, &hashed, timestamp, quorum),
             Engine::Servers(servers) => {
                 block_on(servers.remove_all(&hashed, timestamp, quorum)).into_iter().map(Some).collect()
             }
-        });
+        })?;
         let refused = |at: usize, timestamp| timestamps::explain_rejection(py, store, hashed[at], timestamp, false).1;
         if removes.removed(py, &batch, outcomes, refused, ending)? == Ended::All {
             return Ok(removes.removed);

@@ -1,5 +1,6 @@
 //! The methods of `Cache` for many keys or all of them.
 
+use crate::py::green::wait_for;
 use crate::py::keys;
 
 use pyo3::prelude::*;
@@ -120,7 +121,7 @@ impl Cache {
         match (timestamp, engine) {
             (Some(timestamp), _) => keys::clear_older(py, engine.store(), timestamp).map(|count| Some(count as u64)),
             (None, Engine::Nodes(cluster)) => py.detach(|| cluster.clear_and_count()).map(Some).map_err(raise),
-            (None, Engine::Servers(servers)) => py.detach(|| servers.clear()).map(|()| None).map_err(raise),
+            (None, Engine::Servers(servers)) => wait_for(py, || servers.clear())?.map(|()| None).map_err(raise),
         }
     }
 

@@ -9,6 +9,7 @@ use crate::model::error::Error;
 use crate::observe::Observe;
 use crate::py::convert::{self, Given};
 use crate::py::errors::raise;
+use crate::py::green::wait_for;
 use crate::py::handle::Cache;
 use crate::py::monitor::{self, ServerHandle};
 use crate::py::runtime::interrupts::interruptible;
@@ -75,7 +76,7 @@ impl Cache {
         let bytes = convert::key(key)?;
         let key = String::from_utf8_lossy(bytes.bytes());
         let engine = self.engine()?.observed();
-        Explanation::new(py, &key, py.detach(|| engine.explain(bytes)).map_err(raise)?)
+        Explanation::new(py, &key, wait_for(py, || engine.explain(bytes))?.map_err(raise)?)
     }
 
     /// Returns all metrics as OpenMetrics text for Prometheus. Names start

@@ -9,6 +9,7 @@ use crate::model::known::Read;
 use crate::py::convert;
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
+use crate::py::green::wait_for;
 use crate::py::handle::Cache;
 use crate::py::lookup::{Lookup, Options, Reader};
 use crate::py::timestamps::seconds_left;
@@ -104,10 +105,10 @@ impl Cache {
         let store = engine.store();
         let found = match known {
             Some(found) => found,
-            None => py.detach(|| store.read(key, false, None, look)),
+            None => wait_for(py, || store.read(key, false, None, look))?,
         };
         Ok(match (found.map_err(raise)?, tagged) {
-            (Some(seen), Some(value)) => py.detach(|| store.keep_current(key, seen, value.value())),
+            (Some(seen), Some(value)) => wait_for(py, || store.keep_current(key, seen, value.value()))?,
             (found, _) => found.is_some(),
         })
     }
@@ -127,7 +128,7 @@ impl Cache {
     fn ttl(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Option<f64>> {
         let key = convert::key(key)?;
         let store = self.engine()?.store();
-        let left = py.detach(|| store.time_left(key)).map_err(raise)?;
+        let left = wait_for(py, || store.time_left(key))?.map_err(raise)?;
         Ok(seconds_left(left))
     }
 }

@@ -8,6 +8,7 @@ use crate::py::compared;
 use crate::py::convert::{self};
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
+use crate::py::green::wait_for;
 use crate::py::handle::Cache;
 use crate::py::timestamps::seconds_left;
 use crate::system::block_on::block_on;
@@ -97,7 +98,7 @@ impl Cache {
     fn touch(&self, py: Python<'_>, key: &Bound<'_, PyAny>, ttl: Option<&Bound<'_, PyAny>>) -> PyResult<bool> {
         let (key, ttl) = (convert::key(key)?, convert::ttl(ttl)?);
         let store = self.engine()?.store();
-        py.detach(|| store.touch(key, ttl)).map_err(raise)
+        wait_for(py, || store.touch(key, ttl))?.map_err(raise)
     }
 
     /// Removes a key unless its timestamp is newer than this one. It leaves
@@ -203,7 +204,7 @@ impl Cache {
             Engine::Nodes(cluster) => cluster.time_left(key).map(|left| (true, left)),
             Engine::Servers(servers) => block_on(servers.lease_fill(key, holder, ms)),
         };
-        py.detach(lease).map(|(may, left)| (may, seconds_left(left))).map_err(raise)
+        wait_for(py, lease)?.map(|(may, left)| (may, seconds_left(left))).map_err(raise)
     }
 
     /// Writes a value with tags. Each tag is a name and the timestamp of

@@ -12,6 +12,7 @@ use pyo3::types::PyTuple;
 use super::convert;
 use super::engine::Engine;
 use super::errors::raise;
+use super::green::wait_for;
 use super::handle::{Cache, miss};
 use super::hot::{Call, Heat, Markers, TagMarker};
 use super::pickle::decode::{FetchedValue, Unpacker, hit};
@@ -314,7 +315,7 @@ impl<'c, 'py> Reader<'c, 'py> {
             })?;
             Ok(found.filter(|&seen| fetched.tagged().is_none_or(|value| store.keep_current(key, seen, value))))
         };
-        Ok(match self.py.detach(read).map_err(raise)? {
+        Ok(match wait_for(self.py, read)?.map_err(raise)? {
             Some(timestamp) => Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime),
             None => Lookup::Miss,
         })

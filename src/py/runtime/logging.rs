@@ -14,6 +14,7 @@ use pyo3::prelude::*;
 use super::interpreter;
 use super::unwinding::Run;
 use crate::py::simulation::seeds;
+use crate::system::block_on::has_scheduler;
 use crate::system::lock::{Mutex, RawLock, raw};
 
 /// The queue's limit. Non-Python threads log little.
@@ -105,7 +106,8 @@ impl log::Log for Logging {
         if !self.enabled(record.metadata()) {
             return;
         }
-        if interpreter::is_pythons() {
+        // A log handler could switch to another greenlet.
+        if interpreter::is_pythons() && !has_scheduler() {
             UNDER_WAY.fetch_add(1, Ordering::SeqCst);
             if !interpreter::is_too_late() {
                 self.0.log(record);

@@ -15,6 +15,7 @@ import uuid
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, Self
 
+from ... import _green
 from ..._compute.sync_driver import run_sync
 from ..._core import NoLiveNodeError
 from ._operations import MISS, Blocking, Entry, read
@@ -91,7 +92,7 @@ class Lock:
         while not self._open_cache().add(self.name, _as_text(token), self.timeout or math.inf):
             if not blocking or time.monotonic() + sleep > deadline:
                 return False
-            time.sleep(sleep)
+            _green.sleep(sleep)
         self.local.token = token.encode() if isinstance(token, str) else token
         return True
 

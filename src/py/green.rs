@@ -1,0 +1,88 @@
+//! Server calls under gevent and eventlet. In a greenlet, a call uses the non-blocking connections of `AsyncCache`, and `_green.py`
+//! switches to the hub while it waits.
+//!
+//! Invariants: no greenlet switches inside `Python::detach`, which saves and restores pyo3's state of the thread. So such a call keeps
+//! the GIL. No other Python code runs inside the call, and nothing outside refers to its stack, which is moved during a switch.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::task::Waker;
+
+use pyo3::intern;
+use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::PyDict;
+
+use super::asyncio::executor::LoopExecutor;
+use super::runtime::unwinding::Run;
+use crate::system::block_on::{Scheduler, with_scheduler};
+use crate::wire::EventLoop;
+
+/// One call of a greenlet.
+struct GreenCall {
+    /// A `HubDriver` of `_green.py`.
+    driver: Py<PyAny>,
+    id: u64,
+    waker: Waker,
+    /// The first exception that was thrown into the greenlet, such as `gevent.Timeout`.
+    thrown: Cell<Option<PyErr>>,
+}
+
+impl Scheduler for GreenCall {
+    fn waker(&self) -> &Waker {
+        &self.waker
+    }
+
+    fn wait(&self) {
+        let waited = outside(|| Python::attach(|py| self.driver.bind(py).run_method("wait", (self.id,)).map(drop)));
+        self.thrown.set(self.thrown.take().or(waited.err()));
+    }
+}
+
+/// Runs Python code from within [`wait_for`].
+pub(super) fn outside<T>(run: impl FnOnce() -> T) -> T {
+    with_scheduler(None, || EventLoop::outside(run))
+}
+
+/// The driver of this thread's hub and its executor, if the caller is a greenlet that may switch to it.
+#[inline]
+fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopExecutor>)>> {
+    static MODULES: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
+    let modules =
+        MODULES.get_or_try_init(py, || PyResult::Ok(py.import("sys")?.getattr("modules")?.cast_into()?.unbind()))?;
+    let modules = modules.bind(py);
+    if !modules.contains(intern!(py, "gevent"))? && !modules.contains(intern!(py, "eventlet"))? {
+        return Ok(None);
+    }
+    // It is gone during shutdown.
+    let Some(green) = modules.get_item(intern!(py, "distributed_consistent_cache._green"))? else { return Ok(None) };
+    let driver = green.run_method("current_driver", ())?;
+    if driver.is_none() {
+        return Ok(None);
+    }
+    let executor = driver.getattr(intern!(py, "native"))?.cast_into()?;
+    Ok(Some((driver, executor)))
+}
+
+/// Runs a call that may wait for a server, and lets other threads or greenlets run meanwhile.
+///
+/// # Errors
+/// An exception that was thrown into the greenlet. It is raised when the call has ended, because a write must not stop halfway.
+#[inline]
+pub(super) fn wait_for<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + Send) -> PyResult<T> {
+    let (result, thrown) = wait_and_catch(py, run);
+    thrown.map_or(Ok(result), Err)
+}
+
+/// [`wait_for`], which also returns the result after an exception.
+#[inline]
+pub(super) fn wait_and_catch<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + Send) -> (T, Option<PyErr>) {
+    let (driver, executor) = match driver(py) {
+        Ok(Some(found)) => found,
+        other => return (py.detach(run), other.err()),
+    };
+    let (id, waker) = executor.get().0.new_waker();
+    let call = Rc::new(GreenCall { driver: driver.unbind(), id, waker, thrown: Cell::new(None) });
+    let result = with_scheduler(Some(Rc::clone(&call) as _), || executor.get().0.during(run));
+    (result, call.thrown.take())
+}

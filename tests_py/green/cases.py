@@ -1,0 +1,149 @@
+"""Programs that run under gevent or eventlet: `python cases.py LIBRARY WHEN CASE URL`.
+
+WHEN says whether monkey-patching comes "before" or "after" the cache is made, or "never".
+"""
+
+import importlib
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+LIBRARY, WHEN, CASE, URL = sys.argv[1:]
+
+
+def patch():
+    if LIBRARY == "gevent":
+        importlib.import_module("gevent.monkey").patch_all()
+    else:
+        importlib.import_module("eventlet").monkey_patch()
+
+
+def together(*calls):
+    """Run each call in a greenlet, and return their results."""
+    greenlets = [green.spawn(call) for call in calls]
+    return [one.get() if LIBRARY == "gevent" else one.wait() for one in greenlets]
+
+
+def wait_until(condition):
+    until = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < until, "timed out"
+        green.sleep(0.01)
+
+
+def calls_yield(cache):
+    """Every kind of call lets another greenlet run while it waits."""
+    memoized = cache.memoize(ttl=60, tags=["tag"])(abs)
+    calls = {
+        "put": (lambda: cache.put("key", 1), True),
+        "large put": (lambda: cache.put("large", os.urandom(300_000)), True),
+        "get": (lambda: cache.get("key")[0], 1),
+        "contains": (lambda: "other" in cache, False),
+        "ttl": (lambda: cache.ttl("another"), -1),
+        "touch": (lambda: cache.touch("key", 60), True),
+        "incr": (lambda: cache.incr("key"), 2),
+        "add": (lambda: cache.add("key", 5), False),
+        "replace": (lambda: cache.replace("key", 7), True),
+        "pop": (lambda: cache.pop("key")[0], 7),
+        "put_many": (lambda: cache.put_many({"a": 1, "b": 2}), []),
+        "get_many": (lambda: sorted(cache.get_many(["a", "b"])), ["a", "b"]),
+        "len": (lambda: len(cache), 3),
+        "iteration": (lambda: sorted(cache), ["a", "b", "large"]),
+        "remove": (lambda: cache.remove("a"), True),
+        "remove_many": (lambda: cache.remove_many(["a", "b"]), 1),
+        "get_or_compute": (lambda: cache.get_or_compute("c", list, ttl=60), []),
+        "memoize": (lambda: memoized(-3), 3),
+        "namespace": (lambda: cache.namespace("users").put("ada", 1), True),
+        "clear": (cache.clear, None),
+    }
+    for name, (call, expected) in calls.items():
+        order = []
+        results = together(
+            lambda call=call, order=order: (call(), order.append("call")), lambda order=order: order.append("other")
+        )
+        assert (results[0][0], order) == (expected, ["other", "call"]), (name, results, order)
+
+
+def requests_overlap(cache):
+    """The test's proxy holds back every request until it has seen all 100."""
+    cache.put_many({f"held:{number}": number for number in range(100)})
+    assert together(*(lambda number=number: cache.get(f"held:{number}")[0] for number in range(100))) == [*range(100)]
+
+
+def one_computes(cache):
+    computed = []
+
+    @cache.memoize(ttl=60)
+    def slow(number):
+        computed.append(number)
+        green.sleep(0.05)
+        return cache.incr("runs")
+
+    assert set(together(*(lambda number=number: slow(number % 2) for number in range(100)))) == {1, 2}
+    assert sorted(computed) == [0, 1]
+    assert sorted(together(*[lambda: cache.incr("count")] * 100)) == [*range(1, 101)]
+
+
+def killed_write_completes(cache):
+    writer = green.spawn(cache.put, "killed", 1)
+    green.sleep(0)
+    writer.kill()
+    wait_until(lambda: writer.dead)
+    assert cache.get("killed")[0] == 1
+
+
+def fork(cache):
+    together(lambda: cache.put("parent", 1))
+    if (child := os.fork()) == 0:
+        os._exit(0 if together(lambda: cache.incr("parent"), lambda: cache.add("child", 1)) == [2, True] else 1)
+    assert os.waitpid(child, 0)[1] == 0
+    assert cache.get("child")[0] == 1
+
+
+def events(cache):
+    heard = []
+    cache.on_event(heard.append)
+    cache.sync()
+    wait_until(lambda: "sync_finished" in [event.kind for event in heard])
+
+
+def everything(cache):
+    for case in (calls_yield, one_computes, killed_write_completes, fork, events):
+        cache.clear()
+        case(cache)
+
+
+def local(cache):
+    """The background thread restarts the supervisor and its server."""
+    from distributed_consistent_cache import CacheError, _local
+
+    def is_served():
+        try:
+            return cache.put("key", 1)
+        except CacheError:
+            return False
+
+    wait_until(is_served)
+    marker = str(_local.folder_of("green")).encode()
+    for process in Path("/proc").glob("[0-9]*"):
+        try:
+            if marker in (process / "cmdline").read_bytes() or bytes((process / "cwd").readlink()) == marker:
+                os.kill(int(process.name), signal.SIGKILL)
+        except OSError:
+            continue
+    wait_until(lambda: not is_served())
+    wait_until(is_served)
+
+
+if WHEN == "before":
+    patch()
+package = importlib.import_module("distributed_consistent_cache")
+options = {"timeout": 30, "signing_key": "a key for these tests"}
+opened = package.Cache.local("green", **options) if CASE == "local" else package.Cache.connect(URL.split(), **options)
+if WHEN == "after":
+    patch()
+green = importlib.import_module(LIBRARY)
+with opened:
+    globals()[CASE](opened)

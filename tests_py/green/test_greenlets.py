@@ -1,0 +1,71 @@
+"""Calls cooperate with gevent and eventlet. Each case has its own process, because patching cannot be undone."""
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+import outside
+import servers
+from single.rewriting_proxy import RewritingProxy
+
+pytestmark = outside.needs("server")
+
+CASES = Path(__file__).with_name("cases.py")
+libraries = pytest.mark.parametrize("library", ["gevent", "eventlet"])
+
+
+@pytest.fixture
+def server():
+    server = servers.Server()
+    yield server
+    server.kill()
+
+
+def run(*arguments, **environment):
+    command = [sys.executable, "-W", "ignore", CASES, *arguments]
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=120, env=os.environ | environment, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    assert "Traceback" not in done.stderr
+
+
+@libraries
+@pytest.mark.parametrize("when", ["before", "after", "never"])
+def test_calls_let_other_greenlets_run(server, library, when):
+    run(library, when, "everything", server.url)
+
+
+def test_calls_to_a_fleet_let_other_greenlets_run(server):
+    other = servers.Server()
+    try:
+        run("gevent", "before", "everything", f"{server.url} {other.url}")
+    finally:
+        other.kill()
+
+
+@libraries
+def test_requests_of_100_greenlets_are_in_flight_together(server, library):
+    class Holding(RewritingProxy):
+        held = b""
+
+        def forward(self, data):
+            if not re.match(rb"\*2\r\n\$3\r\nGET\r\n\$\d+\r\ndcc:held:", data):
+                return data
+            self.held += data
+            return self.held if self.held.count(b"dcc:held:") == 100 else b""
+
+    with Holding(server, rb"(?!)", b"") as proxy:
+        run(library, "before", "requests_overlap", proxy.url)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it finds the server in /proc")
+@libraries
+def test_local_cache_opens_and_its_server_is_restarted(library):
+    with tempfile.TemporaryDirectory() as folder:
+        run(library, "before", "local", "", TMPDIR=folder)
