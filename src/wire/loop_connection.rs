@@ -15,7 +15,7 @@ use super::opening::{Opened, open};
 use super::pending::Pending;
 use super::reading::{Own, Reading};
 use super::server::Server;
-use super::settings::{STEP_BYTES, ServerInfo};
+use super::settings::{STEP_BYTES, ServerInfo, Settings};
 use super::stream::Stream;
 use super::suspension;
 use crate::resp::Commands;
@@ -90,7 +90,9 @@ impl LoopConnection {
     pub(super) fn open(&self) {
         let about = self.server.about();
         let (began, timeout) = (Instant::now(), about.settings.connect_timeout);
-        let opened = open(&about.endpoint, &about.settings, timeout).and_then(|opened| {
+        // The shared connection loads the scripts.
+        let settings = Settings { scripts: Vec::new(), ..about.settings.clone() };
+        let opened = open(&about.endpoint, &settings, timeout).and_then(|opened| {
             opened.stream.socket.begin_not_to_wait().map_err(|error| ConnectionError::of(&error))?;
             Ok(opened)
         });

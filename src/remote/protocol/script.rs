@@ -3,7 +3,7 @@
 //! Each script is `scripts/common.lua` followed by its own file; the put script has a fast path before that. `simulation/fleet/server.rs` models them, and a test sends the
 //! same requests to the model and to real servers.
 
-/// A script, by its index in [`TEXTS`].
+/// A script, by its index in [`texts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
 pub(in crate::remote) enum Script {
@@ -45,8 +45,14 @@ macro_rules! text {
     };
 }
 
-/// The text of each.
-pub(in crate::remote) const TEXTS: [&str; 15] = [
+/// The text of each, without comments and indentation, because every new connection sends all of them.
+pub(in crate::remote) fn texts() -> impl Iterator<Item = String> {
+    let code =
+        |text: &str| text.lines().map(str::trim).filter(|line| !line.starts_with("--")).collect::<Vec<_>>().join("\n");
+    SOURCES.into_iter().map(code)
+}
+
+const SOURCES: [&str; 15] = [
     concat!(include_str!("scripts/put_usual.lua"), text!("put")),
     text!("forget"),
     text!("heartbeat"),

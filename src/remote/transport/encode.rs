@@ -20,7 +20,7 @@ use crate::resp::Commands;
 const RECORDS_MAX: usize = 100;
 
 /// A batch of this many requests reads with `MGET`, which takes a key of another type for a missing one.
-const READS_MIN: usize = 8;
+const READS_MIN: usize = 32;
 
 /// The most bytes of values in a script call with several records: half of the lowest `client-query-buffer-limit`.
 const RECORDS_BYTES_MAX: usize = 512 << 10;

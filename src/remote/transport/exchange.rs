@@ -18,7 +18,7 @@ use super::peers::Peer;
 use super::{RespTransport, run_of};
 use crate::remote::protocol::record::HEADER_BYTES;
 use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::script::TEXTS;
+use crate::remote::protocol::script::texts;
 use crate::remote::protocol::transport::{BatchReply, ServerBatch, TransportError};
 use crate::resp::{Commands, Reply};
 use crate::wire::{ConnectionError, EventLoop, Server, ServerError, ServerErrorKind, ServerInfo};
@@ -116,7 +116,7 @@ impl Exchange {
         let server = peer.connection(batch.requests.iter().any(Request::is_write));
         let (mut bytes, mut commands) = (COMMANDS.take(), Carried::with_capacity(self.sent.len()));
         bytes.clear();
-        for text in TEXTS.iter().filter(|_| loads_scripts) {
+        for text in loads_scripts.then(texts).into_iter().flatten() {
             bytes.command(b"SCRIPT", 2).argument(b"LOAD").argument(text.as_bytes());
             commands.push(0..0);
         }

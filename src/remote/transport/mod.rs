@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::Member;
-use super::protocol::script::TEXTS;
+use super::protocol::script::texts;
 use super::protocol::transport::{ServerBatch, Transport};
 use crate::model::error::Error;
 use crate::model::hash::{digest, point};
@@ -70,7 +70,7 @@ pub struct RespTransport {
 impl RespTransport {
     /// A transport for a fleet. `given` are the user's servers, with their credentials.
     pub fn new(given: Vec<Endpoint>, prefix: &str, timeout: Duration, settings: Settings) -> Self {
-        let scripts = TEXTS.iter().map(|&text| text.to_owned()).collect();
+        let scripts = texts().collect();
         Self {
             keyspace: Keyspace::new(prefix),
             timeout,
