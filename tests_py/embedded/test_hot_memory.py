@@ -60,8 +60,8 @@ def test_reads_of_a_full_cache_evict_nothing_and_later_writes_make_room():
 def test_largest_value_still_fits_while_values_are_hot():
     with Cache(nodes=1, node_capacity="64KiB", gossip_interval=None, compression=None) as cache:
         for number in range(10):
-            cache.put(f"key:{number}", "x" * 600)
-            assert [cache.get(f"key:{number}")[0] for _ in range(4)] == ["x" * 600] * 4
+            cache.put(f"key:{number}", ("x" * 600,))
+            assert [cache.get(f"key:{number}")[0] for _ in range(4)] == [("x" * 600,)] * 4
         assert cache.put("large", bytes(48_000))
         assert cache.get("large")[0] == bytes(48_000)
 

@@ -29,8 +29,9 @@ use crate::store::tags::{all_markers_match, stale_value_removal};
 use crate::telemetry::counters::{self, Counters};
 use crate::values::lent::BorrowedValue;
 
-/// A shorter string or number that is stored as it is takes no longer to decode than to find among the hot values.
-const HOT_FROM_BYTES: usize = 512;
+/// A shorter string or number that is stored as it is is decoded each time: in a large working set, a copy costs less
+/// than the processor cache misses of the hot values.
+const HOT_FROM_BYTES: usize = 4096;
 
 /// How to read a value.
 #[derive(Clone, Copy, Default)]
