@@ -15,8 +15,8 @@ use pyo3::types::PyDict;
 
 use super::asyncio::executor::LoopExecutor;
 use super::runtime::unwinding::Run;
+use crate::remote::executor::LocalExecutor;
 use crate::system::block_on::{Scheduler, with_scheduler};
-use crate::wire::EventLoop;
 
 /// One call of a greenlet.
 struct GreenCall {
@@ -41,7 +41,7 @@ impl Scheduler for GreenCall {
 
 /// Runs Python code from within [`wait_for`].
 pub(super) fn outside<T>(run: impl FnOnce() -> T) -> T {
-    with_scheduler(None, || EventLoop::outside(run))
+    with_scheduler(None, || LocalExecutor::outside(run))
 }
 
 /// The driver of this thread's hub and its executor, if the caller is a greenlet that may switch to it.

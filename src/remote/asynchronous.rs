@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use super::backend::{Backend, Lookup, WriteOptions};
 use super::client::single;
-use super::deployment::Deployment;
 use super::engine::Servers;
 use super::protocol::record::{Header, Record};
-use super::transport::RespTransport;
 use crate::model::config::Quorum;
 use crate::model::error::{Error, short};
 use crate::model::key::Key;
@@ -159,7 +157,7 @@ impl Servers {
     /// # Errors
     /// Those of a read and of a write.
     pub async fn set_ttl(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
-        if let Some(deployment) = self.deployment_without_doubts().await? {
+        if let Some(deployment) = self.client.deployment_without_doubts().await? {
             let (_, is_touched) = deployment.read_and_touch(&[], key, self.lifetime_from_now(ttl)).await;
             self.client.invalidate(key);
             if let Some(is_touched) = is_touched {
@@ -170,13 +168,6 @@ impl Servers {
             Some(header) => self.client.touch_held(key, header, self.lifetime_from_now(ttl)).await,
             None => Ok(false),
         }
-    }
-
-    /// The deployment, if its scripts may decide from the stored records. While some of those may be stale, the client must look
-    /// at a record first.
-    pub(super) async fn deployment_without_doubts(&self) -> Result<Option<&Deployment<RespTransport>>, Error> {
-        self.backend().ready().await?;
-        Ok(self.backend().deployment().filter(|_| !self.client.has_doubts()))
     }
 
     /// Counts a read, and returns its record unless a tag has invalidated it.

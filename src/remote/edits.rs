@@ -53,7 +53,7 @@ impl Servers {
         keys: Vec<Vec<u8>>,
         verb: Verb,
     ) -> Result<Option<Vec<Met>>, Error> {
-        let Some(deployment) = self.deployment_without_doubts().await? else { return Ok(None) };
+        let Some(deployment) = self.client.deployment_without_doubts().await? else { return Ok(None) };
         let keys = keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?;
         let stamp = deployment.stamp();
         let pack = |&key| match &verb {

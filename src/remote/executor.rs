@@ -89,6 +89,11 @@ impl LocalExecutor {
         self.0.connections.during(run)
     }
 
+    /// Runs code from within [`LocalExecutor::during`] whose requests do not belong to the executor.
+    pub fn outside<T>(run: impl FnOnce() -> T) -> T {
+        EventLoop::outside(run)
+    }
+
     /// Cancels a task, unless it writes.
     pub fn leave(&self, id: u64) {
         let mut pending = self.0.pending.lock();

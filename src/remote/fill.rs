@@ -86,7 +86,7 @@ impl Servers {
         key: Vec<u8>,
         markers: Vec<Vec<u8>>,
     ) -> Result<Option<ValueOrFill>, Error> {
-        let Some(deployment) = self.deployment_without_doubts().await? else { return Ok(None) };
+        let Some(deployment) = self.client.deployment_without_doubts().await? else { return Ok(None) };
         let mut fill = ServerFill::new(&self, key.clone());
         let holder = fill.holder;
         let (key, leases) = (Key::new(&key)?, &self.backend().shared().leases);

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
+use super::client::Client;
 use super::deployment::Deployment;
 use super::fleet::Fleet;
 use super::protocol::edit::Edited;
@@ -74,7 +75,7 @@ impl Selection {
     }
 
     /// The deployment, unless this is a fleet.
-    pub(super) fn deployment(&self) -> Option<&Deployment<RespTransport>> {
+    fn deployment(&self) -> Option<&Deployment<RespTransport>> {
         (!self.is_fleet()).then_some(&self.deployment)
     }
 
@@ -142,6 +143,15 @@ impl Selection {
     /// The lock that `fork` must hold.
     pub(super) fn lock(&self) -> &RawLock {
         self.deployment.lock()
+    }
+}
+
+impl Client<Selection> {
+    /// The deployment, if its scripts may decide from the stored records. While some of those may be stale, the client must look
+    /// at a record first.
+    pub(super) async fn deployment_without_doubts(&self) -> Result<Option<&Deployment<RespTransport>>, Error> {
+        self.backend.ready().await?;
+        Ok(self.backend.deployment().filter(|_| !self.has_doubts()))
     }
 }
 

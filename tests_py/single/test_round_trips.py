@@ -26,11 +26,12 @@ class CountingProxy(RewritingProxy):
     """Counts the messages that read or write entries. Heartbeats do neither."""
 
     def __init__(self, server):
-        self.messages = 0
+        self.messages = []
         super().__init__(server, rb"(?!)", b"")
 
     def forward(self, data):
-        self.messages += bool(re.match(rb"\*\d+\r\n\$\d+\r\n(EVALSHA|M?GET|GETRANGE)\r\n", data))
+        if re.match(rb"\*\d+\r\n\$\d+\r\n(EVALSHA|M?GET|GETRANGE)\r\n", data):
+            self.messages.append(data)
         return data
 
     def round_trips(self, call, prepare=lambda key: None):
@@ -39,9 +40,9 @@ class CountingProxy(RewritingProxy):
         for _ in range(3):
             key = f"key:{next(NUMBERS)}"
             prepare(key)
-            before = self.messages
+            before = len(self.messages)
             call(key)
-            counts.append(self.messages - before)
+            counts.append(len(self.messages) - before)
         return min(counts)
 
 
