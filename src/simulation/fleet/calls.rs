@@ -117,12 +117,9 @@ pub(super) async fn run_write(
     match ended {
         Ok(outcome) if outcome.newest => {
             let value = write.value.map(|value| value.whole().into_owned());
-            oracle.borrow_mut().acknowledge(
-                &network.borrow(),
-                (name, value.as_deref()),
-                outcome.version,
-                Some(began_us),
-            );
+            let has_reached_all = usize::from(outcome.reached) >= fleet.backend.view().owners(key.hash()).count();
+            let began_us = has_reached_all.then_some(began_us);
+            oracle.borrow_mut().acknowledge(&network.borrow(), (name, value.as_deref()), outcome.version, began_us);
         }
         Ok(_) => {}
         Err(_) => counts.borrow_mut().refused += 1,

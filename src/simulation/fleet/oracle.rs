@@ -22,7 +22,7 @@ struct Acknowledged {
     version: Version,
     /// When it counts as written.
     written_ms: u64,
-    /// When its call began. `None` for a fill.
+    /// When its call began. `None` for a fill, and if an owner missed it.
     began_us: Option<u64>,
     at_us: u64,
     /// Servers that had it, or something newer, at that moment.
