@@ -163,6 +163,8 @@ pub trait Backend {
 
     /// A timestamp newer than any clock timestamp that this process has seen.
     fn stamp(&self) -> Timestamp {
+        // The clear may have looked too far ahead when it arrived, by the clock of another server.
+        self.last_clear().inspect(|cleared| _ = self.follows(cleared.version.timestamp));
         self.shared().clock.stamp(self.now_us())
     }
 
@@ -189,8 +191,9 @@ pub trait Backend {
 
     /// The marker for a `clear` that starts now.
     fn next_clear(&self) -> Header {
-        // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast.
-        let written_ms = (self.time_us() / 1000 + AHEAD_MAX_MS).max(self.now_ms());
+        // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast. Those may be dated after an earlier
+        // clear from a faster server, whose marker a failover has lost.
+        let written_ms = ((self.time_us() + self.shared().clock.spread_us()) / 1000 + AHEAD_MAX_MS).max(self.now_ms());
         Header::clear(self.stamp(), written_ms.max(self.last_clear().map_or(0, |known| known.written_ms + 1)))
     }
 

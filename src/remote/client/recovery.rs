@@ -141,7 +141,8 @@ impl<B: Backend> Client<B> {
     #[cold]
     pub(super) fn doubt(&self, key: Key<'_>, header: Header) -> Option<Miss> {
         let (backend, shared) = (&self.backend, self.backend.shared());
-        if self.is_covered(&shared.journal.pending(Some(key.bytes())), header) || self.is_clear_due() {
+        let is_cleared = shared.journal.needs_clear() && shared.journal.is_clear_requested() || self.is_clear_due();
+        if is_cleared || self.is_covered(&shared.journal.pending(Some(key.bytes())), header) {
             return Some(Miss::Removed);
         }
         // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.

@@ -64,13 +64,13 @@ pub(super) async fn run_fill(
 ) {
     let (Ok(key), now_us) = (Key::new(name), || network.borrow().events.now_us()) else { return };
     let compute = async || {
-        let began_us = now_us();
+        let (began_us, before) = (now_us(), Oracle::newest_of(&network.borrow(), name));
         oracle.borrow_mut().begin_fill(name, &value, began_us);
         fleet.backend.transport().sleep(compute_ms).await;
         let view = fleet.backend.view();
         let is_owner = |(id, _): &(NodeId, usize)| view.owners(key.hash()).any(|owner| owner == *id);
         let owners: Vec<_> = members(&view.topology).into_iter().filter(is_owner).map(|(_, place)| place).collect();
-        oracle.borrow_mut().end_computation((name, &value), &owners, began_us);
+        oracle.borrow_mut().end_computation((name, &value), &owners, (began_us, before));
         value.clone()
     };
     let ended = fill(fleet, key, compute).await;

@@ -90,10 +90,23 @@ impl Oracle {
         self.ended_us.insert(value.to_vec(), now_us);
     }
 
+    /// The newest version of a key that any server has.
+    pub fn newest_of(network: &Network, key: &[u8]) -> Option<Version> {
+        (0..network.servers.len()).filter_map(|server| held(network, server, key)).map(|held| held.header.version).max()
+    }
+
     /// A fill is about to store its value. It is late if all these owners took a write that began during its computation.
-    pub fn end_computation(&mut self, (key, value): (&[u8], &[u8]), owners: &[usize], began_us: u64) {
+    /// A write below `before`, the key's newest version at the beginning, is outdated itself: a repair may bring that version back.
+    pub fn end_computation(
+        &mut self,
+        (key, value): (&[u8], &[u8]),
+        owners: &[usize],
+        (began_us, before): (u64, Option<Version>),
+    ) {
         let is_during = |write: &&Acknowledged| {
-            write.began_us > Some(began_us) && owners.iter().all(|owner| write.takers.contains(owner))
+            write.began_us > Some(began_us)
+                && Some(write.version) >= before
+                && owners.iter().all(|owner| write.takers.contains(owner))
         };
         if let Some(write) = self.acknowledged.get(key).into_iter().flatten().rfind(is_during) {
             self.late.insert(value.to_vec(), (write.at_us, owners.to_vec()));
