@@ -53,7 +53,7 @@ fn seeds_reach_every_redirect_and_error() {
         "Purge(",
         "near: true",
         "Quarantined",
-        "Guard(",
+        "Claim(",
         "Unmet(",
         "Lag(",
         "Save(",
