@@ -50,6 +50,7 @@ nav:
       - near-cache.md
       - memory.md
       - signing.md
+      - report.md
       - monitoring.md
       - troubleshooting.md
   - Reference:

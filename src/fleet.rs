@@ -8,6 +8,8 @@ pub mod servers {
     pub use crate::remote::connect::Options;
     #[doc(inline)]
     pub use crate::remote::engine::{ServerStatus, Servers};
+    #[doc(inline)]
+    pub use crate::remote::publisher::Reporting;
 }
 
 /// The result of [`Servers::check`](servers::Servers::check).

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, NoReturn, Protocol, TextIO
 
 from . import __version__, _core, _text
-from ._cli import bench, demo, explain, fleet, local, metrics, simulate, snapshot, status, top
+from ._cli import bench, demo, explain, fleet, local, metrics, report, simulate, snapshot, status, top
 
 
 class Command(Protocol):
@@ -37,6 +37,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "snapshot": snapshot,
     "fleet": fleet,
     "local": local,
+    "report": report,
     "status": status,
     "top": top,
     "explain": explain,

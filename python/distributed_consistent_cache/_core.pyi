@@ -77,6 +77,7 @@ __all__ = [
     "_seconds",
     "check_servers",
     "key_hash",
+    "list_caches",
     "look_at_servers",
     "mask_urls",
     "repair_servers",
@@ -88,6 +89,7 @@ __all__ = [
     "simulate_fleet",
     "snapshot_info",
     "split_urls",
+    "survey_servers",
     "urls_timeout",
     "urls_use_network",
     "verify_snapshot",
@@ -584,6 +586,7 @@ class Cache(Generic[_Value]):
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] = (),
         copy: bool | None = None,
+        verify: float = 0.0,
     ) -> _Value:
         """Return the value of a key. On a miss, store and return `factory()`.
 
@@ -609,6 +612,10 @@ class Cache(Generic[_Value]):
         each TTL is randomly shortened. negative_ttl: the TTL when the value is
         None. tags: names for invalidating values together; see `clear_tag`.
         copy: as in `get`.
+
+        verify: the share of hits, such as 0.01, for which the caller runs the
+        factory too and compares. This finds forgotten invalidations: a value
+        that differs is replaced, logged, and counted in `stats().mismatches`.
 
         on_error: "raise" propagates the factory's exception; "stale" returns
         the stale value if there is one. After a failure one waiting caller
@@ -640,6 +647,7 @@ class Cache(Generic[_Value]):
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
         copy: bool | None = None,
+        verify: float = 0.0,
     ) -> MemoizedCoroutine[_Given, _Result]:
         """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
         `@cache.memoize` for the cache's default_ttl.
@@ -695,6 +703,7 @@ class Cache(Generic[_Value]):
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
         copy: bool | None = None,
+        verify: float = 0.0,
     ) -> Memoized[_Given, _Result]: ...
     @overload
     def memoize(
@@ -714,6 +723,7 @@ class Cache(Generic[_Value]):
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
         copy: bool | None = None,
+        verify: float = 0.0,
     ) -> _Memoize: ...
     def set(self, key: str, value: _Value, ttl: _Seconds | None = None) -> bool:
         """Store a value: `put` with the cache's clock as the timestamp.
@@ -996,6 +1006,16 @@ class Cache(Generic[_Value]):
         releases it. Returns whether `holder` has the lease, and the key's
         `ttl`.
         """
+    def _tally(self, key: str, name: str, amount: int) -> None:
+        """Adds to a count of the key's function or namespace in the published
+        summary. Does nothing for nodes.
+        """
+    def _declare(self, name: str, is_function: bool) -> None:
+        """Declares the key prefix of a memoized function, or the name of a
+        namespace, so that the published summary counts it by itself.
+        """
+    def _encoded(self, value: Any) -> bytes:
+        """Returns a value as the serializer encodes it."""
     def _count(self, key: str, name: str) -> None:
         """Increments the `get_or_compute` counter with this name."""
     def touch(self, key: str, ttl: _Seconds | None) -> bool:
@@ -1485,6 +1505,8 @@ class Cache(Generic[_Value]):
         credentials: Callable[[], str | tuple[str, str]] | None = None,
         on_data_loss: Literal["replay", "clear"] = "replay",
         copy: bool = True,
+        report_interval: _Seconds | None = 10.0,
+        report_keys: bool = True,
     ) -> Cache[Any]:
         """Connect to running Valkey or Redis servers. All processes that connect
         with the same prefix share one cache.
@@ -1531,6 +1553,11 @@ class Cache(Generic[_Value]):
         on_data_loss: what to do after a failover or a restart from a snapshot.
         With "replay", each process repeats its own recent invalidations.
         "clear" also clears the cache, which covers processes that have ended.
+
+        report_interval: seconds between the summaries that this process
+        publishes for `dccache report` while it is in use, from 0.1 to 120; None
+        publishes none. report_keys: with False, they contain hashes in place of
+        keys, key prefixes and the names of namespaces.
 
         write_quorum, read_quorum, default_ttl, serializer, decode, compression,
         signing_key, clock, copy: see the class; "zstd-dict" means "zstd" here.
@@ -1866,8 +1893,18 @@ class NodeStats:
         cache could not take them.
         """
     @property
+    def verified(self) -> int:
+        """Hits that `verify` has recomputed and compared."""
+    @property
+    def mismatches(self) -> int:
+        """Verified hits that differed from the recomputed value, although no
+        invalidation was under way.
+        """
+    @property
     def evictions(self) -> int:
-        """Entries that fell off the end of a node, each copy by itself."""
+        """Entries evicted by a node, each replica by itself. For a server, all
+        keys that it has evicted since it started, of any program.
+        """
     @property
     def evicted_bytes(self) -> int:
         """Bytes of these."""
@@ -1973,8 +2010,18 @@ class Stats:
         cache could not take them.
         """
     @property
+    def verified(self) -> int:
+        """Hits that `verify` has recomputed and compared."""
+    @property
+    def mismatches(self) -> int:
+        """Verified hits that differed from the recomputed value, although no
+        invalidation was under way.
+        """
+    @property
     def evictions(self) -> int:
-        """Entries that fell off the end of a node, each copy by itself."""
+        """Entries evicted by a node, each replica by itself. For a server, all
+        keys that it has evicted since it started, of any program.
+        """
     @property
     def evicted_bytes(self) -> int:
         """Bytes of these."""
@@ -2326,6 +2373,11 @@ class ServerStatus:
         "allkeys-lru", or None.
         """
     @property
+    def evictions(self) -> int | None:
+        """Keys that it has evicted since it started, of any program, or None. It
+        is updated by `stats`, by the metrics, and while it is nearly full.
+        """
+    @property
     def missed(self) -> int | None:
         """How many writes it missed that others keep for it; None if that is
         not known, and all is compared.
@@ -2554,6 +2606,23 @@ def look_at_servers(urls: str | Iterable[str], *, prefix: str) -> Cache[Any]:
 
     urls, prefix: as for `Cache.connect`. Raises as that does, and
     NoLiveNodeError if no cache has this prefix.
+    """
+
+def list_caches(urls: str | Iterable[str]) -> list[str]:
+    """Scans the servers for caches, and returns their prefixes.
+
+    urls: as for `Cache.connect`. Raises ValueError for an invalid URL, and
+    NoLiveNodeError if no server can be scanned.
+    """
+
+def survey_servers(cache: Cache[Any]) -> dict[str, Any]:
+    """Reads the summaries that the processes of a cache have published.
+
+    Returns a dict: `prefix`; `since_ms` and `time_ms`, the time that they
+    cover; `info`, each server's id and INFO text; and `summaries`, each with
+    its period, its process and its unchecked bytes.
+
+    Raises CacheError for an in-process cache, and ClosedError.
     """
 
 def check_servers(cache: Cache[Any], *, progress: Callable[[int], object] | None = None) -> dict[str, Any]:

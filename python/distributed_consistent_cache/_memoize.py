@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSp
 from ._compute.function_results import FunctionResults
 from ._compute.generations import ROOT, Path, Purpose, find_path
 from ._compute.get_or_compute import read, recompute, resolve, unwrap
-from ._compute.policy import Policy, parse_tags
+from ._compute.policy import NEVER_FRESH, Policy, parse_tags
 from ._compute.refresh import Call
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, CacheError, _BoundMemo, _Memo, _NoHit
@@ -77,11 +77,12 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     ) -> Self:
         """See `memoized`."""
         is_async = issubclass(cls, MemoizedCoroutine)
+        freshness = NEVER_FRESH if policy.verify else (policy.ttl, policy.stale or None, policy.refresh_ahead)
         return super().__new__(
             cls,
             cache,
             namespace,
-            (policy.ttl, policy.stale or None, policy.refresh_ahead, copy),
+            (*freshness, copy),
             MemoizedCoroutine._await if is_async else None,
             BoundMemoized,
         )
@@ -99,6 +100,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         _copy_function_attributes(self, function)
         self._cache, self._function, self._key_builder, self._namespace = cache, function, key_builder, namespace
         self._policy, self._results = policy, FunctionResults(cache, key_builder.prefix, policy)
+        cache._declare(key_builder.prefix, is_function=True)
         self._driver: Driver = SyncDriver(cache)
         self._calls, self._misses = count(), count()
         # Computes the tags of a result from the arguments of its call.
@@ -177,7 +179,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             is_hit = await results.is_valid(driver, path, key, found[1])
         if not is_hit:
             next(self._misses)
-        elif self._policy.serves_any_hit:
+        elif self._policy.serves_any_hit and not self._policy.verify:
             return found[0]
         factory = Call(self._function, *args, **kwargs)
         try:

@@ -189,6 +189,7 @@ def memoize(
     negative_ttl: _Seconds | None = None,
     tags: Iterable[str] | Callable[..., Iterable[str]] = (),
     copy: bool | None = None,
+    verify: float = 0.0,
     **unknown: Never,
 ) -> Any:
     """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
@@ -236,6 +237,7 @@ def memoize(
         "jitter": jitter,
         "negative_ttl": negative_ttl,
         "copy": copy,
+        "verify": verify,
     }
     return memoizer(self, (), function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, Self,
 
 from ._compute import cas, markers
 from ._compute.get_or_compute import resolve_many, resume, unwrap
-from ._compute.policy import Policy
+from ._compute.policy import NEVER_FRESH, Policy
 from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
@@ -203,17 +203,22 @@ class AsyncCache(Generic[_Value]):
         negative_ttl: _Seconds | None = None,
         tags: Iterable[str] = (),
         copy: bool | None = None,
+        verify: float = 0.0,
     ) -> _Value:
         """See `Cache.get_or_compute`.
 
         factory: a coroutine function, or one that returns at once.
         """
-        outcome = self.cache._find_fresh(key, ttl, stale, refresh_ahead, copy)
+        if verify:
+            outcome = self.cache._find_fresh(key, *NEVER_FRESH, copy)
+        else:
+            outcome = self.cache._find_fresh(key, ttl, stale, refresh_ahead, copy)
         value: _Value = outcome
         if type(outcome) is not _NoHit:
             return value
         options: dict[str, Any] = {"ttl": ttl, "stale": stale, "refresh_ahead": refresh_ahead, "on_error": on_error}
         options |= {"timeout": timeout, "jitter": jitter, "negative_ttl": negative_ttl, "tags": tags, "copy": copy}
+        options["verify"] = verify
         computed: _Value = unwrap(await resume(self._driver(), key, factory, outcome, options))
         return computed
 

@@ -6,6 +6,7 @@ caches yet, so the names follow the general ones. The `cache.name` attribute dis
 
 from __future__ import annotations
 
+import threading
 import time
 import weakref
 from typing import TYPE_CHECKING, Any, Final
@@ -46,10 +47,13 @@ _FILLS: Final = {
 class _CachedStats:
     """Reads the statistics of a cache at most twice a second, without keeping the cache alive."""
 
-    def __init__(self, cache: Cache[Any]) -> None:
-        self._cache = weakref.ref(cache)
+    def __init__(self, cache: Cache[Any], name: str) -> None:
+        self._cache, self.name = weakref.ref(cache), name
         self._stats: Stats | None = None
         self._until = 0.0
+
+    def is_alive(self) -> bool:
+        return self._cache() is not None
 
     def stats(self) -> Stats | None:
         """Return the statistics, or None once the cache is closed or collected."""
@@ -62,6 +66,45 @@ class _CachedStats:
                 self._stats = None
             self._until = now + _STATS_CACHE_SECONDS
         return self._stats
+
+
+# A meter ignores the callbacks of a second instrument with the same name, so the caches of a provider share theirs.
+_caches: Final[weakref.WeakKeyDictionary[metrics.MeterProvider, list[_CachedStats]]] = weakref.WeakKeyDictionary()
+_lock: Final = threading.Lock()
+
+
+def _create_instruments(meter: metrics.Meter, caches: list[_CachedStats]) -> None:
+    """Create the instruments of a meter. They report every cache that is added to `caches`."""
+
+    def observe(read: Callable[[Stats], Iterable[tuple[int, dict[str, str]]]]) -> Any:
+        def callback(_: CallbackOptions) -> Iterable[Observation]:
+            return [
+                Observation(count, {"cache.name": cache.name, **attributes})
+                for cache in list(caches)
+                if (stats := cache.stats()) is not None
+                for count, attributes in read(stats)
+            ]
+
+        return [callback]
+
+    def requests(stats: Stats) -> Iterable[tuple[int, dict[str, str]]]:
+        for (operation, result), counter in _REQUESTS.items():
+            yield getattr(stats, counter), {"cache.operation": operation, "cache.result": result}
+
+    def fills(stats: Stats) -> Iterable[tuple[int, dict[str, str]]]:
+        for result, counter in _FILLS.items():
+            yield getattr(stats, counter), {"cache.result": result}
+
+    meter.create_observable_counter("cache.requests", observe(requests), "{request}", "Gets, puts and removes")
+    meter.create_observable_counter("cache.fills", observe(fills), "{fill}", "Outcomes of computations")
+
+    def total(counter: str) -> Any:
+        return observe(lambda stats: [(getattr(stats, counter), {})])
+
+    meter.create_observable_counter("cache.evictions", total("evictions"), "{entry}", "Entries that were evicted")
+    meter.create_observable_up_down_counter("cache.entry.count", total("keys"), "{entry}", "Live keys")
+    meter.create_observable_up_down_counter("cache.memory.usage", total("bytes_used"), "By", "Bytes that are used")
+    meter.create_observable_up_down_counter("cache.memory.limit", total("bytes_max"), "By", "Bytes that may be used")
 
 
 def instrument(
@@ -80,34 +123,13 @@ def instrument(
     The metrics are cache.requests (by `cache.operation` and `cache.result`), cache.fills (by `cache.result`),
     cache.evictions, cache.entry.count, and cache.memory.usage and cache.memory.limit in bytes.
     """
-    watched, meter = _CachedStats(cache), metrics.get_meter(_SCOPE, __version__, meter_provider)
-
-    def observe(read: Callable[[Stats], Iterable[tuple[int, dict[str, str]]]]) -> Any:
-        def callback(_: CallbackOptions) -> Iterable[Observation]:
-            stats = watched.stats()
-            found = () if stats is None else read(stats)
-            return [Observation(count, {"cache.name": name, **attributes}) for count, attributes in found]
-
-        return [callback]
-
-    def requests(stats: Stats) -> Iterable[tuple[int, dict[str, str]]]:
-        for (operation, result), counter in _REQUESTS.items():
-            yield getattr(stats, counter), {"cache.operation": operation, "cache.result": result}
-
-    def fills(stats: Stats) -> Iterable[tuple[int, dict[str, str]]]:
-        for result, counter in _FILLS.items():
-            yield getattr(stats, counter), {"cache.result": result}
-
-    meter.create_observable_counter("cache.requests", observe(requests), "{request}", "Gets, puts and removes")
-    meter.create_observable_counter("cache.fills", observe(fills), "{fill}", "What became of values that were missed")
-
-    def total(counter: str) -> Any:
-        return observe(lambda stats: [(getattr(stats, counter), {})])
-
-    meter.create_observable_counter("cache.evictions", total("evictions"), "{entry}", "Entries that found no room")
-    meter.create_observable_up_down_counter("cache.entry.count", total("keys"), "{entry}", "Live keys")
-    meter.create_observable_up_down_counter("cache.memory.usage", total("bytes_used"), "By", "Bytes that are used")
-    meter.create_observable_up_down_counter("cache.memory.limit", total("bytes_max"), "By", "Bytes that may be used")
+    provider = meter_provider or metrics.get_meter_provider()
+    with _lock:
+        caches = _caches.get(provider)
+        if caches is None:
+            caches = _caches[provider] = []
+            _create_instruments(metrics.get_meter(_SCOPE, __version__, provider), caches)
+        caches[:] = [*(known for known in caches if known.is_alive()), _CachedStats(cache, name)]
     if spans:
         tracer = trace.get_tracer(_SCOPE, __version__, tracer_provider)
         singleflight_of(cache).span = lambda key: tracer.start_as_current_span(

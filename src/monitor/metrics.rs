@@ -142,7 +142,8 @@ impl Moment {
     fn calls(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         self.count(to, "hits", "Reads that found the value of this node", |done| done.hits)?;
         let are_nodes = self.report.fleet.is_none();
-        for Counter { name, help, read, .. } in Activity::COUNTERS.iter().filter(|of| of.of_calls || are_nodes) {
+        let is_known = |counter: &&Counter| counter.of_calls || are_nodes || counter.name == "evictions";
+        for Counter { name, help, read, .. } in Activity::COUNTERS.iter().filter(is_known) {
             self.count(to, name, help, *read)?;
         }
         self.misses(to)?;

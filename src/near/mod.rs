@@ -300,6 +300,12 @@ impl Near {
         }
     }
 
+    /// The number of hits so far.
+    #[inline]
+    pub fn hits(&self) -> u64 {
+        self.hits.load(Ordering::Relaxed)
+    }
+
     /// The keys to touch on their servers.
     #[inline]
     pub const fn recency(&self) -> &Recency {

@@ -26,6 +26,7 @@ use crate::near;
 use crate::remote::backend::OnDataLoss;
 use crate::remote::connect::Options;
 use crate::remote::engine::Servers;
+use crate::remote::publisher::Reporting;
 use crate::remote::targets::{Target, parse_urls};
 use crate::values::ValueCodec;
 
@@ -34,6 +35,10 @@ const LOCAL_BYTES_MIN: u64 = 8 << 20;
 
 /// The valid range of `staleness`.
 const STALENESS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(86_400);
+
+/// The valid range of `report_interval`, and its default. The report covers at least two minutes.
+const REPORT_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(120);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The arguments of `Cache.connect` other than `urls`.
 pub(super) struct Arguments<'a, 'py> {
@@ -57,6 +62,8 @@ pub(super) struct Arguments<'a, 'py> {
     pub(super) credentials: Option<&'a Bound<'py, PyAny>>,
     pub(super) on_data_loss: Option<&'a Bound<'py, PyAny>>,
     pub(super) copy: Option<&'a Bound<'py, PyAny>>,
+    pub(super) report_interval: Given<'py>,
+    pub(super) report_keys: Option<&'a Bound<'py, PyAny>>,
     /// See [`Options::only_looks`].
     pub(super) read_only: bool,
 }
@@ -114,7 +121,7 @@ pub(super) fn connect_locally<'py>(
 }
 
 /// The texts in the `urls` argument. Each may be a list of URLs.
-fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+pub(super) fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
     if let Ok(text) = urls.cast::<PyString>() {
         return Ok(vec![text.to_string_lossy().into_owned()]);
     }
@@ -167,7 +174,8 @@ fn check_safe(
 fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> PyResult<Options> {
     let clock = timestamps::given_clock(given.clock)?;
     let near = near_of(&given)?;
-    let mut options = Options { only_looks: given.read_only, clock, near, ..Options::default() };
+    let reporting = reporting_of(&given)?;
+    let mut options = Options { only_looks: given.read_only, clock, near, reporting, ..Options::default() };
     options.timeout = targets.iter().find_map(Target::timeout).unwrap_or(options.timeout);
     options.connect_timeout = targets.iter().find_map(Target::connect_timeout).or(options.connect_timeout);
     if let Some(replicas) = given.replicas {
@@ -213,6 +221,19 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
         options.default_ttl = Some(ttl);
     }
     Ok(options)
+}
+
+/// How summaries are published; `None` if that is turned off.
+fn reporting_of(given: &Arguments<'_, '_>) -> PyResult<Option<Reporting>> {
+    let shows_keys = given.report_keys.map_or(Ok(true), |shows| convert::truth("report_keys", shows))?;
+    let interval = match &given.report_interval {
+        Given(None) => REPORT_INTERVAL,
+        Given(Some(given)) if given.is_none() => return Ok(None),
+        Given(Some(given)) => Some(convert::duration("report_interval", given)?)
+            .filter(|interval| REPORT_INTERVALS.contains(interval))
+            .ok_or_else(|| convert::out_of_range("report_interval", given, "from 0.1 to 120 seconds, or None"))?,
+    };
+    Ok(Some(Reporting { interval, shows_keys }))
 }
 
 /// The near cache's settings; `None` if it is turned off.

@@ -102,6 +102,8 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(snapshot::snapshot_info, module)?)?;
     module.add_function(wrap_pyfunction!(snapshot::verify_snapshot, module)?)?;
     module.add_function(wrap_pyfunction!(servers::look_at_servers, module)?)?;
+    module.add_function(wrap_pyfunction!(servers::list_caches, module)?)?;
+    module.add_function(wrap_pyfunction!(servers::survey_servers, module)?)?;
     module.add_function(wrap_pyfunction!(servers::check_servers, module)?)?;
     module.add_function(wrap_pyfunction!(servers::repair_servers, module)?)?;
     module.add_function(wrap_pyfunction!(urls::split_urls, module)?)?;

@@ -9,7 +9,7 @@ use super::handle::Cache;
 use super::hot::{Atoms, Call};
 use super::key_text::KeyText;
 use super::lookup::{Lookup, Options, Reader};
-use super::read_through::{Freshness, NoHit, ReadThrough};
+use super::read_through::{Freshness, NoHit, ReadThrough, is_verified};
 use super::runtime::unwinding::Run;
 
 /// The base class of namespaces. It serves their hits.
@@ -105,6 +105,7 @@ impl Scope {
                 "stale" => stale = Some(value),
                 "refresh_ahead" => refresh_ahead = Some(value),
                 "copy" => copy = Some(value),
+                "verify" if is_verified(Some(&value)) => return NoHit::object(key.py(), None, &Seen::default()),
                 _ => {}
             }
         }

@@ -82,6 +82,12 @@ fn margin_seconds(
     Some(stale + (1.0 - fraction) * seconds(ttl)?)
 }
 
+/// Whether this `verify` argument sends hits through Python code, which also reports one that is invalid.
+#[inline]
+pub(super) fn is_verified(verify: Option<&Bound<'_, PyAny>>) -> bool {
+    verify.is_some_and(|share| share.cast_exact::<PyFloat>().map_or(true, |share| share.value() != 0.0))
+}
+
 /// Gets the `_NoHit` of a call, and returns the call's result.
 pub(super) trait Otherwise<'py>: FnOnce(Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {}
 impl<'py, F: FnOnce(Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>> Otherwise<'py> for F {}

@@ -1,18 +1,21 @@
 //! Functions for `dccache fleet` that `Cache` has no method for. `status` uses `look_at_servers`, `check` uses
-//! `check_servers`, and `repair`, `add` and `remove` use `repair_servers`.
+//! `check_servers`, and `repair`, `add` and `remove` use `repair_servers`. `dccache report` uses `list_caches` and
+//! `survey_servers`.
 
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::types::{PyBytes, PyDict};
 
-use super::connect::{Arguments, connect};
+use super::connect::{Arguments, connect, urls_of};
 use super::convert::{self, Given};
 use super::errors::raise;
 use super::handle::Cache;
-use super::runtime::interrupts::watched;
+use super::runtime::interrupts::{interruptible, watched};
 use super::runtime::unwinding::Run;
 use super::views::reports::SyncReport;
+use crate::model::error::Error;
 use crate::remote::client::check::Copies;
 use crate::remote::engine::Servers;
+use crate::remote::targets::parse_urls;
 use crate::store::{ShouldContinue, Store};
 
 /// Connects read-only: it creates no cache where none exists, and runs no
@@ -45,9 +48,44 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         credentials: None,
         on_data_loss: None,
         copy: None,
+        report_interval: Given(None),
+        report_keys: None,
         read_only: true,
     };
     connect(py, urls, arguments)
+}
+
+/// Scans the servers for caches, and returns their prefixes.
+///
+/// urls: as for `Cache.connect`. Raises ValueError for an invalid URL, and
+/// NoLiveNodeError if no server can be scanned.
+#[pyfunction]
+pub(super) fn list_caches(py: Python<'_>, urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+    let targets = urls_of(urls)?.iter().map(|url| parse_urls(url)).collect::<Result<Vec<_>, _>>();
+    let targets = targets.map_err(|why| raise(Error::Url { why: why.to_string() }))?.concat();
+    interruptible(py, |should_continue| Servers::list_caches(&targets, should_continue))?.map_err(raise)
+}
+
+/// Reads the summaries that the processes of a cache have published.
+///
+/// Returns a dict: `prefix`; `since_ms` and `time_ms`, the time that they
+/// cover; `info`, each server's id and INFO text; and `summaries`, each with
+/// its period, its process and its unchecked bytes.
+///
+/// Raises CacheError for an in-process cache, and ClosedError.
+#[pyfunction]
+pub(super) fn survey_servers<'py>(py: Python<'py>, cache: &Bound<'py, Cache>) -> PyResult<Bound<'py, PyDict>> {
+    let servers = cache.get().on_servers()?;
+    let survey = interruptible(py, |should_continue| servers.survey(should_continue))?.map_err(raise)?;
+    let summaries =
+        survey.summaries.iter().map(|(period, id, text)| (period, PyBytes::new(py, id), PyBytes::new(py, text)));
+    let found = PyDict::new(py);
+    found.set_item("summaries", summaries.collect::<Vec<_>>())?;
+    found.set_item("prefix", survey.prefix)?;
+    found.set_item("since_ms", survey.since_ms)?;
+    found.set_item("time_ms", survey.time_ms)?;
+    found.set_item("info", survey.info)?;
+    Ok(found)
 }
 
 /// Runs an operation that compares all keys. `progress` receives each increase in percentage points.

@@ -112,6 +112,7 @@ impl Servers {
             |marker: Vec<u8>| async move { self.get(Key::new(&marker).ok()?, true, None, |_, _| {}).await.ok()? };
         let is_current = tags_are_current(stored, read).await;
         if !is_current {
+            self.profile.add(key, "invalidated", 1);
             self.write_all(&[stale_value_removal(key, seen)], None).await;
         }
         is_current

@@ -53,6 +53,9 @@ impl Servers {
             }
         }
         self.audits.store(audits.into());
+        if self.may_evict() || self.backend().shared().settings.read_only {
+            self.count_evictions().await;
+        }
     }
 
     /// The advice from the last check of a server.

@@ -68,6 +68,7 @@ impl Servers {
             block_on(self.audit());
             *last_audit = Instant::now();
         }
+        block_on(self.publish_if_due());
         if !were_all_in_sync && backend.is_fleet() {
             // Start using a repaired server now, not a second later.
             block_on(backend.heartbeat());

@@ -10,6 +10,7 @@ use super::fleet::Fleet;
 use super::fleet::topology::Topology;
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::State;
+use super::publisher::Reporting;
 use super::selection::Selection;
 use super::status::warn_if_unused;
 use super::transport::RespTransport;
@@ -53,6 +54,8 @@ pub struct Options {
     pub near: Option<near::Settings>,
     /// What to do when a server may have lost writes.
     pub on_data_loss: OnDataLoss,
+    /// Publishes a summary for `dccache report`. It needs the feature `monitor`.
+    pub reporting: Option<Reporting>,
 }
 
 impl Default for Options {
@@ -71,6 +74,7 @@ impl Default for Options {
             clock: None,
             near: Some(near::Settings::default()),
             on_data_loss: OnDataLoss::Replay,
+            reporting: None,
         }
     }
 }
@@ -176,7 +180,8 @@ impl Servers {
         if options.timeout < Duration::from_millis(1) {
             return Err(invalid("timeout", format!("{} s", options.timeout.as_secs_f64()), "at least a millisecond"));
         }
-        let servers = Arc::new(Self::new(backends(&targets, replicas, &options)?, options.default_ttl));
+        let reporting = options.reporting.filter(|_| !options.only_looks);
+        let servers = Arc::new(Self::new(backends(&targets, replicas, &options)?, options.default_ttl, reporting));
         let (read_only, began) = (options.only_looks, Instant::now());
         block_on(servers.backend().heartbeat());
         block_on(servers.client.recover());
@@ -196,11 +201,22 @@ impl Servers {
             }
             servers.start();
             servers.wait_until_in_sync(should_continue)?;
-        } else if !servers.backend().exists() {
+        } else if !servers.backend().exists() && !servers.has_traces_of_cache() {
             let why = format!("none has a cache with the prefix {}", Quoted(&options.prefix));
             return Err(Error::Unreachable { why });
         }
         Ok(servers)
+    }
+
+    /// Scans the servers for caches, and returns their prefixes.
+    ///
+    /// # Errors
+    /// [`Error::Url`], [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue` stopped it.
+    pub fn list_caches(targets: &[Target], should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
+        let options = Options { only_looks: true, timeout: ATTEMPT_MIN, ..Options::default() };
+        let servers = Self::new(backends(targets, 1, &options)?, None, None);
+        block_on(servers.backend().heartbeat());
+        servers.find_prefixes(should_continue)
     }
 
     /// Sends heartbeats until a server answers.

@@ -16,6 +16,7 @@ use super::client::check::Checked;
 use super::events::ServerEvents;
 use super::invalidation::Trackers;
 use super::protocol::member::State;
+use super::publisher::{Publisher, Reporting};
 use super::selection::Selection;
 pub use super::status::ServerStatus;
 use super::status::same_as;
@@ -36,6 +37,7 @@ use crate::system::block_on::{block_on, block_on_while};
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
 use crate::telemetry::counters::Counters;
 use crate::telemetry::events::Events;
+use crate::telemetry::profile::{Profile, Sampled};
 use crate::values::lent::BorrowedValue;
 use crate::wire::ConnectionError;
 
@@ -50,6 +52,10 @@ pub struct Servers {
     pub(super) services: Services,
     pub(super) trackers: Trackers,
     pub(super) audits: ArcSwap<Vec<Audit>>,
+    /// How many keys each server had evicted when it was last asked.
+    pub(super) evictions: ArcSwap<Vec<(NodeId, u64)>>,
+    pub(super) profile: Profile,
+    pub(super) publisher: Publisher,
     /// The compression dictionaries of a snapshot that is being restored.
     pub(super) snapshot_dictionaries: ArcSwap<Vec<Dictionary>>,
     /// The server states that were last reported as events. A forked child continues from them.
@@ -57,7 +63,7 @@ pub struct Servers {
 }
 
 impl Servers {
-    pub(super) fn new(backend: Selection, default_ttl: Option<Duration>) -> Self {
+    pub(super) fn new(backend: Selection, default_ttl: Option<Duration>, reporting: Option<Reporting>) -> Self {
         Self {
             client: Client { backend },
             default_ttl,
@@ -68,6 +74,9 @@ impl Servers {
             services: Services::default(),
             trackers: Trackers::default(),
             audits: ArcSwap::default(),
+            evictions: ArcSwap::default(),
+            profile: Profile::new(reporting.is_some()),
+            publisher: Publisher::new(reporting),
             snapshot_dictionaries: ArcSwap::default(),
             reported: Mutex::new(None),
         }
@@ -94,10 +103,20 @@ impl Servers {
     pub fn read_near_at(&self, key: Key<'_>, promote: bool, waits: bool, now_us: u64, visit: Visit<'_>) -> Here {
         let usage = usage(key, promote);
         let here = self.client.read_near_at(key, usage, waits, now_us, visit);
-        if let (Here::Nothing(why), Usage::Counted) = (here, usage) {
-            self.counters.miss(self.backend().first_owner(key), why);
+        match (here, usage) {
+            (Here::Value(_), Usage::Counted) => self.profile.near_hit(key, self.near_hits()),
+            (Here::Nothing(why), Usage::Counted) => {
+                self.counters.miss(self.backend().first_owner(key), why);
+                self.profile.read(key, Sampled::NearMiss(why));
+            }
+            _ => {}
         }
         here
+    }
+
+    #[inline]
+    pub(super) fn near_hits(&self) -> u64 {
+        self.client.near().map_or(0, |near| near.hits())
     }
 
     /// The near cache, if it is enabled.
@@ -144,6 +163,7 @@ impl Servers {
                 problem: server.problem.clone(),
                 health: self.backend().transport().health(server.id()),
                 memory: server.memory.clone(),
+                evictions: self.evictions.load().iter().find(|of| of.0 == server.id()).map(|of| of.1),
                 missed: server.missed,
                 ahead_us: server.skew_us,
             }
@@ -233,6 +253,7 @@ impl Servers {
         self.events.locks(each);
         each(raw(&self.backend().shared().background));
         each(raw(&self.reported));
+        each(self.profile.lock());
         let shared = self.backend().shared();
         [shared.journal.lock(), shared.history.lock(), shared.leases.lock()].into_iter().for_each(each);
     }
@@ -245,6 +266,8 @@ impl Servers {
         // The parent's request would keep this process from waking its own thread.
         self.backend().shared().take_heartbeat_request();
         self.client.near().inspect(|near| near.in_child());
+        self.profile.in_child(self.near_hits());
+        self.publisher.in_child();
         self.services.in_child();
         self.recent.in_child(alone);
         self.events.in_child(alone);
@@ -264,6 +287,7 @@ impl Servers {
             Lookup::Hit(record) => {
                 if is_counted {
                     self.counters.hit(first);
+                    self.profile.read(key, Sampled::ServerHit(record.value.len()));
                 }
                 let (version, value) = (record.header.version, Value::stored(&record.value, record.header.form));
                 visit(Read { known: Known::Live(version), synced: true }, BorrowedValue::Now(value));
@@ -272,6 +296,7 @@ impl Servers {
             Lookup::Miss(why) => {
                 if is_counted {
                     self.counters.miss(first, why);
+                    self.profile.miss(key, why, || self.backend().time_us() / 1000);
                 }
                 Ok(None)
             }
@@ -288,6 +313,11 @@ impl Servers {
         let outcome = written.inspect_err(|_| self.counters.unanswered(first))?;
         if !is_function_marker(write.key.bytes()) {
             self.counters.wrote(first, write.value.is_some(), outcome.newest);
+        }
+        if outcome.newest {
+            let (backend, lifetime) = (self.backend(), write.version.lifetime);
+            let value = write.value.map(|value| (value.bytes().len(), lifetime.left(backend.now_ms())));
+            self.profile.write(write.key, value, || backend.time_us() / 1000);
         }
         Ok(outcome.into())
     }

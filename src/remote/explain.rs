@@ -5,6 +5,8 @@
 use super::backend::{Backend, Lookup, Replica};
 use super::engine::Servers;
 use super::protocol::member::State;
+use super::protocol::monitoring::Monitoring;
+use super::protocol::record::HEADER_BYTES;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::age;
 use crate::model::key::Key;
@@ -34,7 +36,14 @@ impl Servers {
                 (Err(error), Some("quorum"), sentence)
             }
         };
-        let owners = owners.iter().map(|replica| owner_report(replica, now_ms)).collect();
+        let mut owners: Vec<_> = owners.iter().map(|replica| owner_report(replica, now_ms)).collect();
+        let mut holders: Vec<_> = owners.iter_mut().filter(|owner| owner.knows == "live").collect();
+        let requests =
+            holders.iter().map(|owner| (owner.node, Monitoring::RecordBytes(key.bytes().to_vec()))).collect();
+        for (owner, words) in holders.iter_mut().zip(block_on(self.monitor(requests, true))) {
+            let bytes = words.and_then(|words| std::str::from_utf8(words.first()?).ok()?.parse::<usize>().ok());
+            owner.value_bytes = bytes.and_then(|bytes| bytes.checked_sub(HEADER_BYTES));
+        }
         let near = self.client.near().map(|near| self.explain_near(near, key));
         Ok(Explanation { partition, owners, answer, reason, sentence, near })
     }

@@ -32,11 +32,14 @@ pub mod fleet;
 mod invalidation;
 mod observe;
 pub mod protocol;
+pub mod publisher;
 pub mod restore;
 pub mod save;
 mod selection;
 mod status;
 mod store;
+mod summaries;
+pub mod survey;
 pub mod transport;
 
 /// URLs and credentials, as [`engine::Servers::connect_to`] takes them.

@@ -25,6 +25,7 @@ const SAMPLE_SCAN_STEPS: usize = 2;
 
 impl Servers {
     fn count(&self, steps_max: usize, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error> {
+        block_on(self.count_evictions());
         let Some(tally) = block_on(self.client.count_keys(steps_max, throttled(go_on)))? else { return Ok(None) };
         let unseen_writes = self.status().iter().filter_map(|server| server.missed).sum();
         let [keys, copies] = [tally.keys, tally.replicas].map(|count| count.round() as u64);
@@ -33,7 +34,7 @@ impl Servers {
 
     fn report(&self, status: ServerStatus) -> NodeReport {
         let (is_live, trouble, advice) = (status.is_up(), status.trouble(), status.advice());
-        let ServerStatus { id: node, address, state, health, memory, missed, .. } = status;
+        let ServerStatus { id: node, address, state, health, memory, evictions, missed, .. } = status;
         let health = health.as_ref();
         let server = ServerReport {
             address,
@@ -50,7 +51,8 @@ impl Servers {
             bytes_max: memory.bytes_max,
             ..NodeStats::default()
         });
-        let activity = self.counters.activity(node, &NodeStats::default());
+        let activity =
+            self.counters.activity(node, &NodeStats { evictions: evictions.unwrap_or(0), ..NodeStats::default() });
         NodeReport { node, state: state.name(), is_live, holds, activity, server: Some(server) }
     }
 }

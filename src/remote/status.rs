@@ -34,6 +34,8 @@ pub struct ServerStatus {
     pub health: Option<Health>,
     /// Its memory, if it reports that.
     pub memory: Option<Memory>,
+    /// The keys that it has evicted since it started, of any program, if it reports that.
+    pub evictions: Option<u64>,
     /// Writes that it missed and that other servers hold hints for. `None` if the number is unknown.
     pub missed: Option<u64>,
     /// How far its clock is ahead of the other servers', in microseconds.

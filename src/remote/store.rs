@@ -198,6 +198,7 @@ impl Store for Servers {
                 "the cache was closed with {pending} invalidations that no server has acknowledged; their old values may still be served"
             );
         }
+        self.publish_last();
         self.backend().shared().close();
         self.events.close();
         drop(self.backend().shared().background.lock().take());

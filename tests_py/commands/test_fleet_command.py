@@ -128,7 +128,8 @@ def test_a_single_server_needs_no_membership_record_and_gets_none(three: list[se
 
 def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(three: list[servers.Server]) -> None:
     where = {"DCCACHE_SERVERS": urls_of(three), "DCCACHE_PREFIX": "shop:"}
-    with Cache.connect([server.url for server in three], replicas=3, prefix="shop:", write_quorum="all") as cache:
+    options = {"prefix": "shop:", "report_interval": None}
+    with Cache.connect([server.url for server in three], replicas=3, write_quorum="all", **options) as cache:
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
         assert cache.put_many({f"key {number}": number for number in range(2000)}, 1) == []
     done = run("check", **where)
@@ -138,7 +139,7 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     # Behind the back of all clients.
     assert ask(three[0], "DEL", '"shop:key 7"', '"shop:key 8"') == ":2\r\n"
     assert ask(three[0], "RENAME", '"shop:key 1"', "elsewhere") == "+OK\r\n"
-    with Cache.connect([three[1].url, three[2].url], prefix="shop:") as cache:
+    with Cache.connect([three[1].url, three[2].url], **options) as cache:
         assert cache.put("key 2", "newer", 2)
     # The repair lease of the closed client must expire first, or it would count as a change.
     wait_until(lambda: all(server.ask("PTTL", key) == -1 for server in three for key in server.ask("KEYS", "shop:~*")))

@@ -39,6 +39,9 @@ def dump(server):
     """Return the server's URL and its keys. A string is in hex; `ttl_ms` is the time left, or -1."""
     keys = {}
     for key in sorted(name.decode() for name in server.ask("KEYS", "*")):
+        if key.startswith("dcc:~report:"):
+            # Summaries are not stored data: they expire within minutes.
+            continue
         if server.ask("TYPE", key) == b"hash":
             words = server.ask("HGETALL", key)
             fields = zip(words[::2], words[1::2], strict=True)

@@ -65,3 +65,17 @@ def test_a_computation_is_a_span_if_that_is_asked_for() -> None:
     first, second = spans.get_finished_spans()
     assert dict(first.attributes or {}) == {"cache.name": "users", "cache.key": "key"}
     assert [event.name for event in second.events] == ["exception"]
+
+
+def test_several_caches_are_told_apart_by_name(reader: InMemoryMetricReader) -> None:
+    provider, caches = MeterProvider([reader]), {"pages": Cache(nodes=1), "sessions": Cache(nodes=1)}
+    for keys, (name, cache) in enumerate(caches.items(), 1):
+        otel.instrument(cache, name, meter_provider=provider)
+        cache.put_many(dict.fromkeys(map(str, range(keys)), 0))
+    data = reader.get_metrics_data()
+    assert data is not None
+    (entries,) = [one for one in data.resource_metrics[0].scope_metrics[0].metrics if one.name == "cache.entry.count"]
+    assert {point.attributes["cache.name"]: point.value for point in entries.data.data_points} == {
+        "pages": 1,
+        "sessions": 2,
+    }

@@ -46,7 +46,7 @@ def test_idle_client_sends_at_most_eight_commands_a_second(start):
 def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start):
     server = start()
     server.ask("SET", "other", 1)
-    with Cache.connect(server.url, timeout=20) as cache:
+    with Cache.connect(server.url, timeout=20, report_interval=None) as cache:
         cache.put_many({f"key {number}": number for number in range(3000)})
         cache.clear()
         assert cache.put("after", 1)

@@ -108,7 +108,7 @@ def _status(_: argparse.Namespace, cache: Cache[Any]) -> Said:
 
 def as_json(server: ServerStatus) -> dict[str, Any]:
     """Return a server's status as plain types, with times in seconds and sizes in bytes."""
-    names = "id address state trouble round_trip version bytes_used bytes_max policy missed advice"
+    names = "id address state trouble round_trip version bytes_used bytes_max policy evictions missed advice"
     return {name: getattr(server, name) for name in names.split()}
 
 
@@ -124,6 +124,7 @@ def status_text(said: dict[str, Any]) -> str:
             _or_dash(server["bytes_used"], size),
             "no limit" if server["bytes_max"] == 0 else _or_dash(server["bytes_max"], size),
             server["policy"] or "-",
+            _or_dash(server.get("evictions"), "{:,}".format),
             "all" if server["missed"] is None else f"{server['missed']:,}",
             server["version"] or "-",
         ]
@@ -132,7 +133,9 @@ def status_text(said: dict[str, Any]) -> str:
     lines = [
         _headline(len(servers), said["replicas"], unwell),
         "",
-        tables(["server", "state", "round trip", "used", "limit", "eviction", "missed", "version"], rows, left=2),
+        tables(
+            ["server", "state", "round trip", "used", "limit", "policy", "evictions", "missed", "version"], rows, left=2
+        ),
         "",
     ]
     for server in servers:

@@ -10,6 +10,8 @@ HELP: Final = "show the state of a served cache: nodes or servers, memory, hits 
 
 EXIT_NODE_DOWN: Final = 3
 
+EVICTED: Final = "A key that a server has evicted counts as never seen here. `dccache report` tells them apart."
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's options."""
@@ -38,13 +40,14 @@ def summary(stats: dict[str, Any]) -> str:
     reasons = sorted(stats["misses_by_reason"].items(), key=lambda pair: -pair[1])
     why = ", ".join(f"{name.replace('_', ' ')} {count:,}" for name, count in reasons if count)
     unseen = "missed writes awaiting repair" if on_servers else "writes not yet on every replica"
-    beside = f"{stats['fleet']['retries']:,} retries" if on_servers else f"{stats['evictions']:,} evictions"
+    beside = f"{stats['evictions']:,} evictions" + (f", {stats['fleet']['retries']:,} retries" if on_servers else "")
     lines = [
         f"{len(stats['nodes'])} {'server' if on_servers else 'node'}{'s' if len(stats['nodes']) > 1 else ''}, "
         + _health(stats["nodes"], down),
         f"{gets:,} gets, {percent(stats['hits'], gets)} hits" + (f"; misses: {why}" if why else ""),
         f"{counted(stats, 'keys')} keys, {copies(stats)} replicas of each; {counted(stats, 'unseen_writes')} {unseen}",
         f"{size(stats['bytes_used'])} of {limit(stats)} used; {beside}",
+        *([EVICTED] if on_servers and stats["evictions"] else []),
         process(stats),
         *(f"server {node['id']}: {why}" for node in stats["nodes"] for why in troubles(node)),
     ]
@@ -111,13 +114,14 @@ def nodes_table(nodes: list[dict[str, Any]]) -> str:
 
 
 def _servers_table(servers: list[dict[str, Any]]) -> str:
-    headers = ["server", "state", "hits", "misses", "round trip", "missed", "used", "limit", "address"]
+    headers = ["server", "state", "hits", "misses", "evictions", "round trip", "missed", "used", "limit", "address"]
     rows = [
         [
             str(server["id"]),
             server["state"],
             f"{server['hits']:,}",
             f"{server['misses']:,}",
+            f"{server['evictions']:,}",
             "-" if server["round_trip"] is None else duration(server["round_trip"]),
             counted(server, "missed"),
             *(size(server[name]) if server[name] else "-" for name in ("bytes_used", "bytes_max")),

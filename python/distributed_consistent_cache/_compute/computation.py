@@ -25,7 +25,7 @@ from .fills import Fills
 from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from .._core import _Fill
     from .driver import Driver
@@ -94,16 +94,26 @@ class Computation:
         # The cache may have been closed in the meantime.
         with contextlib.suppress(CacheError):
             self._driver.cache._count(key, what)
+            self._driver.cache._tally(key, what, 1)
+
+    def _tally(self, keys: Iterable[str], what: str, amount: int) -> None:
+        with contextlib.suppress(CacheError):
+            for key in keys:
+                self._driver.cache._tally(key, what, amount)
 
     async def _get(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
         """Return the hits among these keys. An unreadable entry is a miss: it is recomputed and overwritten."""
         try:
             if len(keys) != 1:
-                return await self._driver.get_many(keys) if keys else {}
-            found = await self._driver.get(keys[0])
+                hits = await self._driver.get_many(keys) if keys else {}
+            else:
+                found = await self._driver.get(keys[0])
+                hits = {keys[0]: found} if found[1] >= 0 else {}
         except (SerializationError, QuorumError):
             return {}
-        return {keys[0]: found} if found[1] >= 0 else {}
+        # The call has been counted already, by its first read.
+        self._tally(hits, "repeats", 1)
+        return hits
 
     async def run(self, wanted: list[Wanted]) -> dict[str, Any] | Raised:
         """Return a value or `ABSENT` for each key, or the factory's exception."""
@@ -248,6 +258,7 @@ class Computation:
             if one.is_refresh:
                 self._count(one.key, "refreshes")
         before = _ancestors.set((*_ancestors.get(), *(one.waiter for one in computing)))
+        began = time.perf_counter()
         try:
             with contextlib.nullcontext() if span is None else span(computing[0].key), fills.reads:
                 values = await self._compute([one.key for one in computing])
@@ -258,6 +269,8 @@ class Computation:
                 await self._fail(computing, error)
             return
         finally:
+            each_us = round((time.perf_counter() - began) * 1e6 / len(computing))
+            self._tally((one.key for one in computing), "compute_us", each_us)
             # A task whose event loop is gone is finalized in another context.
             with contextlib.suppress(ValueError):
                 _ancestors.reset(before)

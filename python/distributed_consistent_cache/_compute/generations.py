@@ -107,6 +107,7 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
             if len(remembered) >= _REMEMBERED_MAX:
                 remembered.clear()
             remembered[key] = found
+            driver.cache._declare(name, is_function=False)
         prefix += f"{name}:{found[0]}:"
         keys.append(key)
         if found[1] > cleared and not str(found[0]).startswith(_FIRST):

@@ -20,9 +20,10 @@ from . import single_trip
 from .computation import ABSENT, Computation, Raised, Wanted
 from .generations import ROOT, Path
 from .markers import tag_key
-from .policy import Policy, require_ttl
+from .policy import Policy, require_ttl, system_random
 from .refresh import may_outlive_request
 from .singleflight import singleflight_of
+from .verify import verified
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -71,7 +72,7 @@ async def resume(
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
     found, fill = (no_hit.found, None) if no_hit.found else await read(driver, key, copy, path, known_tags)
     is_hit = found[1] != _MISS and not has_written(driver.cache)
-    if is_hit and options.get("stale") is options.get("refresh_ahead") is None:
+    if is_hit and not options.get("verify") and options.get("stale") is options.get("refresh_ahead") is None:
         return found[0]
     try:
         require_ttl("get_or_compute", options)
@@ -118,6 +119,8 @@ async def resolve(
     wanted = await _wanted(driver, key, policy, found)
     if wanted is None or (wanted.is_refresh and _refresh_later(driver, wanted, factory, policy)):
         assert found is not None
+        if wanted is None and policy.verify and system_random.random() < policy.verify:
+            return await verified(driver, key, factory, policy, found)
         return found[0]
     wanted.fill = fill
     results = await _of_one(driver, factory, policy).run([wanted])

@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 # Stands in for an infinite `stale` period.
 _STALE_SECONDS_MAX: Final = 10 * 365 * 86_400.0
 
+# As `ttl`, `stale` and `refresh_ahead`, this makes the native hit path leave every hit to Python code.
+NEVER_FRESH: Final = (None, 1.0, None)
+
 # Not the global generator: workers that share a seed would draw the same numbers.
 system_random: Final = random.SystemRandom()
 
@@ -51,6 +54,8 @@ class Policy(NamedTuple):
     negative_ttl: float | None = None
     # Tags by which the value can be invalidated together with others.
     tags: tuple[str, ...] = ()
+    # The share of hits that are recomputed and compared.
+    verify: float = 0.0
     # For a batch: returns the tags of a key.
     tags_by_key: Callable[[str], Any] | None = None
     # The namespace that the keys are in.
@@ -71,6 +76,7 @@ class Policy(NamedTuple):
         jitter: Any = 0.0,
         negative_ttl: Any = None,
         tags: Any = (),
+        verify: Any = 0.0,
     ) -> Policy:
         """Validate the arguments of `get_or_compute`. Raises TypeError or ValueError."""
         if on_error not in ("raise", "stale"):
@@ -86,6 +92,10 @@ class Policy(NamedTuple):
                 raise ValueError(
                     f"{name} is {quoted(part)}, but must be a fraction of the ttl, 0 to below 1; nothing was done"
                 )
+        if verify is not None and (
+            isinstance(verify, bool) or not (hasattr(verify, "__float__") and 0 <= float(verify) <= 1)
+        ):
+            raise ValueError(f"verify is {quoted(verify)}, but must be a share of the hits, 0 to 1; nothing was done")
         return cls(
             ttl if ttl is None or callable(ttl) else _seconds("ttl", ttl),
             0.0 if stale is None else min(_seconds("stale", stale), _STALE_SECONDS_MAX),
@@ -95,6 +105,7 @@ class Policy(NamedTuple):
             float(jitter or 0),
             None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
             parse_tags(tags),
+            float(verify or 0),
         )
 
     @classmethod
@@ -107,6 +118,8 @@ class Policy(NamedTuple):
     @classmethod
     def of_batch(cls, ttl: Any, tags: Any = (), **options: Any) -> Policy:
         """Validate the arguments of `get_or_compute_many`, whose tags may be a function of the key."""
+        if options.get("verify"):
+            raise TypeError("verify is for get_or_compute and memoize, not for get_or_compute_many; nothing was done")
         return (
             cls.of(ttl, **options)._replace(tags_by_key=tags) if callable(tags) else cls.of(ttl, tags=tags, **options)
         )

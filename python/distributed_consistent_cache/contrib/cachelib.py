@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import timedelta
 
+    from .. import _core
+
 _MISS: Final = (None, -1)
 
 
@@ -43,6 +45,11 @@ class Cache(BaseCache):
         self._shared = Shared.of(location, options)
         self._namespace = key_prefix or None
         self.failures = self._shared.failures
+
+    @property
+    def cache(self) -> _core.Cache[Any]:
+        """The underlying `Cache`, for `stats()`, `metrics()` or `serve()`."""
+        return self._shared.cache()
 
     def _call(self, operation: str, *args: Any, fallback: Any = None, **kwargs: Any) -> Any:
         return self._shared.call(operation, *args, namespace=self._namespace, fallback=fallback, **kwargs)

@@ -89,6 +89,11 @@ class Backend(KeyValueStoreBackend):
             options = {"near": None, "timeout": timeout, "write_quorum": "all", "prefix": "celery:", **options}
         self._shared = Shared.of(location, options)
 
+    @property
+    def cache(self) -> _core.Cache[Any]:
+        """The underlying `Cache`, for `stats()`, `metrics()` or `serve()`."""
+        return self._shared.cache()
+
     def _call_with_retry(self, operation: str, *args: Any, retry_on: Any = _NOT_STORED, **kwargs: Any) -> Any:
         """Call a method of the cache, and retry after the errors in `retry_on` according to the retry policy."""
 

@@ -21,6 +21,8 @@ from ._shared import Shared
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from .. import _core
+
 _MISS: Final = (None, -1)
 # A caller that waits for the lease polls, with exponential backoff between these bounds.
 _POLL_SECONDS: Final = 0.002
@@ -52,6 +54,11 @@ class Backend(CacheBackend):
         self._lock_timeout = options.pop("lock_timeout", 10)
         self._shared = Shared.of(options.pop("location", ""), options)
         self.failures = self._shared.failures
+
+    @property
+    def cache(self) -> _core.Cache[Any]:
+        """The underlying `Cache`, for `stats()`, `metrics()` or `serve()`."""
+        return self._shared.cache()
 
     def has_lock_timeout(self) -> bool:
         return self._shared.is_multiprocess

@@ -16,6 +16,8 @@ from ._shared import Shared
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from .. import _core
+
 
 class Cache(BaseCache):
     """A backend for `CachedSession`.
@@ -30,10 +32,15 @@ class Cache(BaseCache):
     def __init__(self, location: str | Iterable[str] = "", cache_name: str = "http_cache", **options: Any) -> None:
         super().__init__(cache_name)
         # Responses are plain data, so never run a pickle, whoever wrote the entry.
-        shared = Shared.of(location, {"decode": "plain", **options})
+        self._shared = shared = Shared.of(location, {"decode": "plain", **options})
         self.failures = shared.failures
         self.responses = Storage(shared, f"{cache_name}:responses")
         self.redirects = Storage(shared, f"{cache_name}:redirects")
+
+    @property
+    def cache(self) -> _core.Cache[Any]:
+        """The underlying `Cache`, for `stats()`, `metrics()` or `serve()`."""
+        return self._shared.cache()
 
 
 class Storage(BaseStorage[str, Any]):

@@ -1,12 +1,12 @@
 //! `Cache.get_or_compute`: its hit path. `_verbs.py` handles misses and stale values.
 
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString};
+use pyo3::types::{PyBytes, PyDict, PyString};
 
 use crate::py::convert::Given;
 use crate::py::generations::Seen;
 use crate::py::handle::Cache;
-use crate::py::read_through::{Freshness, NoHit, ReadThrough};
+use crate::py::read_through::{Freshness, NoHit, ReadThrough, is_verified};
 use crate::py::runtime::unwinding::Run;
 
 #[pymethods]
@@ -36,6 +36,10 @@ impl Cache {
     /// None. tags: names for invalidating values together; see `clear_tag`.
     /// copy: as in `get`.
     ///
+    /// verify: the share of hits, such as 0.01, for which the caller runs the
+    /// factory too and compares. This finds forgotten invalidations: a value
+    /// that differs is replaced, logged, and counted in `stats().mismatches`.
+    ///
     /// on_error: "raise" propagates the factory's exception; "stale" returns
     /// the stale value if there is one. After a failure one waiting caller
     /// tries again. If it fails alike, the others get its exception.
@@ -47,9 +51,9 @@ impl Cache {
     ///
     /// >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
     /// 42
-    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None))]
+    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None, verify=None))]
     #[pyo3(
-        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None)"
+        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None, verify=0.0)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn get_or_compute<'py>(
@@ -65,6 +69,7 @@ impl Cache {
         negative_ttl: Option<&Bound<'py, PyAny>>,
         tags: Given<'py>,
         copy: Option<&Bound<'py, PyAny>>,
+        verify: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let options = slf.get().read_options(None, copy)?;
         let read =
@@ -80,6 +85,7 @@ impl Cache {
                 ("negative_ttl", negative_ttl),
                 ("tags", tags.0.as_ref()),
                 ("copy", copy),
+                ("verify", verify),
             ];
             let policy = PyDict::new(slf.py());
             for (name, value) in arguments {
@@ -88,9 +94,14 @@ impl Cache {
             slf.as_any().run_method("_compute", (key, factory, no_hit, policy))
         };
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
-            Some(key) => read.find(slf, key.as_bytes(), compute),
-            None => compute(NoHit::object(slf.py(), None, &Seen::default())?),
+            Some(key) if !is_verified(verify) => read.find(slf, key.as_bytes(), compute),
+            _ => compute(NoHit::object(slf.py(), None, &Seen::default())?),
         }
+    }
+
+    /// Returns a value as the serializer encodes it.
+    fn _encoded<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyBytes>> {
+        Ok(PyBytes::new(value.py(), self.handle()?.format.encode(value)?.value()?.bytes()))
     }
 
     /// Returns a fresh value if this process has it, or a `_NoHit`. The

@@ -128,6 +128,11 @@ impl Cache {
     /// With "replay", each process repeats its own recent invalidations.
     /// "clear" also clears the cache, which covers processes that have ended.
     ///
+    /// report_interval: seconds between the summaries that this process
+    /// publishes for `dccache report` while it is in use, from 0.1 to 120; None
+    /// publishes none. report_keys: with False, they contain hashes in place of
+    /// keys, key prefixes and the names of namespaces.
+    ///
     /// write_quorum, read_quorum, default_ttl, serializer, decode, compression,
     /// signing_key, clock, copy: see the class; "zstd-dict" means "zstd" here.
     ///
@@ -140,9 +145,9 @@ impl Cache {
     /// Unless connect_timeout is None, it also raises what `credentials`
     /// raises. In all these cases nothing was written.
     #[staticmethod]
-    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None))]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None))]
     #[pyo3(
-        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True)"
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn connect(
@@ -168,6 +173,8 @@ impl Cache {
         credentials: Option<&Bound<'_, PyAny>>,
         on_data_loss: Option<&Bound<'_, PyAny>>,
         copy: Option<&Bound<'_, PyAny>>,
+        report_interval: Given<'_>,
+        report_keys: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         let arguments = Arguments {
             replicas,
@@ -190,6 +197,8 @@ impl Cache {
             credentials,
             on_data_loss,
             copy,
+            report_interval,
+            report_keys,
             read_only: false,
         };
         connect(py, urls, arguments)

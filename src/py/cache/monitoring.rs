@@ -8,6 +8,7 @@ use crate::embedded::runtime::embedded::Embedded;
 use crate::model::error::Error;
 use crate::observe::Observe;
 use crate::py::convert::{self, Given};
+use crate::py::engine::Engine;
 use crate::py::errors::raise;
 use crate::py::green::wait_for;
 use crate::py::handle::Cache;
@@ -208,8 +209,31 @@ impl Cache {
             "compute_waits" => &of.compute_waits,
             "stale_answers" => &of.stale_answers,
             "refreshes" => &of.refreshes,
+            "verified" => &of.verified,
+            "mismatches" => &of.mismatches,
             _ => &of.fills_lost,
         });
         Ok(())
+    }
+
+    /// Adds to a count of the key's function or namespace in the published
+    /// summary. Does nothing for nodes.
+    fn _tally(&self, key: &Bound<'_, PyAny>, name: &str, amount: u64) -> PyResult<()> {
+        const NAMES: [&str; 6] = ["computed", "compute_us", "repeats", "fills_lost", "verified", "mismatches"];
+        let name = NAMES.into_iter().find(|known| *known == name);
+        if let (Engine::Servers(servers), Some(name)) = (self.engine()?, name) {
+            servers.profile().add(convert::key(key)?, name, amount);
+        }
+        Ok(())
+    }
+
+    /// Declares the key prefix of a memoized function, or the name of a
+    /// namespace, so that the published summary counts it by itself.
+    fn _declare(&self, name: &Bound<'_, PyString>, is_function: bool) {
+        let is_usable = self.background.as_ref().is_some_and(|background| !background.is_lost());
+        if let (Some(Engine::Servers(servers)), true) = (&self.engine, is_usable) {
+            let (profile, name) = (servers.profile(), name.to_string_lossy());
+            if is_function { profile.add_function(name.as_bytes()) } else { profile.add_namespace(name.as_bytes()) }
+        }
     }
 }

@@ -296,7 +296,8 @@ impl<'c, 'py> Reader<'c, 'py> {
     /// Handles a value whose tags do not match. Nodes remove it, so that every method misses. Servers are asked again.
     #[cold]
     fn discard(&self, key: Key<'_>, seen: Timestamp) -> Lookup<'py> {
-        if matches!(self.engine, Engine::Servers(_)) {
+        if let Engine::Servers(servers) = self.engine {
+            servers.profile().add(key, "near_repeats", 1);
             return Lookup::Unknown;
         }
         let store = self.engine.store();

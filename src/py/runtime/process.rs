@@ -120,6 +120,11 @@ fn at_exit(py: Python<'_>) {
     interpreter::begin_to_end();
     let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
     py.detach(|| {
+        for one in background.iter().filter(|one| !one.is_lost()) {
+            if let Engine::Servers(servers) = &one.engine {
+                servers.publish_last();
+            }
+        }
         let began = Instant::now();
         let is_behind = || {
             logging::is_under_way() || background.iter().any(|one| one.listeners.is_behind(one.engine.store().events()))

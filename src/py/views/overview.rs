@@ -123,13 +123,13 @@ fn nodes(report: &Statistics) -> Vec<Vec<String>> {
 }
 
 fn servers(report: &Statistics) -> Vec<Vec<String>> {
-    let names = ["server", "state", "hits", "misses", "answers in", "missed writes", "used", "of"];
+    let names = ["server", "state", "hits", "misses", "evictions", "answers in", "missed writes", "used", "of"];
     let mut rows = vec![names.map(str::to_owned).to_vec()];
     let or_dash = |known: Option<String>| known.unwrap_or_else(|| "-".to_owned());
     for (node, server) in report.nodes.iter().filter_map(|node| Some((node, node.server.as_ref()?))) {
         let (done, holds) = (&node.activity, &node.holds);
         let mut row = vec![node.node.to_string(), node.state.to_owned()];
-        row.extend([done.hits, done.misses_in_all()].map(number));
+        row.extend([done.hits, done.misses_in_all(), done.evictions].map(number));
         row.extend([or_dash(server.round_trip.map(duration)), or_dash(server.missed.map(number))]);
         row.extend([holds.bytes_used, holds.bytes_max].map(|bytes| or_dash((bytes > 0).then(|| size(bytes)))));
         rows.push(row);

@@ -93,6 +93,9 @@ pub(crate) struct ServerStatus {
     /// What it does when these are used (`maxmemory-policy`), such as
     /// "allkeys-lru", or None.
     policy: Option<String>,
+    /// Keys that it has evicted since it started, of any program, or None. It
+    /// is updated by `stats`, by the metrics, and while it is nearly full.
+    evictions: Option<u64>,
     /// How many writes it missed that others keep for it; None if that is
     /// not known, and all is compared.
     missed: Option<u64>,
@@ -104,7 +107,7 @@ pub(crate) struct ServerStatus {
 impl From<engine::ServerStatus> for ServerStatus {
     fn from(status: engine::ServerStatus) -> Self {
         let (trouble, advice) = (status.trouble(), status.advice());
-        let engine::ServerStatus { id, address, state, health, memory, missed, .. } = status;
+        let engine::ServerStatus { id, address, state, health, memory, evictions, missed, .. } = status;
         let (round_trip, facts) = health.map_or((None, None), |health| (health.round_trip, health.facts));
         Self {
             id,
@@ -116,6 +119,7 @@ impl From<engine::ServerStatus> for ServerStatus {
             bytes_used: memory.as_ref().map(|memory| memory.bytes_used),
             bytes_max: memory.as_ref().map(|memory| memory.bytes_max),
             policy: memory.map(|memory| memory.policy),
+            evictions,
             missed,
             advice,
         }

@@ -12,6 +12,7 @@
 use std::borrow::Cow;
 
 use super::member::MemberId;
+use super::monitoring::Period;
 use super::request::{LeaseKind, MetadataKey, Request};
 use super::slot::{Slot, slot_of, tag_for};
 use crate::model::hash::KeyPrint;
@@ -76,6 +77,11 @@ impl Keyspace {
         self.ours("ring")
     }
 
+    /// The hash of the summaries that processes have published in a period.
+    pub fn summaries(&self, period: Period) -> Vec<u8> {
+        self.ours(&format!("report:{period}"))
+    }
+
     /// The key that holds a lease.
     pub fn lease(&self, kind: LeaseKind) -> Vec<u8> {
         match kind {
@@ -115,6 +121,18 @@ impl Keyspace {
             _ => None,
         }
     }
+}
+
+/// The `SCAN` pattern that matches `~ledger` and `~report` under any prefix. A full server may have evicted either.
+pub const METADATA_PATTERN: &[u8] = b"*~[lr]e[dp][go][er][rt]*";
+
+/// The prefix of the cache that has a metadata key or a hash of summaries with this name.
+pub fn prefix_of_metadata(name: &[u8]) -> Option<&str> {
+    let (prefix, own) = std::str::from_utf8(name).ok()?.rsplit_once(char::from(OURS))?;
+    let (kind, number) = own.split_once(':').unwrap_or((own, "0"));
+    // With two tildes it is a user's key.
+    let is_ours = matches!(kind, "ledger" | "report") && number.parse::<u64>().is_ok();
+    (is_ours && !prefix.ends_with(char::from(OURS))).then_some(prefix)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub mod durability;
 pub mod edit;
 pub mod keyspace;
 pub mod member;
+pub mod monitoring;
 pub mod record;
 mod reports;
 pub mod request;

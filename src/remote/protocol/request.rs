@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::durability::{Persistence, Replication};
 use super::edit::{Change, Edit, Edited};
 use super::member::MemberId;
+use super::monitoring::Monitoring;
 use super::record::{Header, Record};
 pub use super::reports::{ClearState, Heartbeat, Hello, Memory, Missed, SlotReport, Sweep};
 use super::slot::Slot;
@@ -132,6 +133,8 @@ pub enum Request<'a> {
     ClientLimit,
     /// The number of keys without a TTL, of all programs: [`Response::Number`].
     KeysWithoutTtl,
+    /// A request of monitoring: [`Response::Words`].
+    Monitor(Monitoring),
 
     /// Fleet: deletes a record that is not newer than this header, unless the header predates a clear. [`Response::Done`].
     Forget(Bytes<'a>, Header),
@@ -253,6 +256,8 @@ pub enum Response {
     History(Option<u64>),
     /// A setting or a count, if the server reports it.
     Number(Option<u64>),
+    /// The strings of a reply.
+    Words(Vec<Vec<u8>>),
     /// A clear marker and its sweep.
     ClearState(ClearState),
     /// A node's slot map.
@@ -305,6 +310,9 @@ impl Request<'_> {
 
     /// Whether the request may change something on the server.
     pub const fn is_write(&self) -> bool {
+        if let Self::Monitor(request) = self {
+            return request.is_write();
+        }
         !matches!(
             self,
             Self::Read(_)
@@ -390,6 +398,7 @@ impl Request<'_> {
             Self::Purge(key, cleared) => Request::Purge(own(key), cleared),
             Self::SetSweep(metadata, sweep) => Request::SetSweep(metadata, sweep),
             Self::ProbeWrite(metadata) => Request::ProbeWrite(metadata),
+            Self::Monitor(request) => Request::Monitor(request),
             Self::Slots => Request::Slots,
             Self::PrimaryEpoch(service) => Request::PrimaryEpoch(service),
             Self::PrimaryAddress(service) => Request::PrimaryAddress(service),

@@ -153,6 +153,7 @@ impl Decoder<'_> {
             (Request::ClientLimit, reply) => {
                 Response::Number(field(reply, b"maxmemory-clients").and_then(|of| number(&of)))
             }
+            (Request::Monitor(_), reply) => Response::Words(words(reply, 2)),
             (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
             (Request::ReadClear(_) | Request::ReadMarker(_), Reply::List(mut fields)) => {
                 let cleared = fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok());
@@ -207,8 +208,8 @@ impl Decoder<'_> {
 
 /// Whether the client can do without the answer.
 const fn is_optional(request: &Request<'_>) -> bool {
-    use Request::{ClientLimit, KeysWithoutTtl, Memory, Persistence, PrimaryEpoch, Replication};
-    matches!(request, Memory | Replication | Persistence | ClientLimit | KeysWithoutTtl | PrimaryEpoch(_))
+    use Request::{ClientLimit, KeysWithoutTtl, Memory, Monitor, Persistence, PrimaryEpoch, Replication};
+    matches!(request, Memory | Replication | Persistence | ClientLimit | KeysWithoutTtl | PrimaryEpoch(_) | Monitor(_))
 }
 
 fn unexpected() -> ServerError {
@@ -237,6 +238,15 @@ fn put_result(result: &[u8]) -> Option<Response> {
 
 fn text<'r>(reply: &Reply<'r>) -> Option<&'r str> {
     from_utf8(reply.bytes()?).ok()
+}
+
+/// The strings and numbers of a reply, down to lists of this depth.
+fn words(reply: Reply<'_>, depth: u8) -> Vec<Vec<u8>> {
+    match reply {
+        Reply::List(items) | Reply::Map(items) if depth > 0 => items.flat_map(|item| words(item, depth - 1)).collect(),
+        Reply::Number(number) => vec![number.to_string().into_bytes()],
+        other => other.bytes().map(<[u8]>::to_vec).into_iter().collect(),
+    }
 }
 
 /// A number, whether the server sends it as text or as an integer.

@@ -44,12 +44,18 @@ macro_rules! each_counter {
                 /// Computed values that were not kept: something newer was there, or the
                 /// cache could not take them.
                 fills_lost: "Computed values that were not kept",
+                /// Hits that `verify` has recomputed and compared.
+                verified: "Hits that were recomputed and compared",
+                /// Verified hits that differed from the recomputed value, although no
+                /// invalidation was under way.
+                mismatches: "Verified hits that differed from the recomputed value",
             }
 
             // Counted by a node under its lock, in its `NodeStats`.
             by_nodes {
-                /// Entries that fell off the end of a node, each copy by itself.
-                evictions: "Entries that fell off the end",
+                /// Entries evicted by a node, each replica by itself. For a server, all
+                /// keys that it has evicted since it started, of any program.
+                evictions: "Entries evicted; for a server, of any program since it started",
                 /// Bytes of these.
                 evicted_bytes: "Bytes of entries that fell off the end",
                 /// Copies of expired entries whose space was given back. They are no

@@ -1,0 +1,100 @@
+"""The `report` command: explains the hit rate of a cache on servers, across all its processes."""
+
+import argparse
+import functools
+import json
+import logging
+import os
+import shlex
+import sys
+import time
+from typing import Final
+from urllib.parse import unquote
+
+from .. import CacheError, _core
+from .._report.command import add_output_arguments, show
+from .._text import quoted, shown, tell_error
+from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE
+
+HELP: Final = "explain the hit rate of a cache on servers, across all its processes"
+
+# A full server may have evicted the keys that identify a cache. Its clients store them again within this time.
+_SEARCH_SECONDS: Final = 2.5
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's options."""
+    parser.add_argument(
+        "--server",
+        action="append",
+        dest="servers",
+        metavar="URL",
+        help="a server of the cache, as for Cache.connect, or local://NAME; may be repeated (default: the list of "
+        f"URLs in ${SERVERS_VARIABLE}, which keeps passwords out of the process list)",
+    )
+    parser.add_argument(
+        "--prefix",
+        help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}). Without one, the servers are scanned for caches: "
+        "a single one is reported, and several are listed",
+    )
+    add_output_arguments(parser)
+    parser.set_defaults(parser=parser)
+    parser.epilog = (
+        "Changes nothing. Exit code: 0 also if there are findings, 1 if no server answers or there is no such cache, "
+        "2 for wrong usage, 130 if interrupted."
+    )
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Print or serve the report, or list the caches."""
+    # Server problems are part of the output, so do not log them too.
+    logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
+    parser: argparse.ArgumentParser = arguments.parser
+    urls = arguments.servers or _core.split_urls(os.environ.get(SERVERS_VARIABLE, ""))
+    if not urls:
+        parser.error(f"no server given: pass --server URL, or set {SERVERS_VARIABLE}")
+    prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
+    try:
+        urls = [_resolve_local(url) for url in urls]
+        listed = {"caches": _find_caches(urls)} if prefix is None else {}
+        if listed and len(listed["caches"]) != 1:
+            return _list(arguments, listed["caches"])
+        with _core.look_at_servers(urls, prefix=listed["caches"][0] if prefix is None else prefix) as cache:
+            show(cache, vars(arguments), functools.partial(print, flush=True), **listed)
+    except ValueError as error:
+        parser.error(str(error))
+    except CacheError as error:
+        tell_error(error, as_json=arguments.json)
+        return EXIT_FAILED
+    return 0
+
+
+def _resolve_local(url: str) -> str:
+    """Return the URL of the socket for `local://NAME`, and any other URL as it is."""
+    if not url.startswith("local:") or sys.platform == "win32":
+        return url
+    from .._local import folder_of, supervisor
+
+    name = unquote(url.removeprefix("local://").partition("?")[0].rstrip("/")) if "://" in url else url[len("local:") :]
+    path = folder_of(name) / supervisor.SOCKET
+    if not path.exists():
+        raise CacheError(f"no local cache named {quoted(name)} is running: see `dccache local list`")
+    return f"unix://{path}"
+
+
+def _find_caches(urls: list[str]) -> list[str]:
+    until = time.monotonic() + _SEARCH_SECONDS
+    while not (prefixes := _core.list_caches(urls)) and time.monotonic() < until:
+        time.sleep(_SEARCH_SECONDS / 8)
+    return prefixes
+
+
+def _list(arguments: argparse.Namespace, prefixes: list[str]) -> int:
+    if arguments.json:
+        print(json.dumps({"caches": prefixes}))
+    elif prefixes:
+        print(f"Found {len(prefixes)} caches. Choose one:")
+        print("\n".join(f"  --prefix {shlex.quote(shown(prefix))}" for prefix in prefixes))
+    else:
+        print("Found no cache. Check the URL and its database number, or pass --prefix.")
+    return 0 if prefixes and not arguments.serve else EXIT_FAILED

@@ -1,0 +1,209 @@
+"""Reads the summaries and the servers' state, and sums them into the report: a dict of JSON types.
+
+Invariant: the work depends on the number of processes, not on the number of keys.
+"""
+
+import re
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from typing import Any, Final, TypeAlias
+
+from .. import _core
+from .._core import Cache, ServerStatus
+from .causes import Causes, explain
+from .findings import findings, is_full
+from .summary import Group, GroupName, Summary, parse
+
+Report: TypeAlias = dict[str, Any]
+
+_ROWS_MAX: Final = 200
+_TOP_KEYS: Final = 10
+_DIGEST: Final = re.compile(r"~[0-9a-f]{16}")
+
+# A full server may have just evicted the summaries. Their processes publish them again within a second.
+_REREADS_WHEN_FULL: Final = 5
+_REREAD_SECONDS: Final = 0.3
+
+# The cause for each reason that a client counts. The traces explain the other two.
+_CAUSES: Final = {
+    "removed": "invalidated",
+    "invalidated": "invalidated",
+    "superseded": "server_unavailable",
+    "server_down": "server_unavailable",
+    "cold": "server_unavailable",
+    "behind": "server_unavailable",
+}
+_UNTRACED: Final = {"never_seen": "unknown", "expired": "expired"}
+
+
+def read_report(cache: Cache[Any]) -> Report:
+    """Return the report on a cache on servers. Raises CacheError for any other."""
+    surveys = [_core.survey_servers(cache)]
+    if any(is_full(_server(server, "")) for server in cache.servers()):
+        for _ in range(_REREADS_WHEN_FULL):
+            time.sleep(_REREAD_SECONDS)
+            surveys.append(_core.survey_servers(cache))
+    survey, info = surveys[-1], dict(surveys[-1]["info"])
+    servers = [_server(server, info.get(server.id, "")) for server in cache.servers()]
+    summaries, malformed = _newest({stored for one in surveys for stored in one["summaries"]})
+    has_evicted = any(server["evictions"] != 0 for server in servers)
+    report = {
+        "prefix": survey["prefix"],
+        "time": survey["time_ms"] / 1000,
+        "window_seconds": (survey["time_ms"] - survey["since_ms"]) / 1000,
+        "malformed_summaries": malformed,
+        **_of_processes(summaries),
+        **_of_groups(summaries, has_evicted=has_evicted),
+        **_top_keys(summaries),
+        "client_replicas": cache.replicas,
+        "servers": servers,
+    }
+    return {"findings": findings(report), **report}
+
+
+def _newest(stored: Iterable[tuple[int, bytes, bytes]]) -> tuple[list[Summary], int]:
+    """Return the newest summary of each process and period, oldest first, and the number of malformed ones."""
+    newest: dict[tuple[int, bytes], Summary] = {}
+    malformed = set()
+    for period, process, data in stored:
+        summary, known = parse(process, data), newest.get((period, process))
+        if summary is None:
+            malformed.add((period, process))
+        elif known is None or known.time_ms < summary.time_ms:
+            newest[period, process] = summary
+    return sorted(newest.values(), key=lambda summary: summary.time_ms), len(malformed)
+
+
+def _server(status: ServerStatus, info: str) -> dict[str, Any]:
+    fields = {name: value for name, _, value in (line.partition(":") for line in info.splitlines())}
+    replicas = fields.get("connected_slaves", "")
+    names = "id address state trouble version bytes_used bytes_max policy evictions missed advice"
+    return {name: getattr(status, name) for name in names.split()} | {
+        "replicas": int(replicas) if replicas.isascii() and replicas.isdigit() and len(replicas) < 10 else None
+    }
+
+
+def _of_processes(summaries: list[Summary]) -> dict[str, Any]:
+    latest = {summary.process: summary for summary in summaries}.values()
+    return {
+        "processes": len(latest),
+        "pending_invalidations": sum(summary.pending for summary in latest),
+        "staleness": {
+            "compared": sum(summary.compared for summary in latest),
+            "stale": sum(summary.stale for summary in latest),
+            "max_seconds": max((summary.stale_max_seconds for summary in latest), default=0.0),
+        },
+    }
+
+
+def _of_groups(summaries: list[Summary], *, has_evicted: bool) -> dict[str, Any]:
+    by_name: defaultdict[GroupName, list[tuple[bytes, Group]]] = defaultdict(list)
+    for summary in summaries:
+        for group in summary.groups:
+            by_name[group.name].append((summary.process, group))
+    clears = {summary.cleared_ms for summary in summaries}
+    groups = [_group(name, found, clears, has_evicted=has_evicted) for name, found in by_name.items()]
+    # The digest in the name of a script's function is noise, unless it tells two versions apart.
+    short = Counter(_DIGEST.sub("", one["name"]) for one in groups)
+    for one in groups:
+        if one["function"] and short[plain := _DIGEST.sub("", one["name"])] == 1:
+            one["name"] = plain
+    groups.sort(key=lambda group: (not group["mismatches"], -group["calls"]))
+    by_namespace: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
+    for one in groups:
+        by_namespace[one["namespace"]].append(one)
+    namespaces = [{"name": name, **_sum(parts)} for name, parts in by_namespace.items() if name]
+    namespaces.sort(key=lambda namespace: -namespace["calls"])
+    return {
+        **_sum(groups),
+        "functions": [group for group in groups if group["function"]][:_ROWS_MAX],
+        "namespaces": namespaces[:_ROWS_MAX],
+        "key_groups": [group for group in groups if not group["function"]][:_ROWS_MAX],
+    }
+
+
+def _group(
+    name: GroupName, found: list[tuple[bytes, Group]], clears_ms: set[int], *, has_evicted: bool
+) -> dict[str, Any]:
+    counts: Counter[str] = Counter()
+    for _, group in found:
+        counts.update(group.counts)
+    causes = explain(((process, group.trace) for process, group in found if group.trace is not None), clears_ms)
+    misses = _misses(counts, causes)
+    if not has_evicted and "evicted" in misses:
+        misses["lost"] = misses.pop("evicted")
+    # Reads that repeat a call's first one, or found a value with a cleared tag, were counted as hits.
+    near = counts["near_hits"] - counts["near_repeats"] - counts["invalidated"]
+    server = counts["server_hits"] - counts["repeats"]
+    near, server = max(0, near + min(0, server)), max(0, server + min(0, near))
+    compute_seconds = counts["compute_us"] / 1e6
+    totals = {
+        "near_hits": near,
+        "server_hits": server,
+        "misses_by_cause": misses,
+        "compute_seconds": compute_seconds,
+        "saved_seconds": compute_seconds / counts["computed"] * (near + server) if counts["computed"] else 0.0,
+        "bytes_written": counts["bytes"],
+        **{what: counts[what] for what in ("writes", "computed", "fills_lost", "verified", "mismatches")},
+    }
+    return {
+        "name": _label(name),
+        **name._asdict(),
+        **_sum([totals]),
+        "missed_keys": list({group.missed: None for _, group in reversed(found) if group.missed})[:4],
+        "timings": {
+            cause: causes.timings[cause]._asdict() for cause in ("evicted", "expired") if cause in causes.timings
+        },
+    }
+
+
+def _misses(counts: Counter[str], causes: Causes) -> dict[str, int]:
+    misses: Counter[str] = Counter()
+    for reason, cause in (_CAUSES if causes.shares else _CAUSES | _UNTRACED).items():
+        misses[cause] += counts[reason]
+    traced, given, share_so_far = sum(counts[reason] for reason in _UNTRACED), 0, 0.0
+    for cause, share in causes.shares.items():
+        # Rounding the running sum keeps the total exact.
+        share_so_far += share
+        part = round(traced * share_so_far) - given
+        misses[cause] += part
+        given += part
+    return dict(+misses)
+
+
+def _label(name: GroupName) -> str:
+    if name.function:
+        return f"{name.function} in {name.namespace}" if name.namespace else name.function
+    return f"namespace {name.namespace}" if name.namespace else f"{name.prefix}*" if name.prefix else "other keys"
+
+
+def _sum(parts: list[dict[str, Any]]) -> dict[str, Any]:
+    added = "near_hits server_hits computed compute_seconds saved_seconds writes bytes_written"
+    total = {name: sum(part[name] for part in parts) for name in f"{added} fills_lost verified mismatches".split()}
+    causes: Counter[str] = Counter()
+    for part in parts:
+        causes.update(part["misses_by_cause"])
+    hits, misses = total["near_hits"] + total["server_hits"], causes.total()
+    return {
+        "calls": hits + misses,
+        "hits": hits,
+        "hit_rate": hits / (hits + misses) if hits + misses else None,
+        "misses": misses,
+        "misses_by_cause": dict(causes.most_common()),
+        **total,
+    }
+
+
+def _top_keys(summaries: list[Summary]) -> dict[str, Any]:
+    reads: Counter[str] = Counter()
+    sizes: Counter[str] = Counter()
+    for summary in summaries:
+        for key, count in summary.hottest:
+            reads[key] += count
+        for key, size in summary.largest:
+            sizes[key] = max(sizes[key], size)
+    return {
+        "hottest_keys": [{"key": key, "reads": count} for key, count in reads.most_common(_TOP_KEYS)],
+        "largest_keys": [{"key": key, "bytes": size} for key, size in sizes.most_common(_TOP_KEYS)],
+    }

@@ -1,0 +1,104 @@
+"""Explains why a server lacked keys, which the server itself cannot say.
+
+All processes trace the same sample of a group's keys. Merged by key, the traces show the write before each miss, and
+with its TTL the cause. The shares of the causes in the sample are then applied to all such misses of the group.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from statistics import median
+from typing import Final, NamedTuple
+
+from .summary import MISS, REMOVE, Event, Trace, TracedKey
+
+# The clocks of processes, and the order in which they see replies, differ by less than this.
+_TOLERANCE_MS: Final = 20
+
+
+class _Miss(NamedTuple):
+    cause: str
+    # The time since the write before it, and that write's TTL if it had one.
+    age_ms: int = 0
+    ttl_ms: int | None = None
+
+
+class Timing(NamedTuple):
+    """When the keys with one cause were missed, in seconds after their write."""
+
+    # The lower quartile. A key is missed some time after it is evicted, so this is close to its time on the server.
+    early: float
+    typical: float
+    ttl: float | None
+
+
+class Causes(NamedTuple):
+    """The causes of the traced misses of a group."""
+
+    # The shares add up to 1. Empty if no miss was traced.
+    shares: dict[str, float]
+    timings: dict[str, Timing]
+
+
+def explain(traces: Iterable[tuple[bytes, Trace]], clears_ms: Iterable[int]) -> Causes:
+    """Explain the misses in these traces, each with its process. The traces of a process are ordered oldest first."""
+    latest: dict[bytes, Trace] = {}
+    weights: Counter[int] = Counter()
+    for process, trace in traces:
+        latest[process] = trace
+        for key, traced in trace.keys.items():
+            weights[key] += traced.misses
+    # Only these keys are traced by every process.
+    threshold = min((trace.threshold for trace in latest.values()), default=0)
+    by_key: defaultdict[int, list[TracedKey]] = defaultdict(list)
+    for trace in latest.values():
+        for key, traced in trace.keys.items():
+            if key <= threshold:
+                by_key[key].append(traced)
+    clears = sorted(clears_ms)
+    explained = {key: misses for key, traced in by_key.items() if (misses := list(_misses(traced, clears)))}
+    if any(weights[key] for key in explained):
+        # The others were missed only before the time that the report covers.
+        explained = {key: misses[-weights[key] :] for key, misses in explained.items() if weights[key]}
+    amounts: defaultdict[str, float] = defaultdict(float)
+    by_cause: defaultdict[str, list[_Miss]] = defaultdict(list)
+    for key, misses in explained.items():
+        for miss in misses:
+            amounts[miss.cause] += (weights[key] or 1) / len(misses)
+            by_cause[miss.cause].append(miss)
+    total = sum(amounts.values())
+    shares = {cause: amount / total for cause, amount in amounts.items()}
+    return Causes(shares, {cause: _timing(misses) for cause, misses in by_cause.items()})
+
+
+def _misses(traced: list[TracedKey], clears_ms: list[int]) -> Iterator[_Miss]:
+    """Explain the misses of one key, oldest first. Those whose previous write may be unknown are left out."""
+    events = sorted(event for one in traced for event in one.events)
+    writes = [event for event in events if event.code != MISS]
+    misses = [event for event in events if event.code == MISS]
+    # From here on, no event is missing.
+    complete_ms = max((one.events[0].time_ms for one in traced if one.is_truncated), default=None)
+    before = 0
+    for miss in misses:
+        while before < len(writes) and writes[before].time_ms < miss.time_ms - _TOLERANCE_MS:
+            before += 1
+        if not writes:
+            yield _Miss("never_stored" if len(misses) > 1 else "new_key")
+        elif before == 0:
+            if complete_ms is None:
+                yield _Miss("new_key")
+        elif complete_ms is None or writes[before - 1].time_ms >= complete_ms:
+            yield _after(writes[before - 1], miss, clears_ms)
+
+
+def _after(write: Event, miss: Event, clears_ms: list[int]) -> _Miss:
+    age_ms, ttl_ms = miss.time_ms - write.time_ms, write.code if write.code > 0 else None
+    is_cleared = any(write.time_ms <= cleared <= miss.time_ms for cleared in clears_ms)
+    if write.code == REMOVE or write.generation != miss.generation or is_cleared:
+        return _Miss("invalidated", age_ms)
+    return _Miss("expired" if ttl_ms is not None and age_ms >= ttl_ms - _TOLERANCE_MS else "evicted", age_ms, ttl_ms)
+
+
+def _timing(misses: list[_Miss]) -> Timing:
+    ages = sorted(miss.age_ms / 1000 for miss in misses)
+    ttls = [miss.ttl_ms / 1000 for miss in misses if miss.ttl_ms is not None]
+    return Timing(ages[len(ages) // 4], median(ages), median(ttls) if 2 * len(ttls) > len(misses) else None)

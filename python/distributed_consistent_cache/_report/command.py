@@ -1,0 +1,55 @@
+"""The options and the output that `dccache report` and Django's `dccache_report` share."""
+
+import argparse
+import json
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from .._core import Cache
+from .._text import quoted
+from .build import read_report
+from .text import as_text
+
+_PORT_MAX: Final = 65_535
+
+
+def add_output_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the options that choose the output."""
+    output = parser.add_mutually_exclusive_group()
+    output.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
+    output.add_argument("--serve", action="store_true", help="serve a dashboard, /metrics and /report.json")
+    parser.add_argument("--port", type=_port, default=0, help="the port for --serve (default: a free one)")
+    parser.add_argument("--host", default="127.0.0.1", help="the address for --serve (default: 127.0.0.1)")
+    parser.add_argument(
+        "--allow-remote",
+        action="store_true",
+        help="allow a --host that other machines can reach; they can then read keys without a password",
+    )
+
+
+def _port(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and int(text) <= _PORT_MAX):
+        raise argparse.ArgumentTypeError(f"must be a number from 0 to {_PORT_MAX}")
+    return int(text)
+
+
+def show(cache: Cache[Any], options: Mapping[str, Any], write: Callable[[str], object], **more: Any) -> None:
+    """Write the report, or serve it until interrupted. more: further fields for JSON.
+
+    Raises ValueError for a remote host that is not allowed, OSError if it cannot listen, and CacheError.
+    """
+    if not options["serve"]:
+        report = read_report(cache)
+        write(json.dumps(report | more) if options["json"] else as_text(report))
+        return
+    # `http.server` is slow to import, and every other command would pay for it.
+    from .server import ReportServer, is_local
+
+    if not (is_local(options["host"]) or options["allow_remote"]):
+        raise ValueError(
+            f"other machines can reach {quoted(options['host'])}, and could read keys; nothing was started. "
+            "Pass --allow-remote if that is intended"
+        )
+    with ReportServer(cache, options["host"], options["port"]) as server:
+        write(f"Serving the report at {server.url} (Ctrl-C stops it)")
+        server.serve_forever()

@@ -1,0 +1,144 @@
+"""Parses the summary of one process and period.
+
+Invariant: a summary is untrusted. What `parse` returns has the declared types, and is bounded in size.
+"""
+
+import json
+import math
+from collections import Counter
+from typing import Any, Final, NamedTuple
+
+_FORMAT: Final = 1
+_BYTES_MAX: Final = 512 * 1024
+_TEXT_CHARS_MAX: Final = 200
+_ITEMS_MAX: Final = 200
+_NUMBER_MAX: Final = 2**63
+
+# The codes of events. Any positive code is a write with that TTL in milliseconds.
+MISS: Final = 0
+REMOVE: Final = -1
+WRITE_WITHOUT_TTL: Final = -2
+
+
+class Event(NamedTuple):
+    """A miss, a write or a remove of a traced key."""
+
+    time_ms: int
+    code: int
+    # A fingerprint of the generation of the key's namespace.
+    generation: int
+
+
+class TracedKey(NamedTuple):
+    """The latest events of a key in one process."""
+
+    misses: int
+    is_truncated: bool
+    events: list[Event]
+
+
+class Trace(NamedTuple):
+    """The keys of a group whose hash is at most `threshold`, by hash."""
+
+    threshold: int
+    keys: dict[int, TracedKey]
+
+
+class GroupName(NamedTuple):
+    """A function, a namespace, both, or a key prefix. All are empty for the remaining keys."""
+
+    namespace: str
+    function: str
+    prefix: str
+
+
+class Group(NamedTuple):
+    """The counts of one group."""
+
+    name: GroupName
+    counts: Counter[str]
+    # A key that was missed, or "".
+    missed: str
+    trace: Trace | None
+
+
+class Summary(NamedTuple):
+    """What one process has counted in one period."""
+
+    process: bytes
+    time_ms: int
+    cleared_ms: int
+    pending: int
+    compared: int
+    stale: int
+    stale_max_seconds: float
+    groups: list[Group]
+    hottest: list[tuple[str, int]]
+    largest: list[tuple[str, int]]
+
+
+def parse(process: bytes, data: bytes) -> Summary | None:
+    """Return the summary, or None if it is malformed or has an unknown format."""
+    if len(data) > _BYTES_MAX:
+        return None
+    try:
+        found = json.loads(data)
+        if found["format"] != _FORMAT:
+            return None
+        time_ms, staleness, keys = _whole(found["time_ms"]), found["staleness"], found["keys"]
+        return Summary(
+            process,
+            time_ms,
+            _whole(found["cleared_ms"]),
+            _whole(found["pending"]),
+            _whole(staleness["compared"]),
+            _whole(staleness["stale"]),
+            _seconds(staleness["max"]),
+            [_group(group, time_ms) for group in _list(keys["groups"])],
+            [(_text(key), _whole(reads)) for key, reads in _list(keys["hottest"])],
+            [(_text(key), _whole(size)) for key, size in _list(keys["largest"])],
+        )
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError):
+        return None
+
+
+def _group(found: Any, time_ms: int) -> Group:
+    name = GroupName(_text(found["namespace"]), _text(found["function"]), _text(found["prefix"]))
+    counts = Counter({_text(what): _whole(count) for what, count in _list(list(found["counts"].items()))})
+    trace = None if found["trace"] is None else _trace(found["trace"], time_ms)
+    return Group(name, counts, _text(found["missed"]), trace)
+
+
+def _trace(found: Any, time_ms: int) -> Trace:
+    keys = {}
+    for key, misses, is_truncated, listed in _list(found["keys"]):
+        events = [
+            Event(time_ms - _whole(age), _whole(code, WRITE_WITHOUT_TTL), _whole(generation))
+            for age, code, generation in _list(listed)
+        ]
+        keys[_whole(key)] = TracedKey(_whole(misses), bool(is_truncated and events), events)
+    return Trace(_whole(found["threshold"]), keys)
+
+
+def _whole(value: object, least: int = 0) -> int:
+    if type(value) is not int or not least <= value <= _NUMBER_MAX:
+        raise ValueError
+    return value
+
+
+def _seconds(value: Any) -> float:
+    if type(value) not in (int, float) or not (math.isfinite(value) and value >= 0):
+        raise ValueError
+    return float(value)
+
+
+def _text(value: object) -> str:
+    if type(value) is not str:
+        raise TypeError
+    return value[:_TEXT_CHARS_MAX]
+
+
+def _list(value: object) -> list[Any]:
+    if type(value) is not list or len(value) > _ITEMS_MAX:
+        raise TypeError
+    return value

@@ -1,0 +1,117 @@
+"""Lays a report out as facts and tables of strings, for the terminal and for the page."""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from .. import _text
+from .._text import percent, size
+
+CAUSES: Final[Mapping[str, str]] = {
+    "evicted": "evicted by a server",
+    "expired": "TTL had passed",
+    "new_key": "first read of the key",
+    "invalidated": "invalidated",
+    "never_stored": "never stored",
+    "lost": "lost by a server",
+    "server_unavailable": "server unavailable",
+    "unknown": "unknown",
+}
+
+
+class Table(NamedTuple):
+    """A table whose first column is text from users or servers."""
+
+    title: str
+    headers: list[str]
+    rows: list[list[str]]
+
+
+def duration(seconds: float) -> str:
+    """Format a duration, in minutes or hours from two minutes on: `7.0 s`, `5 min`, `1 h`."""
+    minutes = round(seconds / 60, 1)
+    if not 2 <= minutes < 48 * 60:
+        return _text.duration(seconds)
+    return f"{minutes:g} min" if minutes < 60 else f"{round(minutes / 60, 1):g} h"
+
+
+def headline(report: Mapping[str, Any]) -> str:
+    """Say which cache, processes and time a report covers."""
+    processes = f"{report['processes']:,} process{'' if report['processes'] == 1 else 'es'}"
+    return f'Prefix "{report["prefix"]}", {processes}, last {duration(report["window_seconds"])}'
+
+
+def facts(report: Mapping[str, Any]) -> list[tuple[str, str, str]]:
+    """Return the name, the value and a note for each total."""
+    calls, staleness = report["calls"], report["staleness"]
+    where = f"{percent(report['near_hits'], calls)} near, {percent(report['server_hits'], calls)} server"
+    stale = f"{staleness['stale']:,} of {staleness['compared']:,} sampled near hits were stale"
+    verified = f"of {report['verified']:,} verified hits" if report["verified"] else "no hit was checked with verify="
+    return [
+        ("Hit rate", percent(report["hits"], calls) if calls else "-", where),
+        ("Calls", f"{calls:,}", f"{report['misses']:,} misses"),
+        ("Compute time saved", duration(report["saved_seconds"]), f"{duration(report['compute_seconds'])} spent"),
+        (
+            "Worst staleness",
+            duration(staleness["max_seconds"]) if staleness["compared"] else "-",
+            stale if staleness["compared"] else "no near hit was sampled",
+        ),
+        ("Outdated values", f"{report['mismatches']:,}" if report["verified"] else "-", verified),
+        ("Pending invalidations", f"{report['pending_invalidations']:,}", "not yet on a server"),
+    ]
+
+
+def tables(report: Mapping[str, Any]) -> Iterator[Table]:
+    """Yield the tables that have rows."""
+    causes = [
+        [CAUSES[cause], f"{count:,}", percent(count, report["misses"])]
+        for cause, count in report["misses_by_cause"].items()
+    ]
+    hot = [one for one in report["hottest_keys"] if one["reads"] > 1]
+    keys = [group for group in report["key_groups"] if not group["namespace"]]
+    every = [
+        Table("Misses by cause", ["cause", "misses", "share"], causes),
+        _groups("Memoized functions", "function", report["functions"]),
+        _groups("Namespaces", "namespace", report["namespaces"]),
+        _groups("Other keys, by prefix", "keys", keys),
+        Table("Hottest keys", ["key", "reads"], [[one["key"], f"{one['reads']:,}"] for one in hot]),
+        Table("Largest keys", ["key", "size"], [[one["key"], size(one["bytes"])] for one in report["largest_keys"]]),
+        _servers(report),
+    ]
+    return (table for table in every if table.rows)
+
+
+def _groups(title: str, what: str, groups: list[Mapping[str, Any]]) -> Table:
+    rows = [
+        [
+            group["name"],
+            f"{group['calls']:,}",
+            percent(group["hits"], group["calls"]) if group["calls"] else "-",
+            *(duration(group[name]) if group["computed"] else "-" for name in ("compute_seconds", "saved_seconds")),
+            size(group["bytes_written"]),
+            next(iter(group["misses_by_cause"]), "-").replace("_", " "),
+        ]
+        for group in groups
+    ]
+    return Table(title, [what, "calls", "hits", "spent", "saved", "written", "main cause"], rows)
+
+
+def _servers(report: Mapping[str, Any]) -> Table:
+    rows = [
+        [
+            server["address"],
+            server["state"],
+            _or_dash(server["bytes_used"], size),
+            "no limit" if server["bytes_max"] == 0 else _or_dash(server["bytes_max"], size),
+            _or_dash(server["evictions"], "{:,}".format),
+            server["policy"] or "-",
+            _or_dash(server["replicas"], str),
+        ]
+        for server in report["servers"]
+    ]
+    copies = report["client_replicas"]
+    title = f"Servers (clients write each entry to {copies})" if copies > 1 else "Servers"
+    return Table(title, ["server", "state", "used", "limit", "evictions", "policy", "replicas"], rows)
+
+
+def _or_dash(value: int | None, text: Callable[[int], str]) -> str:
+    return "-" if value is None else text(value)

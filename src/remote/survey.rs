@@ -1,0 +1,149 @@
+//! Reads what `dccache report` shows: the summaries of all processes, each server's `INFO`, and the prefixes in use.
+//!
+//! Invariant: it writes nothing, and only the search for prefixes scans the keyspace.
+
+use std::collections::BTreeSet;
+
+use super::backend::{Backend, ServerState};
+use super::engine::Servers;
+use super::protocol::keyspace::prefix_of_metadata;
+use super::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
+use crate::model::error::Error;
+use crate::model::ids::NodeId;
+use crate::store::ShouldContinue;
+use crate::system::block_on::block_on;
+
+/// The most bytes of summaries that are read. It is enough for several thousand processes.
+const SUMMARIES_BYTES_MAX: usize = 64 << 20;
+
+/// The most prefixes that are listed.
+const PREFIXES_MAX: usize = 1000;
+
+/// What the servers hold for the report. None of it is trusted.
+#[derive(Debug, Default)]
+pub struct Survey {
+    /// The cache's prefix.
+    pub prefix: String,
+    /// The summaries cover the time from here to `time_ms`, in milliseconds since 1970.
+    pub since_ms: u64,
+    /// The servers' time.
+    pub time_ms: u64,
+    /// Each server's `INFO stats` and `INFO replication`, as far as it answers.
+    pub info: Vec<(NodeId, String)>,
+    /// A period, a process id and its summary. Several servers of a fleet may have one for the same period and process.
+    pub summaries: Vec<(Period, Vec<u8>, Vec<u8>)>,
+}
+
+fn number(word: &[u8]) -> Option<u64> {
+    std::str::from_utf8(word).ok()?.parse().ok()
+}
+
+impl Servers {
+    fn up(&self) -> Vec<NodeId> {
+        self.backend().roster().up().map(ServerState::id).collect()
+    }
+
+    /// One page of a scan, and the next cursor.
+    fn page(&self, server: NodeId, request: Monitoring) -> Option<(Vec<Vec<u8>>, u64)> {
+        let mut words = block_on(self.monitor(vec![(server, request)], false)).pop()??.into_iter();
+        let cursor = number(&words.next()?)?;
+        Some((words.collect(), cursor))
+    }
+
+    /// Reads the summaries of this period and the one before.
+    ///
+    /// # Errors
+    /// [`Error::Closed`], also if `should_continue` stopped it.
+    pub fn survey(&self, should_continue: ShouldContinue<'_>) -> Result<Survey, Error> {
+        self.backend().shared().check_open()?;
+        block_on(self.backend().heartbeat());
+        block_on(self.count_evictions());
+        let (current, mut bytes) = (self.current_period(), 0);
+        let mut survey = Survey {
+            prefix: String::from_utf8_lossy(self.backend().transport().keyspace().prefix()).into_owned(),
+            since_ms: current.saturating_sub(1) * PERIOD_MS,
+            time_ms: self.backend().time_us() / 1000,
+            ..Survey::default()
+        };
+        for server in self.up() {
+            let sections = ["stats", "replication"].map(|section| (server, Monitoring::Info(section)));
+            let words = block_on(self.monitor(sections.into(), false)).into_iter().flatten().flatten();
+            survey.info.push((server, String::from_utf8_lossy(&words.collect::<Vec<_>>().concat()).into_owned()));
+            for period in [current, current.saturating_sub(1)] {
+                // In a cluster, every primary but one answers with a redirect.
+                let mut cursor = 0;
+                while let Some((words, next)) = self.page(server, Monitoring::Summaries(period, cursor)) {
+                    bytes += words.iter().map(Vec::len).sum::<usize>();
+                    let mut words = words.into_iter();
+                    survey.summaries.extend(std::iter::from_fn(|| Some((period, words.next()?, words.next()?))));
+                    cursor = next;
+                    if !should_continue() {
+                        return Err(Error::Closed);
+                    } else if cursor == 0 || bytes > SUMMARIES_BYTES_MAX {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Scans the servers for the metadata keys of caches, and returns their prefixes.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue` stopped it.
+    pub(super) fn find_prefixes(&self, should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
+        let (mut prefixes, mut is_scanned) = (BTreeSet::new(), false);
+        // Also servers that seem down: the user may lack permission for this client's prefix, and so for its heartbeat.
+        for server in self.backend().roster().servers.iter().map(ServerState::id) {
+            let mut cursor = 0;
+            while let Some((names, next)) = self.page(server, Monitoring::MetadataKeys(cursor)) {
+                prefixes.extend(names.iter().filter_map(|name| prefix_of_metadata(name)).map(str::to_owned));
+                (cursor, is_scanned) = (next, true);
+                if !should_continue() {
+                    return Err(Error::Closed);
+                } else if cursor == 0 || prefixes.len() >= PREFIXES_MAX {
+                    break;
+                }
+            }
+        }
+        if !is_scanned {
+            let why = self.status().into_iter().map(|server| match server.trouble() {
+                trouble if trouble.is_empty() => format!("{}: it refuses SCAN, so name the prefix", server.address),
+                trouble => format!("{}: {trouble}", server.address),
+            });
+            return Err(Error::Unreachable { why: why.collect::<Vec<_>>().join("; ") });
+        }
+        Ok(prefixes.into_iter().collect())
+    }
+
+    /// Whether a server that may have evicted the cache's metadata has its summaries, or one of its keys on the first page.
+    pub(super) fn has_traces_of_cache(&self) -> bool {
+        let has_traces = |&(server, _): &(NodeId, u64)| {
+            let summaries = self.page(server, Monitoring::Summaries(self.current_period(), 0));
+            summaries.is_some_and(|(words, _)| !words.is_empty())
+                || block_on(self.backend().scan(server, 0)).is_some_and(|(keys, _)| !keys.is_empty())
+        };
+        self.evictions.load().iter().filter(|(_, evicted)| *evicted > 0).any(has_traces)
+    }
+
+    /// Asks each server how many keys it has evicted.
+    pub(super) async fn count_evictions(&self) {
+        let servers = self.up();
+        let requests = servers.iter().map(|&server| (server, Monitoring::Info("stats"))).collect();
+        let count = |words: Option<Vec<Vec<u8>>>| {
+            let info = words?.concat();
+            number(info.split(|&byte| byte == b'\n').find_map(|line| line.strip_prefix(b"evicted_keys:"))?.trim_ascii())
+        };
+        let replies = servers.into_iter().zip(self.monitor(requests, false).await);
+        let mut counts: Vec<_> = replies.filter_map(|(id, words)| Some((id, count(words)?))).collect();
+        // A server that does not answer keeps its count, or its metric would look like a restart.
+        let (roster, before) = (self.backend().roster(), self.evictions.load());
+        for known in before.iter().filter(|known| roster.servers.iter().any(|server| server.id() == known.0)) {
+            if counts.iter().all(|(id, _)| *id != known.0) {
+                counts.push(*known);
+            }
+        }
+        self.evictions.store(counts.into());
+    }
+}

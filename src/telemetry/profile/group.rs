@@ -1,0 +1,173 @@
+//! Assigns a key to the group that the report counts it under: a memoized function, a namespace or a key prefix.
+//!
+//! ```text
+//!   shop.price(7)                 the function shop.price
+//!   users:<generation>:ada        the namespace users
+//!   user:7:cart:3                 the prefix user:*:cart:
+//! ```
+
+use std::collections::HashSet;
+
+use smallvec::SmallVec;
+
+use crate::model::hash::{digest, point};
+
+/// The most names of functions and namespaces that are remembered. Keys of further ones are grouped by their prefix.
+const NAMES_MAX: usize = 4096;
+
+/// Only this many bytes of a key decide its group.
+const PARSED_BYTES_MAX: usize = 256;
+
+/// The length of a namespace's generation, without the colons around it.
+const GENERATION_BYTES: usize = 16;
+
+/// A word of this length is taken for an id, such as a hash.
+const ID_BYTES_MIN: usize = 16;
+
+type Text = SmallVec<[u8; 64]>;
+
+/// The group of one key.
+#[derive(Default)]
+pub(super) struct Group<'k> {
+    /// The names of its namespaces, joined by slashes.
+    pub(super) namespace: Text,
+    pub(super) function: &'k [u8],
+    /// Only for a key outside any namespace and function.
+    pub(super) prefix: Text,
+    /// The same for a key in every generation of its namespaces.
+    pub(super) key_id: u64,
+    pub(super) generation: u16,
+}
+
+impl Group<'_> {
+    pub(super) fn id(&self) -> u64 {
+        let of = |text: &[u8]| if text.is_empty() { 0 } else { digest(text) };
+        of(&self.namespace) ^ of(self.function).rotate_left(1) ^ of(&self.prefix).rotate_left(2)
+    }
+}
+
+/// The functions and namespaces that the program has declared. Without them, any key could look like one of theirs.
+#[derive(Default)]
+pub(super) struct Names {
+    functions: HashSet<u64>,
+    namespaces: HashSet<u64>,
+}
+
+impl Names {
+    /// `prefix`: how the function's keys start.
+    pub(super) fn add_function(&mut self, prefix: &[u8]) {
+        if let Some(name) = function_name(prefix).filter(|_| self.functions.len() < NAMES_MAX) {
+            self.functions.insert(digest(name));
+        }
+    }
+
+    pub(super) fn add_namespace(&mut self, name: &[u8]) {
+        if self.namespaces.len() < NAMES_MAX {
+            self.namespaces.insert(digest(&without_ids(name)));
+        }
+    }
+
+    /// `None` for the cache's own keys, such as the markers of tags and namespaces.
+    pub(super) fn group_of<'k>(&self, key: &'k [u8], key_hash: u64) -> Option<Group<'k>> {
+        let (mut group, mut rest) = (Group { key_id: key_hash, ..Group::default() }, key);
+        let mut path = 0;
+        while let Some((name, generation, inner)) = self.split_namespace(rest) {
+            if !group.namespace.is_empty() {
+                group.namespace.push(b'/');
+            }
+            group.namespace.extend_from_slice(&without_ids(name));
+            path = point(&[path, digest(name)]);
+            (group.generation, rest) = (group.generation ^ digest(generation) as u16, inner);
+        }
+        if [&b"dcc:tag:"[..], b"dcc:namespace:", b"dcc:failing:"].iter().any(|own| rest.starts_with(own)) {
+            return None;
+        }
+        group.function = function_name(rest).filter(|name| self.functions.contains(&digest(name))).unwrap_or_default();
+        if rest.len() < key.len() {
+            group.key_id = point(&[path, digest(rest)]);
+        } else if group.function.is_empty() {
+            group.prefix = prefix_of(key);
+        }
+        Some(group)
+    }
+
+    /// Splits `name:generation:rest`.
+    fn split_namespace<'k>(&self, key: &'k [u8]) -> Option<(&'k [u8], &'k [u8], &'k [u8])> {
+        if self.namespaces.is_empty() {
+            return None;
+        }
+        let colons = head(key).iter().enumerate().filter(|(_, byte)| **byte == b':');
+        colons.map(|(at, _)| (&key[..at], &key[at + 1..])).find_map(|(name, after)| {
+            let (generation, rest) = after.split_at_checked(GENERATION_BYTES)?;
+            let rest = rest.strip_prefix(b":").filter(|_| generation[1..].iter().all(u8::is_ascii_hexdigit))?;
+            self.namespaces.contains(&digest(&without_ids(name))).then_some((name, generation, rest))
+        })
+    }
+}
+
+fn head(key: &[u8]) -> &[u8] {
+    &key[..key.len().min(PARSED_BYTES_MAX)]
+}
+
+/// The text before the arguments, or before the object that a method is bound to.
+fn function_name(key: &[u8]) -> Option<&[u8]> {
+    head(key).iter().position(|byte| matches!(byte, b'(' | b'[')).map(|end| &key[..end])
+}
+
+fn is_id(word: &[u8]) -> bool {
+    word.first().is_some_and(u8::is_ascii_digit) || word.len() >= ID_BYTES_MIN && word.iter().any(u8::is_ascii_digit)
+}
+
+/// Replaces each id with a star, so that `user:7` and `user:8` are one group.
+fn without_ids(name: &[u8]) -> Text {
+    let runs = head(name).chunk_by(|one, other| one.is_ascii_alphanumeric() == other.is_ascii_alphanumeric());
+    runs.flat_map(|run| if is_id(run) { b"*" } else { run }).copied().collect()
+}
+
+/// The first segment of a key, and each later one that follows an id. Segments end with a colon.
+fn prefix_of(key: &[u8]) -> Text {
+    let (mut prefix, mut end, mut follows_id) = (Text::new(), 0, true);
+    for segment in head(key).split_inclusive(|&byte| byte == b':').filter(|segment| segment.ends_with(b":")) {
+        if is_id(segment) && !segment.contains(&b'.') || segment[0].is_ascii_digit() {
+            prefix.extend_from_slice(b"*:");
+            follows_id = true;
+        } else if std::mem::replace(&mut follows_id, false) {
+            prefix.extend_from_slice(&without_ids(segment));
+            end = prefix.len();
+        } else {
+            break;
+        }
+    }
+    prefix.truncate(end);
+    prefix
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_grouped_by_function_namespace_or_prefix() {
+        let mut names = Names::default();
+        names.add_function(b"shop.price(");
+        names.add_namespace(b"user:7");
+        let generation = "x123456789abcdef";
+        let group = |key: &str| {
+            let group = names.group_of(key.as_bytes(), 0)?;
+            Some([&group.namespace[..], group.function, &group.prefix].map(String::from_utf8_lossy).join("|"))
+        };
+        for (key, expected) in [
+            ("shop.price(7)", Some("|shop.price|")),
+            ("mail:ada.example(7)", Some("||mail:")),
+            (&format!("user:8:{generation}:shop.price(7)"), Some("user:*|shop.price|")),
+            (&format!("session:{generation}:data"), Some("||session:")),
+            (&format!("user:8:{generation}:dcc:namespace:inner"), None),
+            (":1:product:12", Some("||:*:product:")),
+            ("price:2026-01-02T03:04:05", Some("||price:")),
+            ("word", Some("||")),
+            ("dcc:tag:products", None),
+        ] {
+            assert_eq!(group(key).as_deref(), expected, "{key}");
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! A process's profile of a cache on servers: calls by function, namespace and key prefix, the hottest and largest keys, and
+//! traces that explain misses. `remote/summaries.rs` publishes it for `dccache report`.
+//!
+//! Invariant: a hit that is not sampled costs one comparison, and no hit waits for the lock.
+
+mod group;
+mod sampler;
+mod tally;
+mod trace;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use super::counters::Miss;
+use crate::model::key::Key;
+use crate::system::lock::{Mutex, RawLock, raw};
+use group::{Group, Names};
+use sampler::Sampler;
+pub use tally::KeysSummary;
+use tally::Tally;
+
+#[derive(Default)]
+struct State {
+    names: Names,
+    tally: Tally,
+}
+
+/// The result of a read that is cheap enough to be sampled.
+#[derive(Clone, Copy, Debug)]
+pub enum Sampled {
+    /// A hit on a server, with the size of the value.
+    ServerHit(usize),
+    /// A miss that the near cache knew of.
+    NearMiss(Miss),
+}
+
+/// The counts of the current period.
+pub struct Profile {
+    is_enabled: bool,
+    /// Something was counted since the last summary.
+    is_dirty: AtomicBool,
+    near_hits: Sampler,
+    other_reads: Sampler,
+    other_read_count: AtomicU64,
+    state: Mutex<State>,
+}
+
+impl Profile {
+    /// A profile that is not enabled counts nothing.
+    pub fn new(is_enabled: bool) -> Self {
+        Self {
+            is_enabled,
+            is_dirty: AtomicBool::new(false),
+            near_hits: Sampler::new(is_enabled),
+            other_reads: Sampler::new(is_enabled),
+            other_read_count: AtomicU64::new(0),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Declares a memoized function by the prefix of its keys.
+    pub fn add_function(&self, prefix: &[u8]) {
+        self.state.lock().names.add_function(prefix);
+    }
+
+    /// Declares a namespace.
+    pub fn add_namespace(&self, name: &[u8]) {
+        self.state.lock().names.add_namespace(name);
+    }
+
+    fn record(&self, state: &mut State, key: Key<'_>, count: impl FnOnce(&mut Tally, &Group<'_>)) {
+        if let Some(group) = state.names.group_of(key.bytes(), key.hash().0) {
+            count(&mut state.tally, &group);
+            self.is_dirty.store(true, Relaxed);
+        }
+    }
+
+    fn record_exactly(&self, key: Key<'_>, count: impl FnOnce(&mut Tally, &Group<'_>)) {
+        if self.is_enabled {
+            self.record(&mut self.state.lock(), key, count);
+        }
+    }
+
+    /// Records a near hit. `hits` is the number of near hits so far.
+    #[inline]
+    pub fn near_hit(&self, key: Key<'_>, hits: u64) {
+        if self.near_hits.is_due(hits) {
+            self.sample(key, (&self.near_hits, hits), "near_hits", 0);
+        }
+    }
+
+    /// Records another read that is sampled.
+    #[inline]
+    pub fn read(&self, key: Key<'_>, result: Sampled) {
+        let reads = self.other_read_count.fetch_add(1, Relaxed) + 1;
+        if self.other_reads.is_due(reads) {
+            match result {
+                Sampled::ServerHit(bytes) => self.sample(key, (&self.other_reads, reads), "server_hits", bytes),
+                Sampled::NearMiss(why) => self.sample(key, (&self.other_reads, reads), why.name(), 0),
+            }
+        }
+    }
+
+    #[cold]
+    fn sample(&self, key: Key<'_>, (sampler, calls): (&Sampler, u64), name: &'static str, bytes: usize) {
+        // The next call takes the sample instead.
+        let Some(mut state) = self.state.try_lock() else { return };
+        let weight = sampler.take(calls);
+        self.record(&mut state, key, |tally, group| {
+            tally.group(group).add(name, weight);
+            tally.note_reads(key.bytes(), key.hash().0, weight);
+            tally.note_size(key.bytes(), key.hash().0, bytes as u64);
+        });
+    }
+
+    /// Records a miss on a server.
+    pub fn miss(&self, key: Key<'_>, why: Miss, now_ms: impl FnOnce() -> u64) {
+        self.record_exactly(key, |tally, group| {
+            tally.note_reads(key.bytes(), key.hash().0, 1);
+            let counted = tally.group(group);
+            counted.add(why.name(), 1);
+            // A key that is being computed looks expired, so the trace decides that too.
+            if matches!(why, Miss::NeverSeen | Miss::Expired) {
+                counted.set_missed(key.bytes());
+                counted.trace.note(group.key_id, || (now_ms(), trace::MISS, group.generation));
+            }
+        });
+    }
+
+    /// Records a put with the size and TTL of its value, or a remove.
+    pub fn write(&self, key: Key<'_>, value: Option<(usize, Option<Duration>)>, now_ms: impl FnOnce() -> u64) {
+        self.record_exactly(key, |tally, group| {
+            let counted = tally.group(group);
+            counted.trace.note(group.key_id, || {
+                let put =
+                    |ttl: Option<Duration>| ttl.map_or(trace::WRITE_WITHOUT_TTL, |ttl| ttl.as_millis().max(1) as i64);
+                (now_ms(), value.map_or(trace::REMOVE, |(_, ttl)| put(ttl)), group.generation)
+            });
+            let Some((bytes, _)) = value else { return counted.add("removes", 1) };
+            counted.add("writes", 1);
+            counted.add("bytes", bytes as u64);
+            tally.note_size(key.bytes(), key.hash().0, bytes as u64);
+        });
+    }
+
+    /// Adds to a count of the key's group.
+    pub fn add(&self, key: Key<'_>, name: &'static str, amount: u64) {
+        self.record_exactly(key, |tally, group| tally.group(group).add(name, amount));
+    }
+
+    /// Whether anything was counted since the last summary.
+    pub fn is_dirty(&self) -> bool {
+        self.is_dirty.load(Relaxed)
+    }
+
+    /// Makes the next summary due, because the last one was lost.
+    pub fn mark_dirty(&self) {
+        self.is_dirty.store(true, Relaxed);
+    }
+
+    /// The counts of this period so far. `near_hits` is the number of near hits so far.
+    pub fn summary(&self, shows_keys: bool, near_hits: u64, now_ms: u64) -> KeysSummary {
+        let state = self.state.lock();
+        self.restart(near_hits);
+        state.tally.summary(shows_keys, now_ms)
+    }
+
+    fn restart(&self, near_hits: u64) {
+        self.is_dirty.store(false, Relaxed);
+        self.near_hits.restart(near_hits);
+        self.other_reads.restart(self.other_read_count.load(Relaxed));
+    }
+
+    /// Starts a new period.
+    pub fn roll_over(&self, now_ms: u64) {
+        self.state.lock().tally.roll_over(now_ms);
+        self.is_dirty.store(false, Relaxed);
+    }
+
+    /// Drops the parent's counts, in a forked child.
+    pub fn in_child(&self, near_hits: u64) {
+        self.state.lock().tally = Tally::default();
+        self.restart(near_hits);
+    }
+
+    /// The lock that `fork` must hold.
+    pub fn lock(&self) -> &RawLock {
+        raw(&self.state)
+    }
+}

@@ -1,0 +1,182 @@
+//! What a process has counted in one period, by group and by key, and the summary that is made of it.
+//!
+//! Invariant: both are bounded, whatever the keys are.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+
+use super::group::Group;
+use super::trace::{self, Trace, TraceSummary};
+use crate::model::hash::digest;
+
+/// The most groups that are counted, and how many of them may be mere key prefixes. The rest are counted as one.
+const GROUPS_MAX: usize = 512;
+const PREFIX_GROUPS_MAX: usize = 128;
+
+/// A summary has this many groups, and this many traced keys in all.
+const PUBLISHED_GROUPS_MAX: usize = 100;
+const PUBLISHED_TRACED_KEYS: usize = 96;
+
+/// The candidates for the hottest keys. When there are more, the colder half is dropped.
+const HOT_CANDIDATES_MAX: usize = 256;
+
+/// A summary has this many of the hottest keys, and of the largest.
+const TOP_KEYS: usize = 10;
+
+/// Longer keys and names are cut.
+const TEXT_BYTES_MAX: usize = 120;
+
+/// The counts of one group, by name. A count that is 0 is left out.
+type Counts = BTreeMap<&'static str, u64>;
+
+#[derive(Default)]
+pub(super) struct GroupTally {
+    namespace: Box<[u8]>,
+    function: Box<[u8]>,
+    prefix: Box<[u8]>,
+    counts: Vec<(&'static str, u64)>,
+    /// The latest key that was missed.
+    missed: Vec<u8>,
+    pub(super) trace: Trace,
+}
+
+impl GroupTally {
+    pub(super) fn add(&mut self, name: &'static str, amount: u64) {
+        match self.counts.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, count)) => *count = count.saturating_add(amount),
+            None => self.counts.push((name, amount)),
+        }
+    }
+
+    pub(super) fn set_missed(&mut self, key: &[u8]) {
+        self.missed.clear();
+        self.missed.extend_from_slice(cut(key));
+    }
+
+    fn sum(&self, is_chosen: impl Fn(&str) -> bool) -> u64 {
+        self.counts.iter().filter(|(name, _)| is_chosen(name)).map(|(_, count)| count).sum()
+    }
+}
+
+/// A key, and its reads or its bytes.
+struct TopKey {
+    hash: u64,
+    text: Box<[u8]>,
+    amount: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Tally {
+    groups: HashMap<u64, GroupTally>,
+    hot: HashMap<u64, TopKey>,
+    largest: Vec<TopKey>,
+}
+
+/// One group of a summary. All three names are empty for the keys of no group.
+#[derive(Default)]
+#[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+struct GroupSummary {
+    namespace: String,
+    function: String,
+    prefix: String,
+    counts: Counts,
+    missed: String,
+    trace: Option<TraceSummary>,
+}
+
+/// The part of a summary that is about keys.
+#[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+pub struct KeysSummary {
+    groups: Vec<GroupSummary>,
+    hottest: Vec<(String, u64)>,
+    largest: Vec<(String, u64)>,
+}
+
+impl Tally {
+    pub(super) fn group(&mut self, group: &Group<'_>) -> &mut GroupTally {
+        let (id, limit) = (group.id(), if group.prefix.is_empty() { GROUPS_MAX } else { PREFIX_GROUPS_MAX });
+        if self.groups.len() >= limit && !self.groups.contains_key(&id) {
+            return self.groups.entry(Group::default().id()).or_default();
+        }
+        self.groups.entry(id).or_insert_with(|| GroupTally {
+            namespace: cut(&group.namespace).into(),
+            function: cut(group.function).into(),
+            prefix: cut(&group.prefix).into(),
+            ..GroupTally::default()
+        })
+    }
+
+    pub(super) fn note_reads(&mut self, key: &[u8], hash: u64, reads: u64) {
+        self.hot.entry(hash).or_insert_with(|| TopKey { hash, text: cut(key).into(), amount: 0 }).amount += reads;
+        if self.hot.len() > HOT_CANDIDATES_MAX {
+            let mut amounts: Vec<_> = self.hot.values().map(|key| (key.amount, key.hash)).collect();
+            let median = *amounts.select_nth_unstable(HOT_CANDIDATES_MAX / 2).1;
+            self.hot.retain(|_, key| (key.amount, key.hash) > median);
+        }
+    }
+
+    pub(super) fn note_size(&mut self, key: &[u8], hash: u64, bytes: u64) {
+        if self.largest.get(TOP_KEYS - 1).is_some_and(|smallest| smallest.amount >= bytes) || bytes == 0 {
+            return;
+        }
+        self.largest.retain(|known| known.hash != hash);
+        let at = self.largest.partition_point(|known| known.amount >= bytes);
+        self.largest.insert(at, TopKey { hash, text: cut(key).into(), amount: bytes });
+        self.largest.truncate(TOP_KEYS);
+    }
+
+    /// Starts a new period. Only the traces are kept.
+    pub(super) fn roll_over(&mut self, now_ms: u64) {
+        let is_crowded = self.groups.len() >= PREFIX_GROUPS_MAX;
+        self.groups.retain(|_, group| {
+            let is_minor = group.function.is_empty() && group.sum(|_| true) < trace::KEYS_MAX as u64;
+            let was_used = !std::mem::take(&mut group.counts).is_empty();
+            (group.trace.roll_over(now_ms) || was_used) && !(is_crowded && is_minor)
+        });
+        self.hot.clear();
+        self.largest.clear();
+    }
+
+    /// Without `shows_keys`, all text but the names of functions is replaced by a hash.
+    pub(super) fn summary(&self, shows_keys: bool, now_ms: u64) -> KeysSummary {
+        let text = |text: &[u8], hash: u64| match shows_keys || text.is_empty() {
+            true => String::from_utf8_lossy(text).into_owned(),
+            false => format!("#{:08x}", hash as u32),
+        };
+        let mut used: Vec<_> = self.groups.values().filter(|group| !group.counts.is_empty()).collect();
+        let is_call = |name: &str| !matches!(name, "bytes" | "compute_us");
+        used.sort_by_cached_key(|group| Reverse((group.sum(|name| name == "mismatches") > 0, group.sum(is_call))));
+        let rest = used.split_off(used.len().min(PUBLISHED_GROUPS_MAX));
+        // The groups with the most misses and writes get the most traced keys.
+        let changes = |group: &GroupTally| group.sum(|name| matches!(name, "never_seen" | "expired" | "writes"));
+        let all_changes = used.iter().map(|group| changes(group)).sum::<u64>().max(1);
+        let summary = |group: &&GroupTally| {
+            let keys = (PUBLISHED_TRACED_KEYS as u64 * changes(group) / all_changes) as usize;
+            GroupSummary {
+                namespace: text(&group.namespace, digest(&group.namespace)),
+                function: String::from_utf8_lossy(&group.function).into_owned(),
+                prefix: text(&group.prefix, digest(&group.prefix)),
+                counts: group.counts.iter().copied().collect(),
+                missed: if shows_keys { text(&group.missed, 0) } else { String::new() },
+                trace: (keys > 0).then(|| group.trace.summary(keys.max(4), now_ms)),
+            }
+        };
+        let mut groups: Vec<_> = used.iter().map(summary).collect();
+        if !rest.is_empty() {
+            let mut other = GroupSummary::default();
+            for (name, count) in rest.iter().flat_map(|group| &group.counts) {
+                *other.counts.entry(name).or_default() += count;
+            }
+            groups.push(other);
+        }
+        let mut hot: Vec<_> = self.hot.values().collect();
+        hot.sort_by_key(|key| Reverse(key.amount));
+        let top = |key: &TopKey| (text(&key.text, key.hash), key.amount);
+        let hottest = hot.into_iter().take(TOP_KEYS).map(top).collect();
+        KeysSummary { groups, hottest, largest: self.largest.iter().map(top).collect() }
+    }
+}
+
+fn cut(text: &[u8]) -> &[u8] {
+    &text[..text.len().min(TEXT_BYTES_MAX)]
+}

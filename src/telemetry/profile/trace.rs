@@ -1,0 +1,100 @@
+//! The latest misses and writes of a few keys of a group. A server does not say why it lacks a key, so the report merges the
+//! traces of all processes: a miss after a write whose TTL had not passed was an eviction.
+//!
+//! Keys are chosen by their hash (bottom-k sampling), so every process follows the same ones.
+//!
+//! Invariant: while `threshold` does not rise, every event of a key whose hash is at most `threshold` is recorded.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+/// The most keys of one group that are followed.
+pub(super) const KEYS_MAX: usize = 32;
+
+/// Two misses and the write after each.
+const EVENTS_MAX: usize = 4;
+
+/// A key that is unused for this long makes room for others.
+const IDLE_MS_MAX: u64 = 3_600_000;
+
+/// The codes of events. Any positive code is a write with that TTL in milliseconds.
+pub(super) const MISS: i64 = 0;
+pub(super) const REMOVE: i64 = -1;
+pub(super) const WRITE_WITHOUT_TTL: i64 = -2;
+
+/// A time in milliseconds, a code, and a fingerprint of the namespace's generation.
+pub(super) type Event = (u64, i64, u16);
+
+#[derive(Default)]
+struct History {
+    /// Misses in this period.
+    misses: u64,
+    is_truncated: bool,
+    events: SmallVec<[Event; EVENTS_MAX]>,
+}
+
+pub(super) struct Trace {
+    threshold: u32,
+    keys: BTreeMap<u32, History>,
+}
+
+/// A key's hash, its misses in this period, whether older events were dropped, and its events.
+type KeySummary = (u32, u64, bool, Vec<Event>);
+
+/// A trace as it is published. The time of an event is its age.
+#[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+pub(super) struct TraceSummary {
+    threshold: u32,
+    keys: Vec<KeySummary>,
+}
+
+impl Default for Trace {
+    fn default() -> Self {
+        Self { threshold: u32::MAX, keys: BTreeMap::new() }
+    }
+}
+
+impl Trace {
+    /// Records an event if the key is followed. Only then is `event` called.
+    pub(super) fn note(&mut self, key_id: u64, event: impl FnOnce() -> Event) {
+        let hash = (key_id >> 16) as u32;
+        if hash > self.threshold {
+            return;
+        }
+        let (history, event) = (self.keys.entry(hash).or_default(), event());
+        history.misses += u64::from(event.1 == MISS);
+        if history.events.len() == EVENTS_MAX {
+            history.events.remove(0);
+            history.is_truncated = true;
+        }
+        history.events.push(event);
+        if self.keys.len() > KEYS_MAX
+            && let Some((highest, _)) = self.keys.pop_last()
+        {
+            self.threshold = highest - 1;
+        }
+    }
+
+    /// Starts a new period. Returns whether any key is still followed.
+    pub(super) fn roll_over(&mut self, now_ms: u64) -> bool {
+        self.keys.retain(|_, history| {
+            history.misses = 0;
+            history.events.last().is_some_and(|event| now_ms.saturating_sub(event.0) < IDLE_MS_MAX)
+        });
+        if self.keys.len() < KEYS_MAX / 4 {
+            self.threshold = self.threshold.saturating_mul(2).max(1);
+        }
+        !self.keys.is_empty()
+    }
+
+    /// The keys with the lowest hashes, at most `keys_max`.
+    pub(super) fn summary(&self, keys_max: usize, now_ms: u64) -> TraceSummary {
+        let key = |(&hash, history): (&u32, &History)| {
+            let events = history.events.iter().map(|&(at, code, of)| (now_ms.saturating_sub(at), code, of));
+            (hash, history.misses, history.is_truncated, events.collect())
+        };
+        let threshold = self.keys.keys().nth(keys_max).map_or(self.threshold, |hash| hash.saturating_sub(1));
+        TraceSummary { threshold, keys: self.keys.iter().take(keys_max).map(key).collect() }
+    }
+}

@@ -1,0 +1,1 @@
+"""The report across all processes, and `verify=`."""

@@ -1,0 +1,65 @@
+"""Each framework backend exposes its `Cache`, and Django has a command for the report."""
+
+import json
+
+from celery import Celery
+from dogpile.cache import make_region
+
+from distributed_consistent_cache import Cache
+from distributed_consistent_cache.contrib import cachelib, celery, requests_cache
+
+
+def test_backends_expose_the_cache_that_they_use():
+    backends = [
+        (cachelib.Cache("exposed"), lambda backend: backend.get("key")),
+        (requests_cache.Cache("exposed"), lambda backend: backend.get_response("key")),
+        (celery.Backend(Celery(set_as_current=False), "memory://"), lambda backend: backend.get("key")),
+        (make_region().configure("distributed_consistent_cache").backend, lambda backend: backend.get("key")),
+    ]
+    for backend, read in backends:
+        assert isinstance(backend.cache, Cache)
+        before = backend.cache.stats().misses
+        read(backend)
+        assert backend.cache.stats().misses > before
+
+
+def test_django_command_reports_on_an_entry_of_caches(server, run_program):
+    output = run_program(f"""
+        import io, json, time
+        import django
+        from django.conf import settings
+        from django.core.management import CommandError, call_command
+
+        BACKEND = "distributed_consistent_cache.contrib.django.Cache"
+        OPTIONS = {{"prefix": "site:", "report_interval": 0.1, "staleness": 0.2, "timeout": 20}}
+        settings.configure(
+            INSTALLED_APPS=["distributed_consistent_cache.contrib.django"],
+            CACHES={{
+                "default": {{"BACKEND": BACKEND, "LOCATION": {server.url!r}, "OPTIONS": OPTIONS}},
+                "private": {{"BACKEND": BACKEND}},
+                "other": {{"BACKEND": "django.core.cache.backends.dummy.DummyCache"}},
+            }},
+        )
+        django.setup()
+        from django.core.cache import cache
+
+        def run(*words):
+            output = io.StringIO()
+            try:
+                call_command("dccache_report", *words, stdout=output)
+            except CommandError as error:
+                return str(error)
+            return output.getvalue()
+
+        for _ in range(4):
+            cache.get_or_set("product:1", 1)
+        while json.loads(run("--json"))["calls"] < 4:
+            time.sleep(0.05)
+        print(json.dumps([run(), run("private"), run("other"), run("none")]))
+    """)
+    text, private, other, missing = json.loads(output)
+    assert 'Prefix "site:", 1 process' in text
+    assert ":*:product:*" in text
+    assert "private to each process" in private
+    assert "does not use the backend" in other
+    assert "Choose from: default, private, other" in missing
