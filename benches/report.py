@@ -49,13 +49,13 @@ def report_time(server: servers.Server) -> None:
     for keys in (10_000, 1_000_000):
         with Cache.connect(server.url, prefix="shop:", near=None, report_interval=None, timeout=10) as writer:
             writer.put_many((f"key:{number}", number) for number in range(written, keys))
-        written, times = keys, []
+        written, times, processes = keys, [], 0
         for _ in range(9):
             began = time.perf_counter()
             with _core.look_at_servers(server.url, prefix="shop:") as cache:
-                report = read_report(cache)
+                processes = read_report(cache)["processes"]
             times.append(time.perf_counter() - began)
-        print(f"{report['processes']} processes, {keys:,} keys: {statistics.median(times) * 1000:.0f} ms")
+        print(f"{processes} processes, {keys:,} keys: {statistics.median(times) * 1000:.0f} ms")
 
 
 if __name__ == "__main__":

@@ -132,11 +132,7 @@ impl Decoder<'_> {
             (Request::Heartbeat(member_ids), Reply::List(fields)) => {
                 Response::Heartbeat(Box::new(heartbeat(member_ids, fields, self.info)?))
             }
-            (Request::Scan(_), Reply::List(mut page)) => {
-                let (next, Reply::List(keys)) = (page.next()?, page.next()?) else { return None };
-                let keys = keys.filter_map(|key| Some(keyspace.key(key.bytes()?)?.to_vec()));
-                Response::Keys(keys.collect(), number(&next)?)
-            }
+            (Request::Scan(_), Reply::List(page)) => keys(keyspace, page)?,
             (Request::Hints(_), Reply::List(hints)) => Response::Hints(pairs(keyspace, hints)),
             (Request::Hints(_), Reply::Null) => Response::Hints(Vec::new()),
             (Request::Topology | Request::StoreTopology(_), reply) => Response::Topology(text(&reply).map(Arc::from)),
@@ -272,6 +268,13 @@ fn time_us<'r>(replies: &mut impl Iterator<Item = Reply<'r>>) -> Option<u64> {
 fn sweep(text: &str) -> Option<Sweep> {
     let (cleared_ms, cursor) = text.split_once(' ')?;
     Some(Sweep { cleared_ms: cleared_ms.parse().ok()?, cursor: cursor.parse().ok()? })
+}
+
+/// The users' keys in a page of `SCAN`.
+fn keys<'a>(keyspace: &Keyspace, mut page: impl Iterator<Item = Reply<'a>>) -> Option<Response> {
+    let (next, Reply::List(keys)) = (page.next()?, page.next()?) else { return None };
+    let keys = keys.filter_map(|key| Some(keyspace.key(key.bytes()?)?.to_vec()));
+    Some(Response::Keys(keys.collect(), number(&next)?))
 }
 
 /// Keys and headers, as nested pairs or as a flat list.
