@@ -192,7 +192,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         was_cached = await driver.remove(
             (await find_path(driver, self._namespace, Purpose.INVALIDATE)).prefix + text, None
         )
-        self._results.count -= was_cached
+        self._results.add_to_count(-was_cached)
         return was_cached
 
     async def _refresh(self, driver: Driver, factory: Call) -> Any:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .._core import Cache, CacheError, _Conversations
 from .._transactions.state import repeat_at_end, suspended
 from . import markers
-from .singleflight import singleflight_of
+from .singleflight import counting, singleflight_of
 
 if TYPE_CHECKING:
     from .driver import Driver
@@ -33,7 +33,7 @@ class FunctionResults:
         self._prefix, self._policy = prefix, policy
         self.has_marker = _Conversations.are_for(cache)
         # Results that this process has added since its last `invalidate_all`, less those that it has invalidated.
-        self.count = 0
+        self._count = 0
         # A path, and the function's tag there.
         self._last_tag: tuple[str | None, str] = None, ""
         # A path, the timestamp of its last `invalidate_all`, and until when that is taken to be current.
@@ -51,14 +51,16 @@ class FunctionResults:
         """Return the tags that all results have."""
         return (*self._policy.tags, self._tag(path)) if self.has_marker else ()
 
-    def _count_new(self) -> None:
-        self.count += 1
+    def add_to_count(self, change: int = 1) -> None:
+        """Count results that were added or, with a negative number, invalidated."""
+        with counting():
+            self._count += change
 
     def policy_of(self, path: Path, tags: tuple[str, ...]) -> Policy:
         """Return the policy for a call with these tags."""
         if not self.has_marker:
             return self._policy._replace(path=path, tags=tags, function=self._prefix)
-        return self._policy._replace(path=path, tags=(*tags, self._tag(path)), on_new=self._count_new)
+        return self._policy._replace(path=path, tags=(*tags, self._tag(path)), on_new=self.add_to_count)
 
     def is_surely_valid(self, path: Path, timestamp: int) -> bool:
         """Return True if a hit needs no check by `is_valid`."""
@@ -93,7 +95,8 @@ class FunctionResults:
             await markers.invalidate(driver, marker, markers.ttl_outlasting(ttl + self._policy.stale))
         finally:
             self._cleared = "", -1, 0.0
-        count, self.count = max(0, self.count), 0
+        with counting():
+            count, self._count = max(0, self._count), 0
         return count
 
     async def _scan(self, driver: Driver, prefix: str) -> int:

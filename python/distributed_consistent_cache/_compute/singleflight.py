@@ -52,6 +52,11 @@ def next_sequence() -> int:
     return next(_sequence)
 
 
+def counting() -> AbstractContextManager[object]:
+    """Return a lock to hold while updating a shared counter: `+=` is not atomic without the GIL. It survives a fork."""
+    return _lock
+
+
 class Outcome(NamedTuple):
     """The result of a computation, as the leader passes it to its followers."""
 
@@ -261,8 +266,9 @@ class SingleFlight:
 
     def should_log(self, kind: type) -> bool:
         """Return True the first time that an error type is seen, and False afterwards."""
-        was_logged = kind in self._logged_errors
-        self._logged_errors.add(kind)
+        with _lock:
+            was_logged = kind in self._logged_errors
+            self._logged_errors.add(kind)
         return not was_logged
 
 

@@ -156,5 +156,9 @@ def identity_of(instance: Any) -> str:
             reference = weakref.ref(instance, lambda _: identities.pop(number, None))
         except TypeError:
             raise UnkeyableError(class_name(type(instance))) from None
-        known = identities[number] = (reference, f"{type(instance).__qualname__}#{uuid.uuid4().hex}", 0)
+        fresh = (reference, f"{type(instance).__qualname__}#{uuid.uuid4().hex}", 0)
+        # Threads that make the first call together must agree on one name.
+        known = identities.setdefault(number, fresh)
+        if known[0]() is not instance:
+            known = identities[number] = fresh
     return known[1]

@@ -14,6 +14,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
+from .._compute.singleflight import counting
 from .._core import CacheError, SerializationError, ValueTooLargeError
 from .._green import holding
 
@@ -168,10 +169,10 @@ class Shared:
 
     def record_failure(self, error: CacheError) -> None:
         """Count a failed call, and log it at a limited rate."""
-        kind = type(error).__name__
-        self.failures[kind] += 1
-        if time.monotonic() >= self._next_log_at.get(kind, 0.0):
-            self._next_log_at[kind] = time.monotonic() + _INTERVAL_SECONDS
-            _LOG.warning(
-                "a cache call failed and was skipped (%d such failures so far): %s", self.failures[kind], error
-            )
+        kind, now = type(error).__name__, time.monotonic()
+        with counting():
+            failures = self.failures[kind] = self.failures[kind] + 1
+            if now < self._next_log_at.get(kind, 0.0):
+                return
+            self._next_log_at[kind] = now + _INTERVAL_SECONDS
+        _LOG.warning("a cache call failed and was skipped (%d such failures so far): %s", failures, error)
