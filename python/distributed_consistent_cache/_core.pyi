@@ -97,7 +97,7 @@ __all__ = [
 
 __version__: str
 
-# Numbers as Python's own, numpy's and those of users are; no bool.
+# Python, numpy or user-defined numbers, but not bool.
 _Int: TypeAlias = SupportsIndex
 _Seconds: TypeAlias = SupportsFloat | SupportsIndex | timedelta
 
@@ -105,16 +105,16 @@ _Seconds: TypeAlias = SupportsFloat | SupportsIndex | timedelta
 _Quorum: TypeAlias = _Int | Literal["one", "majority", "all"]
 _Callback = TypeVar("_Callback", bound=Callable[[Event], object])
 
-# What the values of a cache are: `Cache[Report]`. Just `Cache` is one of anything.
+# The type of a cache's values, as in `Cache[Report]`. A bare `Cache` holds any type.
 _Value = TypeVar("_Value", default=Any)
 _Default = TypeVar("_Default")
 _Result = TypeVar("_Result")
 _Given = ParamSpec("_Given")
 
-# How values are made smaller.
+# The compression codecs.
 _Compression: TypeAlias = Literal["lz4", "zstd", "zstd-dict"]
 
-# What turns values into bytes, as the modules `json` and `msgpack` do: `dumps` returns bytes, bytearray or str, and
+# A serializer, such as the module `json` or `msgpack`: `dumps` returns bytes, bytearray or str, and
 # `loads` is given what it returned.
 class _Serializer(Protocol):
     @property
@@ -122,7 +122,7 @@ class _Serializer(Protocol):
     @property
     def loads(self) -> Callable[[Any], Any]: ...
 
-# What names a file.
+# A file path.
 _Path: TypeAlias = str | bytes | PathLike[str] | PathLike[bytes]
 
 def key_hash(key: str) -> int:
@@ -131,61 +131,61 @@ def key_hash(key: str) -> int:
     """
 
 class CacheError(Exception):
-    """The root of every error of a cache. Its message says what became of the
-    cache.
+    """The base class of all cache errors. The message says what happened to the
+    data.
     """
 
 class ValueTooLargeError(CacheError, ValueError):
-    """The entry can never fit on its owners. The message names the key, what
-    it takes, the most there is room for, and what to raise. Nothing was
-    written and nothing was evicted.
+    """The entry is too large for its replicas. The message gives the key, its
+    size, the limit, and the setting to raise. Nothing was written and nothing
+    was evicted.
     """
 
 class KeyTooLargeError(CacheError, ValueError):
     """The key has more than 64 KiB in UTF-8. Nothing was written."""
 
 class NoLiveNodeError(CacheError):
-    """Every node is down. Nothing was written."""
+    """No node or server that could store the key is usable. Nothing was written."""
 
 class NodeDownError(CacheError):
     """The node that was addressed is down. Nothing was done."""
 
 class QuorumError(CacheError):
-    """Fewer owners answered than asked for. A write that some hold is not
-    undone: it spreads from them.
+    """Fewer replicas responded than the quorum requires. A write that some of
+    them stored is not undone, and will be replicated.
     """
 
 class SerializationError(CacheError):
-    """A value could not be turned into bytes or back; `__cause__` is the
-    original error. The cache is as it was.
+    """A value could not be serialized or deserialized; `__cause__` is the
+    original error. The cache is unchanged.
 
-    It is raised for what says something about the value: errors of the
-    pickle module, and TypeError, ValueError, AttributeError, LookupError,
-    ImportError, EOFError, OverflowError, BufferError, NotImplementedError
-    and RecursionError, whoever raised them; a RuntimeError only if pickle
-    itself did. Any other exception comes through as it is: a time limit
-    that a signal handler raises, MemoryError, KeyboardInterrupt.
+    It wraps the errors that concern the value: those of the pickle module,
+    and TypeError, ValueError, AttributeError, LookupError, ImportError,
+    EOFError, OverflowError, BufferError, NotImplementedError and
+    RecursionError from any code; a RuntimeError only from pickle itself. Any
+    other exception propagates unchanged, such as a timeout from a signal
+    handler, MemoryError or KeyboardInterrupt.
     """
 
 class SnapshotError(CacheError):
-    """A file is no snapshot of a cache, or is damaged, cut short or of another
-    format; the message says at which byte.
+    """A file is not a snapshot, is damaged or truncated, or has another format.
+    The message gives the byte offset.
     """
 
 class ClosedError(CacheError):
-    """The cache is closed, or the server is that of a parent process. Nothing
-    was done.
+    """The cache is closed, or the HTTP server belongs to a parent process.
+    Nothing was done.
     """
 
 class InternalError(RuntimeError, CacheError):
-    """A fault in this package. What was called may be half done; the cache
-    goes on, and is best replaced by a new one.
+    """A bug in this package. The call may be partly done. The cache stays open,
+    but should be replaced with a new one.
     """
 
 class TimestampWarning(UserWarning):
-    """Writes of one key have timestamps that do not go together: of different
-    units, or of a clock that is far ahead, or that is not set. If warnings
-    are errors, its text says what became of the write, or of all of a call.
+    """Writes of one key have inconsistent timestamps: in different units, or
+    from a clock that is far ahead or not set. If warnings are errors, the
+    message says what happened to the write or to the whole call.
     """
 
 @final
@@ -220,7 +220,7 @@ def _seconds(name: str, given: _Seconds) -> float:
     """
 
 def _break_down(detached: bool) -> None:
-    """Raises what a fault in this package raises. For tests."""
+    """Raises InternalError, as a bug in this package would. For tests."""
 
 @disjoint_base
 class _Memo:
@@ -295,13 +295,13 @@ class _CredentialSlot:
 
 @final
 class _Feed:
-    """What the thread asks for what happened."""
+    """The event queue that the callback thread reads."""
     def next(self) -> list[Event] | None:
-        """Waits for what happens; None when the cache is closed or gone, and
-        all was heard.
+        """Waits for events. Returns None when the cache is closed or dropped and
+        the queue is empty.
         """
     def callbacks(self) -> list[Callable[[Event], object]]:
-        """Who is called, now."""
+        """Returns the registered callbacks."""
 
 @final
 class _Fill:
@@ -430,7 +430,7 @@ class _Conversations:
     ) -> _Answer[bool]:
         """See `Cache.remove`."""
 
-# What `@cache.memoize(..)` makes of a function.
+# The decorator that `cache.memoize(..)` returns.
 class _Memoize(Protocol):
     @overload
     def __call__(
@@ -883,7 +883,7 @@ class Cache(Generic[_Value]):
         value, ttl, write_quorum: as in `put`. Returns False, and changes
         nothing, if the key has no value. Raises the errors of `put`.
 
-        >>> cache.replace("nobody", "Ada")
+        >>> cache.replace("missing", "Ada")
         False
         """
     def incr(self, key: str, by: _Int = 1, *, ttl: _Seconds | None = None, write_quorum: _Quorum | None = None) -> int:
@@ -1036,7 +1036,7 @@ class Cache(Generic[_Value]):
         True
         >>> cache.touch("session:1", 3600)
         True
-        >>> cache.touch("nobody", 3600)
+        >>> cache.touch("missing", 3600)
         False
         """
     def ttl(self, key: str) -> float | None:
@@ -1050,10 +1050,10 @@ class Cache(Generic[_Value]):
         True
         >>> 0 < cache.ttl("session:2") <= 60
         True
-        >>> cache.ttl("nobody")
+        >>> cache.ttl("missing")
         -1.0
         """
-    # Whether it is a hit is what the timestamp says. `| Any`: after a hit nobody has to say that the value is no None.
+    # The timestamp tells a hit from a miss. `| Any` spares callers a check for None after a hit.
     @overload
     def get(
         self, key: str, default: None = None, *, read_quorum: _Quorum | None = None, copy: bool | None = None
@@ -1074,7 +1074,7 @@ class Cache(Generic[_Value]):
 
         >>> cache.get("user:1")
         ({'name': 'Ada'}, 1)
-        >>> cache.get("nobody")
+        >>> cache.get("missing")
         (None, -1)
         """
     @overload
@@ -1202,17 +1202,7 @@ class Cache(Generic[_Value]):
         Raises as `remove` does.
         """
     @overload
-    def clear(self, timestamp: _Int) -> int:
-        """Removes every key whose timestamp is not newer than this one, and
-        remembers it. None removes what is there: see `remove`. Returns how
-        many values were removed.
-
-        Nothing is remembered of keys that were not there: a `put` of one
-        counts, also with a timestamp from before.
-
-        Raises as `remove` does. What ends it early (Ctrl-C, close, too few
-        owners) says how many values were removed, as in `put_many`.
-        """
+    def clear(self, timestamp: _Int) -> int: ...
     def now(self) -> int:
         """Returns the timestamp that a write without one would get now:
         microseconds since 1970, strictly increasing within this process.
@@ -1325,7 +1315,7 @@ class Cache(Generic[_Value]):
         gossip and latencies, in total and per node. Print it to see tables.
         Counting replicas costs as much as `len`. The GIL is released.
 
-        >>> cache.get("nobody")
+        >>> cache.get("missing")
         (None, -1)
         >>> cache.stats().misses_by_reason["never_seen"] > 0
         True
@@ -1337,7 +1327,7 @@ class Cache(Generic[_Value]):
 
         Raises TypeError, ValueError or KeyTooLargeError for an invalid key.
 
-        >>> cache.explain("nobody").reason
+        >>> cache.explain("missing").reason
         'never_seen'
         """
     def advise(self) -> Advice:
@@ -1574,24 +1564,23 @@ class Cache(Generic[_Value]):
     # The options are arguments of `connect`, by keyword.
     @staticmethod
     def local(name: str, memory: _Int | str | None = None, **options: Any) -> Cache[Any]:
-        """A cache that all processes of this user on this host share, with
-        nothing to set up: the first starts a Valkey or Redis server, which
-        listens on a Unix socket that nobody else can reach.
+        """Open a cache that all of this user's processes on this host share. The
+        first starts a Valkey or Redis server on a private Unix socket.
 
-        The server outlives who started it, is started again, empty, when it
-        dies, and ends 10 seconds after its last user, however that ended. A
-        forked child is a user, too.
+        The server outlives the process that started it, restarts empty after a
+        crash, and stops 10 seconds after its last client exits or dies. A
+        forked child counts as a client.
 
-        name: any str; the same name is the same cache.
+        name: any str; the same name opens the same cache.
 
-        memory: bytes that the server may use, or text such as "1GiB", from
-        8 MiB. A server that runs has this from now on. None for 256 MiB, or
-        for what a server that runs has.
+        memory: the server's limit in bytes, or text such as "1GiB", at least 8
+        MiB. It also applies to a running server. None keeps a running server's
+        limit, or uses 256 MiB.
 
-        options: arguments of `connect`, by keyword.
+        options: keyword arguments of `connect`.
 
-        Returns a Cache. Raises CacheError when no server can be started, with
-        what to do; else as `connect`.
+        Returns a Cache. Raises CacheError, with advice, if no server can be
+        started, and otherwise as `connect` does.
         """
     # The overrides are arguments of Cache, by keyword.
     @classmethod
@@ -1638,30 +1627,28 @@ class Cache(Generic[_Value]):
 
 @final
 class KeyIterator:
-    """Iterates over the live keys of a cache. A key that is live from the
-    beginning to the end is there once; one that is written or removed
-    meanwhile may be there or not.
+    """Iterates over the live keys of a cache. A key that is live throughout
+    appears once. A key that is written or removed meanwhile may or may not
+    appear.
     """
     def __iter__(self) -> Self: ...
     def __next__(self) -> str: ...
 
 @final
 class Node(Generic[_Value]):
-    """One node of a cache, to talk to as if connected to it: what it answers
-    is what it knows now.
-    """
+    """A client of one node of a cache. Its reads return that node's current state."""
     @property
     def id(self) -> int:
-        """Its number."""
+        """The node's id."""
     def put(self, key: str, value: _Value, timestamp: _Int | None = None, *, ttl: _Seconds | None = None) -> bool:
-        """Writes through this node: it coordinates if it owns the key, and
-        passes the write on to the owners it can reach. Returns and raises
-        as `Cache.put`, and NodeDownError.
+        """Writes through this node, which coordinates the write if it owns the
+        key, and forwards it to the owners that it can reach. Returns and raises
+        as `Cache.put` does, and raises NodeDownError.
         """
     @overload
     def get(self, key: str, default: None = None) -> tuple[_Value | Any, int]:
-        """What this node knows of a key, and nobody else is asked: `(value,
-        timestamp)` or `(default, -1)`. Not a use. Raises as `Cache.get`,
+        """Reads a key from this node only. Returns `(value, timestamp)` or
+        `(default, -1)`. Does not affect LRU order. Raises as `Cache.get` does,
         and NodeDownError.
         """
     @overload
@@ -1677,10 +1664,10 @@ class Node(Generic[_Value]):
 
 @final
 class NodeStatus:
-    """One node as it is now. A node that is down counts nothing."""
+    """The current status of one node. Its counts are 0 while it is down."""
     @property
     def id(self) -> int:
-        """Its number."""
+        """The node's id."""
     @property
     def state(self) -> Literal["live", "cut off", "failed"]:
         """ "live", "cut off" (unreachable, memory kept) or "failed" (memory
@@ -1688,209 +1675,200 @@ class NodeStatus:
         """
     @property
     def entries(self) -> int:
-        """Live entries, those included that have expired and still take space."""
+        """Live entries, including expired ones that still use memory."""
     @property
     def bytes_used(self) -> int:
-        """Bytes used: keys, values, bookkeeping, markers and clocks."""
+        """Bytes used by keys, values, bookkeeping, markers and version vectors."""
     @property
     def bytes_max(self) -> int:
-        """Bytes there are."""
+        """The capacity in bytes."""
     @property
     def markers(self) -> int:
-        """Removed or evicted keys that are still remembered."""
+        """Markers: the versions kept for removed or evicted keys."""
     @property
     def marker_bytes(self) -> int:
-        """Bytes of these."""
+        """Bytes of evicted entries."""
     @property
     def partitions(self) -> int:
         """Partitions held."""
     @property
     def unsynced_partitions(self) -> int:
-        """Partitions of which it has not yet pulled what it missed."""
+        """Partitions in which the node has not yet pulled the writes that it
+        missed.
+        """
     @property
     def evictions(self) -> int:
-        """Entries that fell off the end in this life."""
+        """Entries evicted since the node last started."""
     @property
     def expired(self) -> int:
-        """Expired entries whose space was given back in this life. They are no
+        """Expired entries freed since the node last started. They do not count as
         evictions.
         """
 
 @final
 class Gauges:
-    """How well the cache keeps its promises at a moment, counted from what the
-    nodes really hold.
-    """
+    """Replication health at one moment, counted from the contents of the nodes."""
     @property
     def keys(self) -> int:
-        """Keys of which an owner holds the newest value."""
+        """Keys whose newest value is on at least one owner."""
     @property
     def copies(self) -> int:
-        """Copies of these values on live owners."""
+        """Replicas of the newest values on live owners."""
     @property
     def effective_copies(self) -> float:
-        """Copies for each key, on average: the replicas, when nothing is
-        missing.
-        """
+        """Average replicas per key. It equals `replicas` when none is missing."""
     @property
     def unstable_markers(self) -> int:
-        """Markers that must be kept, because an owner may not have seen what
-        they stand for.
+        """Markers that must be kept, because an owner may not have seen their
+        write.
         """
     @property
     def unseen_writes(self) -> int:
         """Entries and markers that not every live owner has seen."""
     @property
     def oldest_unseen(self) -> int | None:
-        """The lowest timestamp among these, or None."""
+        """The lowest timestamp among the unseen writes, or None."""
 
 @final
 class NearStats:
-    """The near cache of a process: what it keeps of what it read from servers."""
+    """Statistics of this process's near cache (client-side cache)."""
     @property
     def hits(self) -> int:
-        """Reads that found a value in it, and asked no server."""
+        """Hits served without a server request."""
     @property
     def misses(self) -> int:
-        """Reads that found in it that there is none."""
+        """Misses served without a server request."""
     @property
     def invalidated(self) -> int:
-        """Values that it forgot because somebody changed them."""
+        """Entries invalidated by a write."""
     @property
     def emptied(self) -> int:
-        """How often it forgot all: a connection that hears of changes was made
-        or lost, or a server missed something.
+        """Flushes: an invalidation connection was opened or lost, or a server
+        missed writes.
         """
     @property
     def keys(self) -> int:
-        """Values that it holds now."""
+        """The current number of values."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
     @property
     def bytes_max(self) -> int:
-        """Bytes there are."""
+        """The capacity in bytes."""
     @property
     def trusted(self) -> bool:
-        """Whether what it holds is an answer just now."""
+        """Whether the near cache may serve reads now."""
     @property
     def hears_all(self) -> bool:
-        """Whether all changes are heard of. Else values are forgotten after
-        half of `staleness`.
+        """Whether it receives all invalidations. If not, entries expire after half
+        of `staleness`.
         """
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain types."""
+        """Returns the fields as a dict of plain types."""
     def __eq__(self, other: object, /) -> bool: ...
 
 @final
 class Staleness:
-    """How stale answers of the near cache were: one in 256 is compared with
-    what the owners of its key have.
+    """Measured staleness of the near cache: one read in 256 is compared with the
+    key's replicas.
     """
     @property
     def compared(self) -> int:
-        """Answers that were compared."""
+        """Reads that were compared."""
     @property
     def stale(self) -> int:
-        """Those of them that were older than the newest write there was."""
+        """Compared reads that were older than the newest write."""
     @property
     def max(self) -> float:
-        """Seconds by which the oldest answer was stale."""
+        """The highest staleness, in seconds."""
     @property
     def p995(self) -> float:
-        """Half a percent of the compared answers, at most, were stale by more
-        seconds than this; math.inf above 10.
-        """
+        """The 99.5th percentile of staleness, in seconds; math.inf above 10."""
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain numbers."""
+        """Returns the fields as a dict of numbers."""
     def __eq__(self, other: object, /) -> bool: ...
 
 @final
 class Latency:
-    """How long calls of one kind took: a sample of one call in about 64,
-    measured where Python calls.
+    """The latency of one kind of call, sampled from about one call in 64 at the
+    Python boundary.
     """
     @property
     def count(self) -> int:
         """Calls that were timed."""
     @property
     def mean(self) -> float:
-        """Their mean, in seconds."""
+        """The mean, in seconds."""
     @property
     def p50(self) -> float:
-        """Half of them took at most so many seconds."""
+        """The median, in seconds."""
     @property
     def p90(self) -> float:
-        """Nine in ten."""
+        """The 90th percentile, in seconds."""
     @property
     def p99(self) -> float:
-        """99 in 100."""
+        """The 99th percentile, in seconds."""
     @property
     def p999(self) -> float:
-        """999 in 1,000."""
+        """The 99.9th percentile, in seconds."""
     @property
     def max(self) -> float:
-        """The longest, in seconds."""
+        """The maximum, in seconds."""
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain numbers."""
+        """Returns the fields as a dict of numbers."""
     def __eq__(self, other: object, /) -> bool: ...
 
 @final
 class NodeStats:
-    """What was done on one node in all its lives, and what it holds now. Of a
-    read that asks several nodes, the hit counts on the node that has the
-    value, and the miss on the one that was asked first; a write counts on
-    the first owner of its key. A node that is down holds nothing.
+    """One node's counters, across restarts, and its current contents. A hit counts
+    on the node that has the value, a miss on the node that was asked first, and
+    a write on the key's first owner. A node that is down reports no contents.
     """
     @property
     def id(self) -> int:
-        """Its number."""
+        """The node's id."""
     @property
     def live(self) -> bool:
-        """Whether it answers."""
+        """Whether the node is reachable."""
     @property
     def hits(self) -> int:
         """Reads that found a value."""
     @property
     def misses(self) -> int:
-        """Reads that found none."""
+        """Reads that found no value."""
     @property
     def unanswered(self) -> int:
-        """Reads and writes that fewer owners answered than were asked for:
-        they raised an error.
+        """Reads and writes that raised an error because they did not reach their
+        quorum.
         """
     @property
     def puts(self) -> int:
-        """Puts that were the newest."""
+        """Puts that were accepted."""
     @property
     def puts_refused(self) -> int:
-        """Puts that something newer refused."""
+        """Puts rejected because a newer write exists."""
     @property
     def removes(self) -> int:
-        """Removes that were the newest, whether or not there was a value to
-        remove.
-        """
+        """Removes that were accepted, whether or not the key had a value."""
     @property
     def removes_refused(self) -> int:
-        """Removes that something newer refused."""
+        """Removes rejected because a newer write exists."""
     @property
     def computed(self) -> int:
-        """Values that `get_or_compute` had computed."""
+        """Values that `get_or_compute` computed."""
     @property
     def compute_waits(self) -> int:
-        """Callers of `get_or_compute` that waited for what another computed."""
+        """Calls of `get_or_compute` that waited for another caller's computation."""
     @property
     def stale_answers(self) -> int:
-        """Callers of `get_or_compute` that were given a value whose ttl had
-        ended.
-        """
+        """Calls of `get_or_compute` that were served a stale value after its TTL."""
     @property
     def refreshes(self) -> int:
-        """Values that were computed anew before their ttl had ended."""
+        """Values refreshed before they expired."""
     @property
     def fills_lost(self) -> int:
-        """Computed values that were not kept: something newer was there, or the
-        cache could not take them.
+        """Computed values that were not stored, because of a newer write or an
+        error.
         """
     @property
     def verified(self) -> int:
@@ -1907,44 +1885,40 @@ class NodeStats:
         """
     @property
     def evicted_bytes(self) -> int:
-        """Bytes of these."""
+        """Bytes of evicted entries."""
     @property
     def expired(self) -> int:
-        """Copies of expired entries whose space was given back. They are no
-        evictions.
-        """
+        """Expired replicas whose memory was freed. They do not count as evictions."""
     @property
     def repairs(self) -> int:
-        """Entries and markers that came by gossip and were news."""
+        """Entries and markers updated by gossip."""
     @property
     def fixes(self) -> int:
-        """Entries and markers that were sent because something older had come,
-        and were news.
-        """
+        """Entries and markers updated in reply to an older version."""
     @property
     def lock_waits(self) -> int:
-        """Times that a call waited for a node that was in use."""
+        """Times that a call waited for a node's lock."""
     @property
     def entries(self) -> int:
-        """Live entries now, each copy by itself, those included that have
-        expired and still take space.
+        """Live entries, counting each replica, including expired ones that still
+        use memory.
         """
     @property
     def markers(self) -> int:
-        """Removed or evicted keys that are remembered now."""
+        """Markers: the versions kept for removed or evicted keys."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
     @property
     def bytes_max(self) -> int:
-        """Bytes there are."""
+        """The capacity in bytes."""
     @property
     def unsynced_partitions(self) -> int:
-        """Partitions of which a node has yet to pull what it missed."""
+        """Partitions in which a node has not yet pulled the writes that it missed."""
     @property
     def misses_by_reason(self) -> dict[str, int]:
-        """Reads that found none, by reason: never_seen, removed, expired,
-        evicted, superseded, owner_down, not_synced.
+        """Misses by reason: never_seen, removed, expired, evicted, superseded,
+        owner_down, not_synced.
         """
     @property
     def bytes_by_kind(self) -> dict[str, int]:
@@ -1953,61 +1927,55 @@ class NodeStats:
         """
     @property
     def hit_rate(self) -> float:
-        """The part of reads that found a value, 0 to 1; 0 when there were
-        none.
-        """
+        """The fraction of reads that were hits, 0 to 1; 0 without reads."""
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain types."""
+        """Returns the fields as a dict of plain types."""
 
 @final
 class Stats:
-    """What a cache has done since it was made, and what it holds now. Counters
-    go on when nodes fail or leave. When no call is under way, each `get`
-    counts as one hit or as one miss for one reason.
+    """A cache's counters since it was created, and its current contents. Counters
+    continue when nodes fail or leave. Each finished `get` counts as one hit, or
+    as one miss with one reason.
     """
     @property
     def hits(self) -> int:
         """Reads that found a value."""
     @property
     def misses(self) -> int:
-        """Reads that found none."""
+        """Reads that found no value."""
     @property
     def unanswered(self) -> int:
-        """Reads and writes that fewer owners answered than were asked for:
-        they raised an error.
+        """Reads and writes that raised an error because they did not reach their
+        quorum.
         """
     @property
     def puts(self) -> int:
-        """Puts that were the newest."""
+        """Puts that were accepted."""
     @property
     def puts_refused(self) -> int:
-        """Puts that something newer refused."""
+        """Puts rejected because a newer write exists."""
     @property
     def removes(self) -> int:
-        """Removes that were the newest, whether or not there was a value to
-        remove.
-        """
+        """Removes that were accepted, whether or not the key had a value."""
     @property
     def removes_refused(self) -> int:
-        """Removes that something newer refused."""
+        """Removes rejected because a newer write exists."""
     @property
     def computed(self) -> int:
-        """Values that `get_or_compute` had computed."""
+        """Values that `get_or_compute` computed."""
     @property
     def compute_waits(self) -> int:
-        """Callers of `get_or_compute` that waited for what another computed."""
+        """Calls of `get_or_compute` that waited for another caller's computation."""
     @property
     def stale_answers(self) -> int:
-        """Callers of `get_or_compute` that were given a value whose ttl had
-        ended.
-        """
+        """Calls of `get_or_compute` that were served a stale value after its TTL."""
     @property
     def refreshes(self) -> int:
-        """Values that were computed anew before their ttl had ended."""
+        """Values refreshed before they expired."""
     @property
     def fills_lost(self) -> int:
-        """Computed values that were not kept: something newer was there, or the
-        cache could not take them.
+        """Computed values that were not stored, because of a newer write or an
+        error.
         """
     @property
     def verified(self) -> int:
@@ -2024,44 +1992,40 @@ class Stats:
         """
     @property
     def evicted_bytes(self) -> int:
-        """Bytes of these."""
+        """Bytes of evicted entries."""
     @property
     def expired(self) -> int:
-        """Copies of expired entries whose space was given back. They are no
-        evictions.
-        """
+        """Expired replicas whose memory was freed. They do not count as evictions."""
     @property
     def repairs(self) -> int:
-        """Entries and markers that came by gossip and were news."""
+        """Entries and markers updated by gossip."""
     @property
     def fixes(self) -> int:
-        """Entries and markers that were sent because something older had come,
-        and were news.
-        """
+        """Entries and markers updated in reply to an older version."""
     @property
     def lock_waits(self) -> int:
-        """Times that a call waited for a node that was in use."""
+        """Times that a call waited for a node's lock."""
     @property
     def entries(self) -> int:
-        """Live entries now, each copy by itself, those included that have
-        expired and still take space.
+        """Live entries, counting each replica, including expired ones that still
+        use memory.
         """
     @property
     def markers(self) -> int:
-        """Removed or evicted keys that are remembered now."""
+        """Markers: the versions kept for removed or evicted keys."""
     @property
     def bytes_used(self) -> int:
         """Bytes used now."""
     @property
     def bytes_max(self) -> int:
-        """Bytes there are."""
+        """The capacity in bytes."""
     @property
     def unsynced_partitions(self) -> int:
-        """Partitions of which a node has yet to pull what it missed."""
+        """Partitions in which a node has not yet pulled the writes that it missed."""
     @property
     def misses_by_reason(self) -> dict[str, int]:
-        """Reads that found none, by reason: never_seen, removed, expired,
-        evicted, superseded, owner_down, not_synced.
+        """Misses by reason: never_seen, removed, expired, evicted, superseded,
+        owner_down, not_synced.
         """
     @property
     def bytes_by_kind(self) -> dict[str, int]:
@@ -2070,48 +2034,44 @@ class Stats:
         """
     @property
     def hit_rate(self) -> float:
-        """The part of reads that found a value, 0 to 1; 0 when there were
-        none.
-        """
+        """The fraction of reads that were hits, 0 to 1; 0 without reads."""
     @property
     def nodes(self) -> list[NodeStats]:
-        """One for each node that belongs to the cache."""
+        """The statistics of each node."""
     @property
     def bytes_to_free(self) -> int:
-        """Bytes of what `clear` took away, whose memory has yet to be given
-        back: mostly within milliseconds. Servers give back their own.
+        """Bytes of cleared entries that are not freed yet, which usually takes
+        milliseconds. Servers free their own memory.
         """
     @property
     def gossip_rounds(self) -> int:
-        """Rounds of gossip."""
+        """Gossip rounds."""
     @property
     def gossip_items(self) -> int:
-        """Entries and markers that they moved."""
+        """Entries and markers transferred by gossip."""
     @property
     def gossip_bytes(self) -> int:
-        """Bytes that they moved."""
+        """Bytes transferred by gossip."""
     @property
     def keys(self) -> int:
         """Live keys."""
     @property
     def effective_copies(self) -> float:
-        """Copies of the newest value of a key on live owners, on average: the
-        replicas, when nothing is missing.
+        """Average replicas of a key's newest value on live owners. It equals
+        `replicas` when none is missing.
         """
     @property
     def unseen_writes(self) -> int:
         """Entries and markers that not every live owner has seen."""
     @property
     def oldest_unseen(self) -> int | None:
-        """The lowest timestamp among these, or None."""
+        """The lowest timestamp among the unseen writes, or None."""
     @property
     def near(self) -> NearStats | None:
-        """The near cache of this process in front of servers, or None if there
-        is none.
-        """
+        """The statistics of this process's near cache, or None without one."""
     @property
     def staleness(self) -> Staleness | None:
-        """How stale its answers were, or None if there is none."""
+        """The measured staleness of the near cache, or None without one."""
     @property
     def journal(self) -> dict[str, int] | None:
         """This process's invalidation journal, or None for nodes. Its size:
@@ -2122,162 +2082,154 @@ class Stats:
         """
     @property
     def fleet(self) -> dict[str, float] | None:
-        """What this process did for servers beside its calls, or None for
-        nodes: "retries" (reads and writes that asked again), "compared"
-        (keys, to repair what differs), "mended" (copies), and "progress" of
-        the repair that is under way, 0 to 1. See `Cache.servers` for the
-        state, the round trip and the missed writes of each.
+        """This process's retries and repairs on servers, or None for nodes:
+        "retries" of reads and writes, keys "compared" for repair, replicas
+        repaired (`"mended"`), and the "progress" of the running repair, 0 to 1.
+        `Cache.servers` has each server's state, round-trip time and missed
+        writes.
         """
     @property
     def latency(self) -> dict[str, Latency]:
-        """How long calls took, for "get", "put" and "remove"."""
+        """The latency of "get", "put" and "remove"."""
     @property
     def values(self) -> ValueStats:
-        """What became of values: how many were made smaller, corrupt, or not
-        signed.
-        """
+        """Compression and signature counters."""
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain types, as deep as it goes: ready for
-        JSON.
-        """
+        """Returns all fields as nested dicts of plain types, ready for JSON."""
 
 @final
 class OwnerView:
-    """What one owner of a key knows of it."""
+    """The state of a key on one of its replicas."""
     @property
     def node(self) -> int:
-        """Its number."""
+        """The node's id."""
     @property
     def state(self) -> str:
-        """ "live", "cut off" (unreachable, memory kept) or "failed" (memory
-        lost); of a server, its state as `Cache.servers` says it.
+        """ "live", "cut off" (unreachable, memory kept) or "failed" (memory lost).
+        For a server, its state in `Cache.servers`.
         """
     @property
     def synced(self) -> bool | None:
-        """It has all that it should of the key's partition; None if it does
-        not answer.
+        """Whether it is in sync for the key's partition; None if it does not
+        respond.
         """
     @property
     def knows(self) -> str:
-        """ "live" (it has the value), "removed", "expired", "evicted" (it knows
-        of a write, and has no value), "nothing", or "no answer".
+        """ "live" (it has the value), "removed", "expired", "evicted" (it has the
+        version but no value), "nothing", or "no answer".
         """
     @property
     def timestamp(self) -> int | None:
-        """The timestamp of what it knows, or None."""
+        """The timestamp of its version, or None."""
     @property
     def value_bytes(self) -> int | None:
-        """Bytes of the value as it is stored, or None if it has none."""
+        """The stored size of the value in bytes, or None without a value."""
     @property
     def bytes(self) -> int | None:
-        """Bytes that it takes in the node, key and bookkeeping included, or
-        None.
-        """
+        """The entry's size in bytes, including key and bookkeeping, or None."""
     @property
     def age(self) -> float | None:
-        """Seconds since it was written, by its timestamp, if that is one that
-        the cache gave; else None.
+        """Seconds since the write, or None if its timestamp is not from the
+        cache's clock.
         """
     @property
     def ttl(self) -> float | None:
-        """Seconds that the value goes on living, or None."""
+        """The remaining TTL in seconds, or None."""
     @property
     def idle(self) -> float | None:
-        """Seconds since the value was last used there by a get or a put, to a
-        tenth of a second or one part in ten thousand; of what repair
-        brought, since it came. None if it has no value.
+        """Seconds since a get, a put or a repair last used the value on this
+        replica, accurate to 0.1 s or 0.01 %. None without a value.
         """
     @property
     def used_since(self) -> int | None:
-        """So many entries of the node were used after this one: the higher,
-        the sooner it is evicted. None if it is not there, or beyond 4,096.
+        """The LRU position: how many entries of the node were used more recently.
+        None if the entry is absent, or beyond 4,096.
         """
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain types."""
+        """Returns the fields as a dict of plain types."""
     def __eq__(self, other: object, /) -> bool: ...
 
 @final
 class Explanation:
-    """What a `get` of a key would answer now, and why: what each of its owners
-    knows. Prints as a table.
+    """What a `get` of a key would return now and why, with the state of each
+    replica. Prints as a table.
     """
     @property
     def key(self) -> str:
         """The key."""
     @property
     def partition(self) -> int:
-        """The slice of the hash space that it is in."""
+        """The key's partition of the hash space."""
     @property
     def owners(self) -> list[OwnerView]:
-        """Its owners in the order in which they are asked, then nodes that
-        owned it and serve it on until the owners have pulled, and after
-        them the nodes that it belongs on and that are down.
+        """The key's owners in read order, then previous owners that serve it
+        during a rebalance, then owners that are down.
         """
     @property
     def hit(self) -> bool:
-        """True if a get finds it."""
+        """Whether a get would be a hit."""
     @property
     def timestamp(self) -> int | None:
-        """The timestamp of what a get finds, or None."""
+        """The timestamp that a get would return, or None for a miss."""
     @property
     def reason(self) -> str | None:
-        """Why a get finds nothing: "never_seen", "removed", "expired",
-        "evicted", "superseded", "owner_down" or "not_synced"; on servers
-        also "server_down", "cold" or "behind"; or "quorum" if too few owners
-        answer. None for a hit.
+        """The reason for a miss: "never_seen", "removed", "expired", "evicted",
+        "superseded", "owner_down" or "not_synced"; on servers also
+        "server_down", "cold" (needs resync) or "behind" (lagging); or "quorum"
+        if too few replicas respond. None for a hit.
         """
     @property
     def sentence(self) -> str:
-        """The same in words."""
+        """The result and its reason, as a sentence."""
     @property
     def near(self) -> str | None:
-        """What the near cache of this process has of the key, and whether that
-        is the answer, in words; None if there is no near cache.
+        """The key's state in this process's near cache, as text; None without a
+        near cache.
         """
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain types."""
+        """Returns the fields as a dict of plain types."""
 
 @final
 class SizeAdvice:
-    """What a cache of another size would have found."""
+    """The predicted hit rate at one capacity."""
     @property
     def times(self) -> float:
-        """Its size, in parts of the present one: 0.25 to 4."""
+        """The capacity as a multiple of the current one: 0.25 to 4."""
     @property
     def bytes(self) -> int:
-        """Bytes of all its nodes together."""
+        """The total capacity of all nodes, in bytes."""
     @property
     def hit_rate(self) -> float:
-        """The part of reads that it would have found, 0 to 1."""
+        """The predicted hit rate, 0 to 1."""
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain numbers."""
+        """Returns the fields as a dict of numbers."""
     def __eq__(self, other: object, /) -> bool: ...
 
 @final
 class Advice:
-    """What other sizes of the cache would have brought, for the reads since it
-    was made. Prints as a table.
+    """Predicted hit rates at other capacities, for the reads since the cache was
+    created. Prints as a table.
     """
     @property
     def sizes(self) -> list[SizeAdvice]:
-        """One for 0.25, 0.5, 1, 2 and 4 times the present size."""
+        """The predictions for 0.25, 0.5, 1, 2 and 4 times the current capacity."""
     @property
     def hit_rate(self) -> float:
-        """The part of reads that were found as it is, 0 to 1."""
+        """The measured hit rate, 0 to 1."""
     @property
     def gets(self) -> int:
-        """Reads since the cache was made."""
+        """Reads since the cache was created."""
     @property
     def watched(self) -> int:
-        """Reads and writes that were watched: with fewer than about 2,000 the
-        rates may be off by more than two points.
+        """Reads and writes in the sample. Below about 2,000, the rates may be off
+        by more than two percentage points.
         """
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain types."""
+        """Returns the fields as a dict of plain types."""
 
 @final
 class Event:
-    """Something that happened to a cache."""
+    """An event that `Cache.on_event` reports."""
     @property
     def kind(self) -> str:
         """ "node_failed", "node_recovered", "node_joined", "node_left",
@@ -2292,26 +2244,25 @@ class Event:
         """
     @property
     def node(self) -> int | None:
-        """Which node or server, or None if it is about none."""
+        """The id of the node or server, or None."""
     @property
     def details(self) -> dict[str, Any]:
-        """What else there is to say of it: see `Cache.on_event`."""
+        """Fields that depend on the kind: see `Cache.on_event`."""
     @property
     def dropped(self) -> int:
-        """How many events were dropped just before this one, because callbacks
-        were too slow for them.
+        """Events dropped just before this one, because the callbacks were too
+        slow.
         """
 
 @final
 class Server:
-    """A server of metrics, reports and the dashboard of one cache, as
-    `Cache.serve` returns it. It goes on when this object is dropped, until
-    it is closed, or the cache is closed or dropped. Usable in a `with`
-    block, at whose end it is closed.
+    """The HTTP server for a cache's metrics and dashboard, from `Cache.serve`. It
+    runs until it is closed or the cache is closed or dropped, even if this
+    object is dropped. As a context manager, it closes on exit.
     """
     @property
     def url(self) -> str:
-        """Where to point a browser: "http://127.0.0.1:41735/". Raises
+        """The dashboard's URL, such as "http://127.0.0.1:41735/". Raises
         ClosedError in a forked child, which has no server.
         """
     @property
@@ -2322,13 +2273,10 @@ class Server:
         """The port at which it listens, 1 to 65535."""
     @property
     def closed(self) -> bool:
-        """True once it has ended: it was closed, or its cache was. Also true
-        in a forked child.
-        """
+        """True once the server or its cache is closed, and in a forked child."""
     def close(self) -> None:
-        """Ends it: no new connection is taken, requests under way are
-        answered, for at most a second, and the port is free. The cache goes
-        on. A second time does nothing.
+        """Stops the server and frees its port. Running requests get up to a second
+        to finish. The cache stays open. Closing it again does nothing.
         """
     def __enter__(self) -> Self: ...
     def __exit__(
@@ -2337,40 +2285,40 @@ class Server:
 
 @final
 class ServerStatus:
-    """One server of a cache on servers, as this process knows it: nobody is
-    asked for it.
+    """The status of one server as this process last saw it. Reading it sends no
+    request.
     """
     @property
     def id(self) -> int:
-        """Its number, for `Cache.remove_server`."""
+        """The server's id, for `Cache.remove_server`."""
     @property
     def address(self) -> str:
         """Its URL, without user and password."""
     @property
     def state(self) -> Literal["live", "behind", "cold", "unheard", "down"]:
-        """ "live"; "behind" (it missed writes, which it is being brought);
-        "cold" (its memory was lost, or may be older than it was, and it is
-        being filled); "unheard" (it has yet to say how it is) or "down".
+        """ "live" (in sync), "behind" (lagging: it is receiving writes that it
+        missed), "cold" (needs resync: it lost data and is being refilled),
+        "unheard" (no heartbeat reply yet) or "down".
         """
     @property
     def trouble(self) -> str:
         """Why it is down and what to do about it, or ""."""
     @property
     def round_trip(self) -> float | None:
-        """Seconds that an answer took lately, or None."""
+        """The recent round-trip time in seconds, or None."""
     @property
     def version(self) -> str | None:
         """Such as "valkey 9.1.2", or None if it was never reached."""
     @property
     def bytes_used(self) -> int | None:
-        """Bytes of memory that it uses, or None if the user may not ask (INFO)."""
+        """Its memory use in bytes, or None if the ACL user may not run INFO."""
     @property
     def bytes_max(self) -> int | None:
         """Bytes that it may use (`maxmemory`): 0 for no limit, or None."""
     @property
     def policy(self) -> str | None:
-        """What it does when these are used (`maxmemory-policy`), such as
-        "allkeys-lru", or None.
+        """Its eviction policy (`maxmemory-policy`), such as "allkeys-lru", or
+        None.
         """
     @property
     def evictions(self) -> int | None:
@@ -2379,21 +2327,21 @@ class ServerStatus:
         """
     @property
     def missed(self) -> int | None:
-        """How many writes it missed that others keep for it; None if that is
-        not known, and all is compared.
+        """Writes that it missed, which other servers hold for hinted handoff. None
+        if the number is unknown, so that all keys are compared.
         """
     @property
     def advice(self) -> list[str]:
-        """What is wrong with how it is set up, each in words that say what to
-        do. It is logged as well, once for a process.
+        """Its configuration problems, each with what to do. Each is also logged
+        once per process.
         """
 
 @final
 class SyncReport:
-    """What rounds of gossip moved."""
+    """The result of gossip rounds or of a sync."""
     @property
     def rounds(self) -> int:
-        """Rounds: in each, every live node compares notes with one other
+        """Rounds run. In each, every live node reconciles with one other
         (`gossip`) or with all (`sync`).
         """
     @property
@@ -2404,8 +2352,8 @@ class SyncReport:
         """Bytes that were sent."""
     @property
     def converged(self) -> bool:
-        """True when all live owners have seen the same and nobody waits for a
-        hand-over.
+        """True if all live owners have seen the same writes and no rebalance is
+        pending.
         """
     @property
     def seconds(self) -> float:
@@ -2413,9 +2361,7 @@ class SyncReport:
 
 @final
 class ValueStats:
-    """What became of values on their way to the nodes and back, since the
-    cache was made.
-    """
+    """Compression and signature counters since the cache was created."""
     @property
     def compression(self) -> _Compression | None:
         """ "lz4", "zstd", "zstd-dict" or None. "zstd" also for "zstd-dict" when
@@ -2423,102 +2369,96 @@ class ValueStats:
         """
     @property
     def tried(self) -> int:
-        """Values that were long enough to be tried."""
+        """Values that were large enough to compress."""
     @property
     def packed(self) -> int:
-        """Those of them that became smaller by an eighth or more, and were
-        stored so.
-        """
+        """Values stored compressed, because that saved at least an eighth."""
     @property
     def bytes_in(self) -> int:
-        """Bytes of the values that were tried."""
+        """Bytes of the `tried` values before compression."""
     @property
     def bytes_out(self) -> int:
-        """Bytes of the same values as they were stored, once each."""
+        """Bytes of the `tried` values as stored, counting one replica."""
     @property
     def ratio(self) -> float:
         """bytes_in / bytes_out; 1.0 when nothing was tried."""
     @property
     def dictionary(self) -> str:
-        """How far it is with a dictionary: "off", "collecting 40 %" (of the
-        samples for the first), "training", "in use", or "in use, collecting
-        40 % for the next".
+        """The state of dictionary training: "off", "collecting 40 %" (of the
+        samples for the first), "training", "in use", or "in use, collecting 40
+        % for the next".
         """
     @property
     def samples(self) -> int:
         """Values that were kept as samples for a dictionary."""
     @property
     def dictionaries(self) -> int:
-        """Dictionaries that were trained here, or came with a snapshot and
-        were adopted, and are kept.
-        """
+        """Dictionaries held, whether trained here or restored from a snapshot."""
     @property
     def trainings(self) -> int:
-        """Trainings, those included that gave nothing better."""
+        """Training runs, including those that gave no better dictionary."""
     @property
     def corrupt(self) -> int:
-        """Values that could not be unpacked: each raised SerializationError."""
+        """Values that could not be decompressed. Each raised SerializationError."""
     @property
     def refused(self) -> int:
-        """Values that were not signed as this cache asks for: each raised
+        """Values that failed signature verification. Each raised
         SerializationError.
         """
     def as_dict(self) -> dict[str, Any]:
-        """The same as a dict of plain types."""
+        """Returns the fields as a dict of plain types."""
 
 @final
 class SaveReport:
-    """What was saved."""
+    """The result of `Cache.save`."""
     @property
     def entries(self) -> int:
-        """Keys with their values in the file."""
+        """Entries in the file."""
     @property
     def removes(self) -> int:
-        """Removed keys in the file: they are remembered, so that older puts
-        stay refused.
-        """
+        """Tombstones in the file. After a restore they still reject older puts."""
     @property
     def bytes(self) -> int:
-        """Bytes of the file."""
+        """The file's size in bytes."""
     @property
     def seconds(self) -> float:
         """How long it took, in seconds."""
 
 @final
 class RestoreReport:
-    """What was restored. Every entry and every remove of the file is applied,
-    expired, superseded or too large.
+    """The result of `Cache.restore`. Each record (an entry or a tombstone) counts
+    as applied, expired, superseded or too large.
     """
     @property
     def entries(self) -> int:
-        """Keys with their values in the file."""
+        """Entries in the file."""
     @property
     def removes(self) -> int:
-        """Removed keys in the file."""
+        """Tombstones in the file."""
     @property
     def applied(self) -> int:
-        """Of both: now the newest known, or in place already. Entries among
-        them may have been evicted since, by the others.
+        """Records that were written or already present. Later records may have
+        evicted some of them.
         """
     @property
     def expired(self) -> int:
-        """Of both: the newest known, and a miss, as their ttl is over."""
+        """Records whose TTL had expired."""
     @property
     def superseded(self) -> int:
-        """Of both: refused, because something newer is known."""
+        """Records rejected because a newer write exists."""
     @property
     def too_large(self) -> int:
-        """Of both: refused, because they fit in no node."""
+        """Records rejected because they fit in no node."""
     @property
     def bytes(self) -> int:
-        """Bytes of the file."""
+        """The file's size in bytes."""
     @property
     def seconds(self) -> float:
         """How long it took, in seconds."""
 
 @final
 class SnapshotInfo:
-    """What a snapshot says of itself."""
+    """The metadata of a snapshot."""
     @property
     def format(self) -> int:
         """The version of the file's format."""
@@ -2532,58 +2472,56 @@ class SnapshotInfo:
         """Nodes of the cache that was saved."""
     @property
     def replicas(self) -> int:
-        """Copies of each entry there."""
+        """The saved cache's replicas per entry."""
     @property
     def node_capacity(self) -> int:
-        """Bytes of each node."""
+        """The capacity of each node, in bytes."""
     @property
     def write_quorum(self) -> str:
-        """How many owners must have a write: as the argument of Cache."""
+        """The saved cache's write_quorum."""
     @property
     def read_quorum(self) -> str:
-        """How many owners a read asks: as the argument of Cache."""
+        """The saved cache's read_quorum."""
     @property
     def gossip_interval(self) -> float | None:
-        """Seconds between two rounds of gossip, or None."""
+        """Seconds between gossip rounds, or None."""
     @property
     def compression(self) -> str | None:
-        """How values were made smaller: a name, or None."""
+        """The name of the compression, or None."""
     @property
     def default_ttl(self) -> float | None:
-        """Seconds that a value lived which was put without a ttl of its own,
-        or None.
-        """
+        """The saved cache's default TTL in seconds, or None."""
     @property
     def blocks(self) -> int:
         """Blocks of records in the file."""
     @property
     def entries(self) -> int:
-        """Keys with their values."""
+        """Entries in the file."""
     @property
     def removes(self) -> int:
-        """Removed keys."""
+        """Tombstones in the file."""
     @property
     def record_bytes(self) -> int:
         """Bytes of the records before they were compressed."""
     @property
     def file_bytes(self) -> int:
-        """Bytes of the file."""
+        """The file's size in bytes."""
 
 def snapshot_info(path: _Path) -> SnapshotInfo:
-    """What a snapshot says of itself in its header and its footer; what lies
-    between is not looked at. Raises as `Cache.restore`.
+    """Returns a snapshot's metadata. It reads only the header and the footer.
+    Raises as `Cache.restore` does.
     """
 
 def verify_snapshot(path: _Path, *, progress: Callable[[int], object] | None = None) -> SnapshotInfo:
-    """Reads all of a snapshot, and whether it is what was saved: checksums,
-    lengths, keys, timestamps, digests.
+    """Reads a whole snapshot and verifies its checksums, lengths, keys, timestamps
+    and digests.
 
-    path: as for `Cache.restore`. progress: called from time to time with
-    how many more blocks are done; what it raises ends it. Returns a
-    SnapshotInfo. Raises as `Cache.restore`.
+    path: as for `Cache.restore`. progress: called periodically with the number
+    of blocks verified since its last call; an exception from it stops the
+    check. Returns a SnapshotInfo. Raises as `Cache.restore` does.
     """
 
-# What the command `fleet` needs.
+# Used by `dccache fleet`.
 def split_urls(text: str) -> list[str]:
     """Split a list of server URLs as `Cache.connect` does. Does not validate them."""
 
@@ -2646,7 +2584,7 @@ def repair_servers(cache: Cache[Any], *, progress: Callable[[int], object] | Non
     does, and raises CacheError for an in-process cache.
     """
 
-# Runs seeds of the simulator, which must keep every promise. `distributed_consistent_cache.simulation` re-exports it.
+# Runs seeds of the simulator. `distributed_consistent_cache.simulation` re-exports it.
 def simulate(
     first_seed: int = 0,
     seeds: int = 1000,
@@ -2655,41 +2593,37 @@ def simulate(
     replicas: int | None = None,
     progress: Callable[[int], object] | None = None,
 ) -> SimulationReport:
-    """Runs seeds of the simulator, on all cores: clusters of real nodes in a
-    bad world, where every promise is checked after every event.
+    """Runs seeds of the simulator on all cores: clusters of real nodes under fault
+    injection, with every invariant checked after every event.
 
-    Each seed decides everything about one execution: sizes, quorums, the
-    network's weather, calls and faults. The same seed is the same
-    execution, on every machine.
+    A seed determines one run: sizes, quorums, network behavior, calls and
+    faults. It gives the same run on every machine.
 
-    first_seed: 0 to 2**63-1. seeds: how many, 0 to 2**32. nodes: of each
-    cluster at its start, 1 to 16; None: each seed picks 2 to 6. replicas:
-    copies of each entry, 1 to `nodes`, and at most 2 when that is None;
-    None: each seed picks from 1 to 3, if it has so many nodes. progress:
-    called from time to time with how many more seeds are done; what it
-    raises ends the simulation.
+    first_seed: 0 to 2**63-1. seeds: how many, 0 to 2**32. nodes: the initial
+    size of each cluster, 1 to 16; with None each seed picks 2 to 6. replicas: 1
+    to `nodes`, and at most 2 when that is None; with None each seed picks 1 to
+    3, at most its nodes. progress: called periodically with the number of seeds
+    finished since its last call; an exception from it stops the simulation.
 
-    Returns a SimulationReport: what happened in numbers, and every promise
-    that was broken, of which there should be none. Raises ValueError or
-    TypeError for a bad argument.
+    Returns a SimulationReport with counters and any invariant violations.
+    Raises ValueError or TypeError for a bad argument.
 
     >>> simulate(first_seed=0, seeds=10, nodes=5, replicas=3).violations
     []
     """
 
-# The same for fleets of servers.
 def simulate_fleet(
     first_seed: int = 0, seeds: int = 1000, *, progress: Callable[[int], object] | None = None
 ) -> SimulationReport:
-    """Runs seeds of the simulator, on all cores: fleets of modelled servers in
-    a bad world, with the clients' own code, where every promise is checked.
+    """Runs seeds of the fleet simulator on all cores: real clients of modelled
+    servers under fault injection, with every invariant checked.
 
     first_seed, seeds, progress: see `simulate`.
 
-    Returns a SimulationReport. Servers hold no markers of evicted keys, and
-    have no rounds of gossip: `markers_lost`, `late_keys` and `expired` are
-    0, and `rounds` says that one repair was enough. Raises ValueError or
-    TypeError for a bad argument.
+    Returns a SimulationReport. Servers keep no markers of evicted keys and do
+    not gossip, so `markers_lost`, `late_keys` and `expired` are 0, and `rounds`
+    shows that one repair was enough. Raises ValueError or TypeError for a bad
+    argument.
 
     >>> simulate_fleet(first_seed=0, seeds=10).violations
     []
@@ -2713,10 +2647,9 @@ def simulate_deployment(
     """
 
 def shrink(seed: int, *, nodes: int | None = None, replicas: int | None = None) -> list[str] | None:
-    """The fewest faults with which a seed still breaks a promise, each with
-    its time, or None when the seed breaks none. A seed that breaks one is
-    run again some twenty times. `nodes` and `replicas` must be those with
-    which it broke.
+    """Returns the fewest faults with which a seed still violates an invariant,
+    each with its time, or None if it violates none. A failing seed is rerun
+    about twenty times. `nodes` and `replicas` must be those of the failing run.
     """
 
 # Runs a scenario that is given as data: `distributed_consistent_cache.simulation.Scenario` makes the steps.
@@ -2738,30 +2671,27 @@ def run_scenario(
     broken: Iterable[_Int] = (),
 ) -> ScenarioReport:
     """Runs a scenario in the simulator.
-    `distributed_consistent_cache.simulation.Scenario` makes the steps and
-    has the documentation of each, with units and ranges.
+    `distributed_consistent_cache.simulation.Scenario` builds the steps and
+    documents their units and ranges.
 
-    steps: tuples of a time in seconds, the name of what happens and its
-    arguments, in any order; those at the same time happen in theirs. until:
-    seconds; None for one second after the last step. broken: nodes that
-    stay broken to the end.
+    steps: tuples of a time in seconds, a step name and its arguments, in any
+    order; steps with equal times run in the given order. until: seconds; None
+    for one second after the last step. broken: nodes that never recover.
 
     Returns a ScenarioReport. Raises ValueError, TypeError, OverflowError or
-    KeyTooLargeError for a bad argument; if it is one of a step, a note says
-    of which.
+    KeyTooLargeError for a bad argument; a note names the step that has it.
     """
 
 @final
 class Violation:
-    """A promise that did not hold in a simulation."""
+    """An invariant violation in a simulation."""
     @property
     def seed(self) -> int:
-        """The seed of the execution in which it was seen."""
+        """The seed of the failing run."""
     @property
     def invariant(self) -> str:
-        """Which promise: "I1" to "I21", by their numbers in
-        docs/reliability.md; "F1" to "F7" of a fleet of servers, in
-        docs/fleet-rules.md; "D1" to "D7" of a deployment, in
+        """The invariant: "I1" to "I21" in docs/reliability.md; "F1" to "F7" for a
+        fleet, in docs/fleet-rules.md; "D1" to "D7" for a deployment, in
         docs/testing.md; or "a panic".
         """
     @property
@@ -2769,12 +2699,12 @@ class Violation:
         """When it was seen, in seconds of virtual time."""
     @property
     def what(self) -> str:
-        """What was seen."""
+        """A description of the violation."""
 
 @final
 class SimulationReport:
-    """What happened in many simulated clusters. A seed that broke a promise
-    ended there, and is counted in `seeds` and `violations` only.
+    """Totals of many simulated runs. A run stops at its first violation, and then
+    counts only in `seeds` and `violations`.
     """
     @property
     def seeds(self) -> int:
@@ -2786,44 +2716,42 @@ class SimulationReport:
         """
     @property
     def faults(self) -> int:
-        """Faults: crashes, false suspicions, cuts, nodes that join or leave,
-        and their ends.
+        """Faults and recoveries: crashes, false suspicions, network partitions,
+        and nodes that join or leave.
         """
     @property
     def writes(self) -> int:
-        """Puts and removes that were begun."""
+        """Puts and removes started."""
     @property
     def reads(self) -> int:
-        """Gets and touches that were begun."""
+        """Gets and touches started."""
     @property
     def hits(self) -> int:
         """Gets that found a value."""
     @property
     def refused(self) -> int:
-        """Calls that ended in an error: too few owners, or none."""
+        """Calls that failed because too few replicas responded."""
     @property
     def evictions(self) -> int:
-        """Entries that fell off full nodes."""
+        """Entries evicted from full nodes."""
     @property
     def expired(self) -> int:
-        """Expired entries whose space was given back."""
+        """Expired entries whose memory was freed."""
     @property
     def markers_lost(self) -> int:
         """Markers that had to be dropped before every owner had seen them."""
     @property
     def late_keys(self) -> int:
-        """Keys with a write below what everybody who could be reached had
-        forgotten, which counts as new.
+        """Keys with a late write that counted as new, because every reachable node
+        had dropped the newer version.
         """
     @property
     def node_seconds(self) -> float:
-        """Virtual time lived through, in seconds, summed over the nodes of all
-        clusters.
-        """
+        """Virtual seconds, summed over the nodes of all clusters."""
     @property
     def rounds(self) -> dict[int, int]:
-        """In how many rounds of gossip the nodes agreed after the faults
-        stopped: rounds -> seeds, rising.
+        """Gossip rounds until convergence after the last fault, as a sorted
+        histogram: rounds -> seeds.
         """
     @property
     def trace(self) -> int:
@@ -2832,14 +2760,12 @@ class SimulationReport:
         """
     @property
     def violations(self) -> list[Violation]:
-        """Every promise that was broken, the first of each seed, in the order
-        of the seeds.
-        """
+        """The first violation of each failing seed, in seed order."""
 
 @final
 class ScenarioReport:
-    """What became of a scenario. If a promise was broken, it ended there, and
-    all but `seconds` and `violation` is 0 or empty.
+    """The result of a scenario. It stops at a violation, and all fields but
+    `seconds` and `violation` are then 0 or empty.
     """
     @property
     def seconds(self) -> float:
@@ -2854,37 +2780,35 @@ class ScenarioReport:
         """Faults that happened."""
     @property
     def writes(self) -> int:
-        """Puts and removes that were begun."""
+        """Puts and removes started."""
     @property
     def reads(self) -> int:
-        """Gets and touches that were begun."""
+        """Gets and touches started."""
     @property
     def hits(self) -> int:
         """Gets that found a value."""
     @property
     def refused(self) -> int:
-        """Calls that ended in an error: too few owners, or none, or an entry
-        that fits in no node.
+        """Calls that failed because too few replicas responded or the entry was
+        too large.
         """
     @property
     def evictions(self) -> int:
-        """Entries that fell off full nodes."""
+        """Entries evicted from full nodes."""
     @property
     def expired(self) -> int:
-        """Expired entries whose space was given back."""
+        """Expired entries whose memory was freed."""
     @property
     def markers_lost(self) -> int:
         """Markers that had to be dropped before every owner had seen them."""
     @property
     def late_keys(self) -> int:
-        """Keys with a write below what everybody who could be reached had
-        forgotten, which counts as new.
+        """Keys with a late write that counted as new, because every reachable node
+        had dropped the newer version.
         """
     @property
     def rounds(self) -> int:
-        """In how many rounds of gossip the nodes agreed after the faults
-        stopped.
-        """
+        """Gossip rounds until convergence after the last fault."""
     @property
     def trace(self) -> int:
         """A hash of everything that happened, in its order: the same for the
@@ -2892,14 +2816,14 @@ class ScenarioReport:
         """
     @property
     def values(self) -> dict[str, tuple[bytes, int]]:
-        """What a get of each key gives at the end, when all agree: key ->
-        (value, timestamp); a miss is left out.
+        """The values after convergence: key -> (value, timestamp). Misses are
+        omitted.
         """
     @property
     def violation(self) -> Violation | None:
-        """The first promise that was broken; None if all were kept."""
+        """The first invariant violation, or None."""
 
-# The same for a fleet: `distributed_consistent_cache.simulation.FleetScenario` makes the steps.
+# `distributed_consistent_cache.simulation.FleetScenario` makes the steps.
 def run_fleet_scenario(
     steps: Iterable[tuple[object, ...]],
     *,
@@ -2910,15 +2834,14 @@ def run_fleet_scenario(
     loss: float = 0.0,
     until: float | None = None,
 ) -> ScenarioReport:
-    """Runs a bad day of a fleet of servers in the simulator.
-    `distributed_consistent_cache.simulation.FleetScenario` makes the steps
-    and has the documentation of each, with units and ranges.
+    """Runs a fault-injection scenario on a simulated fleet of servers.
+    `distributed_consistent_cache.simulation.FleetScenario` builds the steps and
+    documents their units and ranges.
 
-    steps: tuples of a time in seconds, the name of what happens and its
-    arguments, in any order; those at the same time happen in theirs. until:
-    seconds; None for one second after the last step.
+    steps: tuples of a time in seconds, a step name and its arguments, in any
+    order; steps with equal times run in the given order. until: seconds; None
+    for one second after the last step.
 
     Returns a ScenarioReport. Raises ValueError, TypeError, OverflowError or
-    KeyTooLargeError for a bad argument; if it is one of a step, a note says
-    of which.
+    KeyTooLargeError for a bad argument; a note names the step that has it.
     """

@@ -122,7 +122,7 @@ def replace(
     value, ttl, write_quorum: as in `put`. Returns False, and changes
     nothing, if the key has no value. Raises the errors of `put`.
 
-    >>> cache.replace("nobody", "Ada")
+    >>> cache.replace("missing", "Ada")
     False
     """
     return run_sync(cas.replace(SyncDriver(self), key, value, ttl, write_quorum))

@@ -48,58 +48,58 @@ const fn kind(name: &'static str, doc: &'static str, also_value_error: bool) -> 
 
 static CACHE_ERROR: Kind = kind(
     "CacheError",
-    "The root of every error of a cache. Its message says what became of the\n\
-     cache.",
+    "The base class of all cache errors. The message says what happened to the\n\
+     data.",
     false,
 );
 static VALUE_TOO_LARGE: Kind = kind(
     "ValueTooLargeError",
-    "The entry can never fit on its owners. The message names the key, what\n\
-     it takes, the most there is room for, and what to raise. Nothing was\n\
-     written and nothing was evicted.",
+    "The entry is too large for its replicas. The message gives the key, its\n\
+     size, the limit, and the setting to raise. Nothing was written and nothing\n\
+     was evicted.",
     true,
 );
 static KEY_TOO_LARGE: Kind =
     kind("KeyTooLargeError", "The key has more than 64 KiB in UTF-8. Nothing was written.", true);
-static NO_LIVE_NODE: Kind = kind("NoLiveNodeError", "Every node is down. Nothing was written.", false);
+static NO_LIVE_NODE: Kind =
+    kind("NoLiveNodeError", "No node or server that could store the key is usable. Nothing was written.", false);
 static NODE_DOWN: Kind = kind("NodeDownError", "The node that was addressed is down. Nothing was done.", false);
 static QUORUM: Kind = kind(
     "QuorumError",
-    "Fewer owners answered than asked for. A write that some hold is not\n\
-     undone: it spreads from them.",
+    "Fewer replicas responded than the quorum requires. A write that some of\n\
+     them stored is not undone, and will be replicated.",
     false,
 );
 static SERIALIZATION: Kind = kind(
     "SerializationError",
-    "A value could not be turned into bytes or back; `__cause__` is the\n\
-     original error. The cache is as it was.\n\
-     \n\
-     It is raised for what says something about the value: errors of the\n\
-     pickle module, and TypeError, ValueError, AttributeError, LookupError,\n\
-     ImportError, EOFError, OverflowError, BufferError, NotImplementedError\n\
-     and RecursionError, whoever raised them; a RuntimeError only if pickle\n\
-     itself did. Any other exception comes through as it is: a time limit\n\
-     that a signal handler raises, MemoryError, KeyboardInterrupt.",
+    "A value could not be serialized or deserialized; `__cause__` is the\n\
+     original error. The cache is unchanged.\n\n\
+     It wraps the errors that concern the value: those of the pickle module,\n\
+     and TypeError, ValueError, AttributeError, LookupError, ImportError,\n\
+     EOFError, OverflowError, BufferError, NotImplementedError and\n\
+     RecursionError from any code; a RuntimeError only from pickle itself. Any\n\
+     other exception propagates unchanged, such as a timeout from a signal\n\
+     handler, MemoryError or KeyboardInterrupt.",
     false,
 );
 static SNAPSHOT: Kind = kind(
     "SnapshotError",
-    "A file is no snapshot of a cache, or is damaged, cut short or of another\n\
-     format; the message says at which byte.",
+    "A file is not a snapshot, is damaged or truncated, or has another format.\n\
+     The message gives the byte offset.",
     false,
 );
 static CLOSED: Kind = kind(
     "ClosedError",
-    "The cache is closed, or the server is that of a parent process. Nothing\n\
-     was done.",
+    "The cache is closed, or the HTTP server belongs to a parent process.\n\
+     Nothing was done.",
     false,
 );
 
 static TIMESTAMP_WARNING: Kind = kind(
     "TimestampWarning",
-    "Writes of one key have timestamps that do not go together: of different\n\
-     units, or of a clock that is far ahead, or that is not set. If warnings\n\
-     are errors, its text says what became of the write, or of all of a call.",
+    "Writes of one key have inconsistent timestamps: in different units, or\n\
+     from a clock that is far ahead or not set. If warnings are errors, the\n\
+     message says what happened to the write or to the whole call.",
     false,
 );
 
@@ -171,8 +171,8 @@ fn internal_error(py: Python<'_>) -> PyResult<Bound<'_, PyType>> {
     class.setattr("__module__", MODULE)?;
     class.setattr(
         "__doc__",
-        "A fault in this package. What was called may be half done; the cache\n\
-         goes on, and is best replaced by a new one.",
+        "A bug in this package. The call may be partly done. The cache stays open,\n\
+         but should be replaced with a new one.",
     )?;
     let method = py.import("functools")?.getattr("partialmethod")?.run((wrap_pyfunction!(describe, py)?,))?;
     class.setattr("__str__", method)?;
@@ -188,7 +188,7 @@ fn describe(error: &Bound<'_, PyAny>) -> PyResult<String> {
     ))
 }
 
-/// Raises what a fault in this package raises. For tests.
+/// Raises InternalError, as a bug in this package would. For tests.
 #[pyfunction]
 #[pyo3(name = "_break_down")]
 pub(super) fn break_down(py: Python<'_>, detached: bool) {

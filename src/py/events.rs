@@ -29,7 +29,7 @@ use crate::telemetry::events::{self, Became, Events, What};
 /// Evictions are told of so often, at most.
 const EVICTIONS_EVERY: Duration = Duration::from_millis(250);
 
-/// Something that happened to a cache.
+/// An event that `Cache.on_event` reports.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
 pub(super) struct Event {
     /// "node_failed", "node_recovered", "node_joined", "node_left",
@@ -40,12 +40,12 @@ pub(super) struct Event {
     /// When it happened, or for "evicted" when it was noticed: seconds
     /// since 1970.
     time: f64,
-    /// Which node or server, or None if it is about none.
+    /// The id of the node or server, or None.
     node: Option<u8>,
-    /// What else there is to say of it: see `Cache.on_event`.
+    /// Fields that depend on the kind: see `Cache.on_event`.
     details: Py<PyDict>,
-    /// How many events were dropped just before this one, because callbacks
-    /// were too slow for them.
+    /// Events dropped just before this one, because the callbacks were too
+    /// slow.
     dropped: u64,
 }
 
@@ -230,7 +230,7 @@ impl Listeners {
     }
 }
 
-/// What the thread asks for what happened.
+/// The event queue that the callback thread reads.
 #[pyclass(frozen, name = "_Feed", module = "distributed_consistent_cache._core")]
 pub(super) struct Feed {
     /// Nodes that evict; none for servers.
@@ -242,8 +242,8 @@ pub(super) struct Feed {
 
 #[pymethods]
 impl Feed {
-    /// Waits for what happens; None when the cache is closed or gone, and
-    /// all was heard.
+    /// Waits for events. Returns None when the cache is closed or dropped and
+    /// the queue is empty.
     fn next(&self, py: Python<'_>) -> PyResult<Option<Vec<Event>>> {
         self.listeners.is_calling.store(false, Ordering::Release);
         let heard = py.detach(|| {
@@ -267,7 +267,7 @@ impl Feed {
         heard.map(|heard| heard.iter().map(|event| Event::new(py, event)).collect()).transpose()
     }
 
-    /// Who is called, now.
+    /// Returns the registered callbacks.
     fn callbacks(&self, py: Python<'_>) -> Vec<Py<PyAny>> {
         self.listeners.all(py)
     }

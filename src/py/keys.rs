@@ -43,9 +43,9 @@ pub(super) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
     Err(call.after(py, error, removed))
 }
 
-/// Iterates over the live keys of a cache. A key that is live from the
-/// beginning to the end is there once; one that is written or removed
-/// meanwhile may be there or not.
+/// Iterates over the live keys of a cache. A key that is live throughout
+/// appears once. A key that is written or removed meanwhile may or may not
+/// appear.
 #[pyclass(frozen, weakref, module = "distributed_consistent_cache")]
 pub(super) struct KeyIterator {
     /// Nothing once it is at its end.

@@ -11,8 +11,7 @@ use super::handle::{Cache, miss};
 use super::pickle::decode::{FetchedValue, hit};
 use crate::model::ids::NodeId;
 
-/// One node of a cache, to talk to as if connected to it: what it answers
-/// is what it knows now.
+/// A client of one node of a cache. Its reads return that node's current state.
 #[pyclass(frozen, weakref, generic, name = "Node", module = "distributed_consistent_cache")]
 pub(super) struct NodeHandle {
     /// Kept, so that whatever ends the cache is in one place.
@@ -29,15 +28,15 @@ impl NodeHandle {
 
 #[pymethods]
 impl NodeHandle {
-    /// Its number.
+    /// The node's id.
     #[getter]
     const fn id(&self) -> u8 {
         self.id
     }
 
-    /// Writes through this node: it coordinates if it owns the key, and
-    /// passes the write on to the owners it can reach. Returns and raises
-    /// as `Cache.put`, and NodeDownError.
+    /// Writes through this node, which coordinates the write if it owns the
+    /// key, and forwards it to the owners that it can reach. Returns and raises
+    /// as `Cache.put` does, and raises NodeDownError.
     #[pyo3(signature = (key, value, timestamp=None, *, ttl=None))]
     fn put(
         &self,
@@ -51,8 +50,8 @@ impl NodeHandle {
         put(py, cache.handle()?, self.by(), (key, value), timestamp, ttl)
     }
 
-    /// What this node knows of a key, and nobody else is asked: `(value,
-    /// timestamp)` or `(default, -1)`. Not a use. Raises as `Cache.get`,
+    /// Reads a key from this node only. Returns `(value, timestamp)` or
+    /// `(default, -1)`. Does not affect LRU order. Raises as `Cache.get` does,
     /// and NodeDownError.
     #[pyo3(signature = (key, default=None))]
     fn get<'py>(

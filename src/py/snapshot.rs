@@ -142,19 +142,19 @@ fn info_of(py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<Info> {
     py.detach(|| verify::info(path)).map_err(raise)
 }
 
-/// What a snapshot says of itself in its header and its footer; what lies
-/// between is not looked at. Raises as `Cache.restore`.
+/// Returns a snapshot's metadata. It reads only the header and the footer.
+/// Raises as `Cache.restore` does.
 #[pyfunction]
 pub(super) fn snapshot_info(py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<SnapshotInfo> {
     info_of(py, path).map(SnapshotInfo::from)
 }
 
-/// Reads all of a snapshot, and whether it is what was saved: checksums,
-/// lengths, keys, timestamps, digests.
+/// Reads a whole snapshot and verifies its checksums, lengths, keys, timestamps
+/// and digests.
 ///
-/// path: as for `Cache.restore`. progress: called from time to time with
-/// how many more blocks are done; what it raises ends it. Returns a
-/// SnapshotInfo. Raises as `Cache.restore`.
+/// path: as for `Cache.restore`. progress: called periodically with the number
+/// of blocks verified since its last call; an exception from it stops the
+/// check. Returns a SnapshotInfo. Raises as `Cache.restore` does.
 #[pyfunction]
 #[pyo3(signature = (path, *, progress=None))]
 pub(super) fn verify_snapshot(
@@ -180,16 +180,15 @@ pub(super) fn verify_snapshot(
     }
 }
 
-/// What was saved.
+/// The result of `Cache.save`.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct SaveReport {
-    /// Keys with their values in the file.
+    /// Entries in the file.
     entries: u64,
-    /// Removed keys in the file: they are remembered, so that older puts
-    /// stay refused.
+    /// Tombstones in the file. After a restore they still reject older puts.
     removes: u64,
-    /// Bytes of the file.
+    /// The file's size in bytes.
     bytes: u64,
     /// How long it took, in seconds.
     seconds: f64,
@@ -210,25 +209,25 @@ impl SaveReport {
     }
 }
 
-/// What was restored. Every entry and every remove of the file is applied,
-/// expired, superseded or too large.
+/// The result of `Cache.restore`. Each record (an entry or a tombstone) counts
+/// as applied, expired, superseded or too large.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct RestoreReport {
-    /// Keys with their values in the file.
+    /// Entries in the file.
     entries: u64,
-    /// Removed keys in the file.
+    /// Tombstones in the file.
     removes: u64,
-    /// Of both: now the newest known, or in place already. Entries among
-    /// them may have been evicted since, by the others.
+    /// Records that were written or already present. Later records may have
+    /// evicted some of them.
     applied: u64,
-    /// Of both: the newest known, and a miss, as their ttl is over.
+    /// Records whose TTL had expired.
     expired: u64,
-    /// Of both: refused, because something newer is known.
+    /// Records rejected because a newer write exists.
     superseded: u64,
-    /// Of both: refused, because they fit in no node.
+    /// Records rejected because they fit in no node.
     too_large: u64,
-    /// Bytes of the file.
+    /// The file's size in bytes.
     bytes: u64,
     /// How long it took, in seconds.
     seconds: f64,
@@ -252,7 +251,7 @@ impl RestoreReport {
     }
 }
 
-/// What a snapshot says of itself.
+/// The metadata of a snapshot.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache._core")]
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct SnapshotInfo {
@@ -263,30 +262,29 @@ pub(super) struct SnapshotInfo {
     saved_at: u64,
     /// Nodes of the cache that was saved.
     nodes: u8,
-    /// Copies of each entry there.
+    /// The saved cache's replicas per entry.
     replicas: u8,
-    /// Bytes of each node.
+    /// The capacity of each node, in bytes.
     node_capacity: u64,
-    /// How many owners must have a write: as the argument of Cache.
+    /// The saved cache's write_quorum.
     write_quorum: String,
-    /// How many owners a read asks: as the argument of Cache.
+    /// The saved cache's read_quorum.
     read_quorum: String,
-    /// Seconds between two rounds of gossip, or None.
+    /// Seconds between gossip rounds, or None.
     gossip_interval: Option<f64>,
-    /// How values were made smaller: a name, or None.
+    /// The name of the compression, or None.
     compression: Option<&'static str>,
-    /// Seconds that a value lived which was put without a ttl of its own,
-    /// or None.
+    /// The saved cache's default TTL in seconds, or None.
     default_ttl: Option<f64>,
     /// Blocks of records in the file.
     blocks: u64,
-    /// Keys with their values.
+    /// Entries in the file.
     entries: u64,
-    /// Removed keys.
+    /// Tombstones in the file.
     removes: u64,
     /// Bytes of the records before they were compressed.
     record_bytes: u64,
-    /// Bytes of the file.
+    /// The file's size in bytes.
     file_bytes: u64,
 }
 

@@ -59,4 +59,4 @@ def test_python_says_which_reasons_of_a_miss_there_are() -> None:
         stats = cache.stats()
     for told_by in (Stats, NodeStats):
         listed = " ".join((inspect.getdoc(told_by.misses_by_reason) or "").split())
-        assert listed == f"Reads that found none, by reason: {', '.join(stats.misses_by_reason)}."
+        assert listed == f"Misses by reason: {', '.join(stats.misses_by_reason)}."

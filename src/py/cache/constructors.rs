@@ -204,24 +204,23 @@ impl Cache {
         connect(py, urls, arguments)
     }
 
-    /// A cache that all processes of this user on this host share, with
-    /// nothing to set up: the first starts a Valkey or Redis server, which
-    /// listens on a Unix socket that nobody else can reach.
+    /// Open a cache that all of this user's processes on this host share. The
+    /// first starts a Valkey or Redis server on a private Unix socket.
     ///
-    /// The server outlives who started it, is started again, empty, when it
-    /// dies, and ends 10 seconds after its last user, however that ended. A
-    /// forked child is a user, too.
+    /// The server outlives the process that started it, restarts empty after a
+    /// crash, and stops 10 seconds after its last client exits or dies. A
+    /// forked child counts as a client.
     ///
-    /// name: any str; the same name is the same cache.
+    /// name: any str; the same name opens the same cache.
     ///
-    /// memory: bytes that the server may use, or text such as "1GiB", from
-    /// 8 MiB. A server that runs has this from now on. None for 256 MiB, or
-    /// for what a server that runs has.
+    /// memory: the server's limit in bytes, or text such as "1GiB", at least 8
+    /// MiB. It also applies to a running server. None keeps a running server's
+    /// limit, or uses 256 MiB.
     ///
-    /// options: arguments of `connect`, by keyword.
+    /// options: keyword arguments of `connect`.
     ///
-    /// Returns a Cache. Raises CacheError when no server can be started, with
-    /// what to do; else as `connect`.
+    /// Returns a Cache. Raises CacheError, with advice, if no server can be
+    /// started, and otherwise as `connect` does.
     #[staticmethod]
     #[pyo3(signature = (name, memory=None, **options))]
     fn local<'py>(

@@ -55,7 +55,7 @@ impl Cache {
     /// gossip and latencies, in total and per node. Print it to see tables.
     /// Counting replicas costs as much as `len`. The GIL is released.
     ///
-    /// >>> cache.get("nobody")
+    /// >>> cache.get("missing")
     /// (None, -1)
     /// >>> cache.stats().misses_by_reason["never_seen"] > 0
     /// True
@@ -71,7 +71,7 @@ impl Cache {
     ///
     /// Raises TypeError, ValueError or KeyTooLargeError for an invalid key.
     ///
-    /// >>> cache.explain("nobody").reason
+    /// >>> cache.explain("missing").reason
     /// 'never_seen'
     fn explain(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Explanation> {
         let bytes = convert::key(key)?;

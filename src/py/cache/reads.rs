@@ -33,7 +33,7 @@ impl Cache {
     ///
     /// >>> cache.get("user:1")
     /// ({'name': 'Ada'}, 1)
-    /// >>> cache.get("nobody")
+    /// >>> cache.get("missing")
     /// (None, -1)
     #[pyo3(signature = (key, default=None, *, read_quorum=None, copy=None))]
     fn get<'py>(
@@ -123,7 +123,7 @@ impl Cache {
     /// True
     /// >>> 0 < cache.ttl("session:2") <= 60
     /// True
-    /// >>> cache.ttl("nobody")
+    /// >>> cache.ttl("missing")
     /// -1.0
     fn ttl(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Option<f64>> {
         let key = convert::key(key)?;

@@ -92,7 +92,7 @@ impl Cache {
     /// True
     /// >>> cache.touch("session:1", 3600)
     /// True
-    /// >>> cache.touch("nobody", 3600)
+    /// >>> cache.touch("missing", 3600)
     /// False
     #[pyo3(signature = (key, ttl))]
     fn touch(&self, py: Python<'_>, key: &Bound<'_, PyAny>, ttl: Option<&Bound<'_, PyAny>>) -> PyResult<bool> {

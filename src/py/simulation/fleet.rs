@@ -45,17 +45,16 @@ struct Scenario {
     until_us: u64,
 }
 
-/// Runs a bad day of a fleet of servers in the simulator.
-/// `distributed_consistent_cache.simulation.FleetScenario` makes the steps
-/// and has the documentation of each, with units and ranges.
+/// Runs a fault-injection scenario on a simulated fleet of servers.
+/// `distributed_consistent_cache.simulation.FleetScenario` builds the steps and
+/// documents their units and ranges.
 ///
-/// steps: tuples of a time in seconds, the name of what happens and its
-/// arguments, in any order; those at the same time happen in theirs. until:
-/// seconds; None for one second after the last step.
+/// steps: tuples of a time in seconds, a step name and its arguments, in any
+/// order; steps with equal times run in the given order. until: seconds; None
+/// for one second after the last step.
 ///
 /// Returns a ScenarioReport. Raises ValueError, TypeError, OverflowError or
-/// KeyTooLargeError for a bad argument; if it is one of a step, a note says
-/// of which.
+/// KeyTooLargeError for a bad argument; a note names the step that has it.
 #[pyfunction]
 #[pyo3(signature = (steps, *, seed=None, servers=None, replicas=None, clients=None, loss=None, until=None))]
 #[pyo3(text_signature = "(steps, *, seed=0, servers=3, replicas=2, clients=2, loss=0.0, until=None)")]

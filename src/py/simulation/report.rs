@@ -5,8 +5,8 @@ use crate::simulation::{self, Counts};
 use pyo3::prelude::*;
 use std::collections::BTreeMap;
 
-/// What became of a scenario. If a promise was broken, it ended there, and
-/// all but `seconds` and `violation` is 0 or empty.
+/// The result of a scenario. It stops at a violation, and all fields but
+/// `seconds` and `violation` are then 0 or empty.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache.simulation")]
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ScenarioReport {
@@ -17,34 +17,33 @@ pub(crate) struct ScenarioReport {
     events: u64,
     /// Faults that happened.
     faults: u64,
-    /// Puts and removes that were begun.
+    /// Puts and removes started.
     writes: u64,
-    /// Gets and touches that were begun.
+    /// Gets and touches started.
     reads: u64,
     /// Gets that found a value.
     hits: u64,
-    /// Calls that ended in an error: too few owners, or none, or an entry
-    /// that fits in no node.
+    /// Calls that failed because too few replicas responded or the entry was
+    /// too large.
     refused: u64,
-    /// Entries that fell off full nodes.
+    /// Entries evicted from full nodes.
     evictions: u64,
-    /// Expired entries whose space was given back.
+    /// Expired entries whose memory was freed.
     expired: u64,
     /// Markers that had to be dropped before every owner had seen them.
     markers_lost: u64,
-    /// Keys with a write below what everybody who could be reached had
-    /// forgotten, which counts as new.
+    /// Keys with a late write that counted as new, because every reachable node
+    /// had dropped the newer version.
     late_keys: u64,
-    /// In how many rounds of gossip the nodes agreed after the faults
-    /// stopped.
+    /// Gossip rounds until convergence after the last fault.
     rounds: u64,
     /// A hash of everything that happened, in its order: the same for the
     /// same scenario and seed.
     trace: u64,
-    /// What a get of each key gives at the end, when all agree: key ->
-    /// (value, timestamp); a miss is left out.
+    /// The values after convergence: key -> (value, timestamp). Misses are
+    /// omitted.
     values: BTreeMap<String, (Vec<u8>, u64)>,
-    /// The first promise that was broken; None if all were kept.
+    /// The first invariant violation, or None.
     violation: Option<Violation>,
 }
 

@@ -85,17 +85,15 @@ struct Scenario {
 }
 
 /// Runs a scenario in the simulator.
-/// `distributed_consistent_cache.simulation.Scenario` makes the steps and
-/// has the documentation of each, with units and ranges.
+/// `distributed_consistent_cache.simulation.Scenario` builds the steps and
+/// documents their units and ranges.
 ///
-/// steps: tuples of a time in seconds, the name of what happens and its
-/// arguments, in any order; those at the same time happen in theirs. until:
-/// seconds; None for one second after the last step. broken: nodes that
-/// stay broken to the end.
+/// steps: tuples of a time in seconds, a step name and its arguments, in any
+/// order; steps with equal times run in the given order. until: seconds; None
+/// for one second after the last step. broken: nodes that never recover.
 ///
 /// Returns a ScenarioReport. Raises ValueError, TypeError, OverflowError or
-/// KeyTooLargeError for a bad argument; if it is one of a step, a note says
-/// of which.
+/// KeyTooLargeError for a bad argument; a note names the step that has it.
 #[pyfunction]
 #[pyo3(signature = (
     steps, *, seed=None, nodes=None, replicas=None, node_capacity=None, write_quorum=None, read_quorum=None,

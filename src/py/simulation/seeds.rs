@@ -26,23 +26,20 @@ const NODES_LEAST: u64 = 2;
 /// Progress is told of this many seeds at a time, or less often when they take long.
 const TOLD_AT_ONCE: u64 = 32;
 
-/// Runs seeds of the simulator, on all cores: clusters of real nodes in a
-/// bad world, where every promise is checked after every event.
+/// Runs seeds of the simulator on all cores: clusters of real nodes under fault
+/// injection, with every invariant checked after every event.
 ///
-/// Each seed decides everything about one execution: sizes, quorums, the
-/// network's weather, calls and faults. The same seed is the same
-/// execution, on every machine.
+/// A seed determines one run: sizes, quorums, network behavior, calls and
+/// faults. It gives the same run on every machine.
 ///
-/// first_seed: 0 to 2**63-1. seeds: how many, 0 to 2**32. nodes: of each
-/// cluster at its start, 1 to 16; None: each seed picks 2 to 6. replicas:
-/// copies of each entry, 1 to `nodes`, and at most 2 when that is None;
-/// None: each seed picks from 1 to 3, if it has so many nodes. progress:
-/// called from time to time with how many more seeds are done; what it
-/// raises ends the simulation.
+/// first_seed: 0 to 2**63-1. seeds: how many, 0 to 2**32. nodes: the initial
+/// size of each cluster, 1 to 16; with None each seed picks 2 to 6. replicas: 1
+/// to `nodes`, and at most 2 when that is None; with None each seed picks 1 to
+/// 3, at most its nodes. progress: called periodically with the number of seeds
+/// finished since its last call; an exception from it stops the simulation.
 ///
-/// Returns a SimulationReport: what happened in numbers, and every promise
-/// that was broken, of which there should be none. Raises ValueError or
-/// TypeError for a bad argument.
+/// Returns a SimulationReport with counters and any invariant violations.
+/// Raises ValueError or TypeError for a bad argument.
 ///
 /// >>> simulate(first_seed=0, seeds=10, nodes=5, replicas=3).violations
 /// []
@@ -63,15 +60,15 @@ pub(crate) fn simulate(
     run_seeds(py, first..first + seeds, progress, |seed, is_over| simulation::run_until_over(seed, options, is_over))
 }
 
-/// Runs seeds of the simulator, on all cores: fleets of modelled servers in
-/// a bad world, with the clients' own code, where every promise is checked.
+/// Runs seeds of the fleet simulator on all cores: real clients of modelled
+/// servers under fault injection, with every invariant checked.
 ///
 /// first_seed, seeds, progress: see `simulate`.
 ///
-/// Returns a SimulationReport. Servers hold no markers of evicted keys, and
-/// have no rounds of gossip: `markers_lost`, `late_keys` and `expired` are
-/// 0, and `rounds` says that one repair was enough. Raises ValueError or
-/// TypeError for a bad argument.
+/// Returns a SimulationReport. Servers keep no markers of evicted keys and do
+/// not gossip, so `markers_lost`, `late_keys` and `expired` are 0, and `rounds`
+/// shows that one repair was enough. Raises ValueError or TypeError for a bad
+/// argument.
 ///
 /// >>> simulate_fleet(first_seed=0, seeds=10).violations
 /// []
@@ -163,10 +160,9 @@ fn run_seeds(
     Ok(report)
 }
 
-/// The fewest faults with which a seed still breaks a promise, each with
-/// its time, or None when the seed breaks none. A seed that breaks one is
-/// run again some twenty times. `nodes` and `replicas` must be those with
-/// which it broke.
+/// Returns the fewest faults with which a seed still violates an invariant,
+/// each with its time, or None if it violates none. A failing seed is rerun
+/// about twenty times. `nodes` and `replicas` must be those of the failing run.
 #[pyfunction]
 #[pyo3(signature = (seed, *, nodes=None, replicas=None))]
 pub(crate) fn shrink(
@@ -231,20 +227,19 @@ fn options(nodes: Option<&Bound<'_, PyAny>>, replicas: Option<&Bound<'_, PyAny>>
     Ok(Options { nodes: nodes.map(|nodes| nodes as u8), replicas: replicas.map(|replicas| replicas as u8) })
 }
 
-/// A promise that did not hold in a simulation.
+/// An invariant violation in a simulation.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache.simulation")]
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Violation {
-    /// The seed of the execution in which it was seen.
+    /// The seed of the failing run.
     seed: u64,
-    /// Which promise: "I1" to "I21", by their numbers in
-    /// docs/reliability.md; "F1" to "F7" of a fleet of servers, in
-    /// docs/fleet-rules.md; "D1" to "D7" of a deployment, in
+    /// The invariant: "I1" to "I21" in docs/reliability.md; "F1" to "F7" for a
+    /// fleet, in docs/fleet-rules.md; "D1" to "D7" for a deployment, in
     /// docs/testing.md; or "a panic".
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.
     at_seconds: f64,
-    /// What was seen.
+    /// A description of the violation.
     what: String,
 }
 
@@ -263,8 +258,8 @@ impl Violation {
     }
 }
 
-/// What happened in many simulated clusters. A seed that broke a promise
-/// ended there, and is counted in `seeds` and `violations` only.
+/// Totals of many simulated runs. A run stops at its first violation, and then
+/// counts only in `seeds` and `violations`.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache.simulation")]
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SimulationReport {
@@ -273,37 +268,35 @@ pub(crate) struct SimulationReport {
     /// Events: messages that arrived, timeouts, rounds of gossip, calls,
     /// faults.
     events: u64,
-    /// Faults: crashes, false suspicions, cuts, nodes that join or leave,
-    /// and their ends.
+    /// Faults and recoveries: crashes, false suspicions, network partitions,
+    /// and nodes that join or leave.
     faults: u64,
-    /// Puts and removes that were begun.
+    /// Puts and removes started.
     writes: u64,
-    /// Gets and touches that were begun.
+    /// Gets and touches started.
     reads: u64,
     /// Gets that found a value.
     hits: u64,
-    /// Calls that ended in an error: too few owners, or none.
+    /// Calls that failed because too few replicas responded.
     refused: u64,
-    /// Entries that fell off full nodes.
+    /// Entries evicted from full nodes.
     evictions: u64,
-    /// Expired entries whose space was given back.
+    /// Expired entries whose memory was freed.
     expired: u64,
     /// Markers that had to be dropped before every owner had seen them.
     markers_lost: u64,
-    /// Keys with a write below what everybody who could be reached had
-    /// forgotten, which counts as new.
+    /// Keys with a late write that counted as new, because every reachable node
+    /// had dropped the newer version.
     late_keys: u64,
-    /// Virtual time lived through, in seconds, summed over the nodes of all
-    /// clusters.
+    /// Virtual seconds, summed over the nodes of all clusters.
     node_seconds: f64,
-    /// In how many rounds of gossip the nodes agreed after the faults
-    /// stopped: rounds -> seeds, rising.
+    /// Gossip rounds until convergence after the last fault, as a sorted
+    /// histogram: rounds -> seeds.
     rounds: BTreeMap<u64, u64>,
     /// A hash of everything that happened, in the order of the seeds: the
     /// same for the same arguments.
     trace: u64,
-    /// Every promise that was broken, the first of each seed, in the order
-    /// of the seeds.
+    /// The first violation of each failing seed, in seed order.
     violations: Vec<Violation>,
 }
 

@@ -10,21 +10,21 @@ use super::as_dict::to_dict;
 use super::table::{number, size, table};
 use crate::embedded::cluster::advise;
 
-/// What a cache of another size would have found.
+/// The predicted hit rate at one capacity.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct SizeAdvice {
-    /// Its size, in parts of the present one: 0.25 to 4.
+    /// The capacity as a multiple of the current one: 0.25 to 4.
     times: f64,
-    /// Bytes of all its nodes together.
+    /// The total capacity of all nodes, in bytes.
     bytes: u64,
-    /// The part of reads that it would have found, 0 to 1.
+    /// The predicted hit rate, 0 to 1.
     hit_rate: f64,
 }
 
 #[pymethods]
 impl SizeAdvice {
-    /// The same as a dict of plain numbers.
+    /// Returns the fields as a dict of numbers.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         to_dict(slf.as_any(), &["times", "bytes", "hit_rate"])
     }
@@ -35,18 +35,18 @@ impl SizeAdvice {
     }
 }
 
-/// What other sizes of the cache would have brought, for the reads since it
-/// was made. Prints as a table.
+/// Predicted hit rates at other capacities, for the reads since the cache was
+/// created. Prints as a table.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
 pub(crate) struct Advice {
-    /// One for 0.25, 0.5, 1, 2 and 4 times the present size.
+    /// The predictions for 0.25, 0.5, 1, 2 and 4 times the current capacity.
     sizes: Vec<Py<SizeAdvice>>,
-    /// The part of reads that were found as it is, 0 to 1.
+    /// The measured hit rate, 0 to 1.
     hit_rate: f64,
-    /// Reads since the cache was made.
+    /// Reads since the cache was created.
     gets: u64,
-    /// Reads and writes that were watched: with fewer than about 2,000 the
-    /// rates may be off by more than two points.
+    /// Reads and writes in the sample. Below about 2,000, the rates may be off
+    /// by more than two percentage points.
     watched: u64,
 }
 
@@ -63,7 +63,7 @@ impl Advice {
 
 #[pymethods]
 impl Advice {
-    /// The same as a dict of plain types.
+    /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         to_dict(slf.as_any(), &["sizes", "hit_rate", "gets", "watched"])
     }

@@ -10,39 +10,37 @@ use super::as_dict::to_dict;
 use super::table::{duration, size, table};
 use crate::observe::explained::{Explanation as Explained, OwnerReport};
 
-/// What one owner of a key knows of it.
+/// The state of a key on one of its replicas.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
 #[derive(Clone, PartialEq)]
 pub(crate) struct OwnerView {
-    /// Its number.
+    /// The node's id.
     node: u8,
-    /// "live", "cut off" (unreachable, memory kept) or "failed" (memory
-    /// lost); of a server, its state as `Cache.servers` says it.
+    /// "live", "cut off" (unreachable, memory kept) or "failed" (memory lost).
+    /// For a server, its state in `Cache.servers`.
     state: &'static str,
-    /// It has all that it should of the key's partition; None if it does
-    /// not answer.
+    /// Whether it is in sync for the key's partition; None if it does not
+    /// respond.
     synced: Option<bool>,
-    /// "live" (it has the value), "removed", "expired", "evicted" (it knows
-    /// of a write, and has no value), "nothing", or "no answer".
+    /// "live" (it has the value), "removed", "expired", "evicted" (it has the
+    /// version but no value), "nothing", or "no answer".
     knows: &'static str,
-    /// The timestamp of what it knows, or None.
+    /// The timestamp of its version, or None.
     timestamp: Option<u64>,
-    /// Bytes of the value as it is stored, or None if it has none.
+    /// The stored size of the value in bytes, or None without a value.
     value_bytes: Option<usize>,
-    /// Bytes that it takes in the node, key and bookkeeping included, or
-    /// None.
+    /// The entry's size in bytes, including key and bookkeeping, or None.
     bytes: Option<usize>,
-    /// Seconds since it was written, by its timestamp, if that is one that
-    /// the cache gave; else None.
+    /// Seconds since the write, or None if its timestamp is not from the
+    /// cache's clock.
     age: Option<f64>,
-    /// Seconds that the value goes on living, or None.
+    /// The remaining TTL in seconds, or None.
     ttl: Option<f64>,
-    /// Seconds since the value was last used there by a get or a put, to a
-    /// tenth of a second or one part in ten thousand; of what repair
-    /// brought, since it came. None if it has no value.
+    /// Seconds since a get, a put or a repair last used the value on this
+    /// replica, accurate to 0.1 s or 0.01 %. None without a value.
     idle: Option<f64>,
-    /// So many entries of the node were used after this one: the higher,
-    /// the sooner it is evicted. None if it is not there, or beyond 4,096.
+    /// The LRU position: how many entries of the node were used more recently.
+    /// None if the entry is absent, or beyond 4,096.
     used_since: Option<u32>,
 }
 
@@ -59,7 +57,7 @@ impl From<OwnerReport> for OwnerView {
 
 #[pymethods]
 impl OwnerView {
-    /// The same as a dict of plain types.
+    /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         to_dict(slf.as_any(), &OWNER_VIEW)
     }
@@ -71,31 +69,30 @@ impl OwnerView {
     }
 }
 
-/// What a `get` of a key would answer now, and why: what each of its owners
-/// knows. Prints as a table.
+/// What a `get` of a key would return now and why, with the state of each
+/// replica. Prints as a table.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
 pub(crate) struct Explanation {
     /// The key.
     key: String,
-    /// The slice of the hash space that it is in.
+    /// The key's partition of the hash space.
     partition: u16,
-    /// Its owners in the order in which they are asked, then nodes that
-    /// owned it and serve it on until the owners have pulled, and after
-    /// them the nodes that it belongs on and that are down.
+    /// The key's owners in read order, then previous owners that serve it
+    /// during a rebalance, then owners that are down.
     owners: Vec<Py<OwnerView>>,
-    /// True if a get finds it.
+    /// Whether a get would be a hit.
     hit: bool,
-    /// The timestamp of what a get finds, or None.
+    /// The timestamp that a get would return, or None for a miss.
     timestamp: Option<u64>,
-    /// Why a get finds nothing: "never_seen", "removed", "expired",
-    /// "evicted", "superseded", "owner_down" or "not_synced"; on servers
-    /// also "server_down", "cold" or "behind"; or "quorum" if too few owners
-    /// answer. None for a hit.
+    /// The reason for a miss: "never_seen", "removed", "expired", "evicted",
+    /// "superseded", "owner_down" or "not_synced"; on servers also
+    /// "server_down", "cold" (needs resync) or "behind" (lagging); or "quorum"
+    /// if too few replicas respond. None for a hit.
     reason: Option<&'static str>,
-    /// The same in words.
+    /// The result and its reason, as a sentence.
     sentence: String,
-    /// What the near cache of this process has of the key, and whether that
-    /// is the answer, in words; None if there is no near cache.
+    /// The key's state in this process's near cache, as text; None without a
+    /// near cache.
     near: Option<String>,
 }
 
@@ -121,7 +118,7 @@ impl Explanation {
 
 #[pymethods]
 impl Explanation {
-    /// The same as a dict of plain types.
+    /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         to_dict(slf.as_any(), &EXPLANATION)
     }

@@ -6,19 +6,18 @@ use pyo3::types::PyDict;
 use super::as_dict::to_dict;
 use crate::telemetry::near::{NearReport, Staleness as Measured};
 
-/// How stale answers of the near cache were: one in 256 is compared with
-/// what the owners of its key have.
+/// Measured staleness of the near cache: one read in 256 is compared with the
+/// key's replicas.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Staleness {
-    /// Answers that were compared.
+    /// Reads that were compared.
     compared: u64,
-    /// Those of them that were older than the newest write there was.
+    /// Compared reads that were older than the newest write.
     stale: u64,
-    /// Seconds by which the oldest answer was stale.
+    /// The highest staleness, in seconds.
     max: f64,
-    /// Half a percent of the compared answers, at most, were stale by more
-    /// seconds than this; math.inf above 10.
+    /// The 99.5th percentile of staleness, in seconds; math.inf above 10.
     p995: f64,
 }
 
@@ -31,7 +30,7 @@ impl From<Measured> for Staleness {
 
 #[pymethods]
 impl Staleness {
-    /// The same as a dict of plain numbers.
+    /// Returns the fields as a dict of numbers.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         to_dict(slf.as_any(), &["compared", "stale", "max", "p995"])
     }
@@ -42,29 +41,29 @@ impl Staleness {
     }
 }
 
-/// The near cache of a process: what it keeps of what it read from servers.
+/// Statistics of this process's near cache (client-side cache).
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct NearStats {
-    /// Reads that found a value in it, and asked no server.
+    /// Hits served without a server request.
     hits: u64,
-    /// Reads that found in it that there is none.
+    /// Misses served without a server request.
     misses: u64,
-    /// Values that it forgot because somebody changed them.
+    /// Entries invalidated by a write.
     invalidated: u64,
-    /// How often it forgot all: a connection that hears of changes was made
-    /// or lost, or a server missed something.
+    /// Flushes: an invalidation connection was opened or lost, or a server
+    /// missed writes.
     emptied: u64,
-    /// Values that it holds now.
+    /// The current number of values.
     keys: u64,
     /// Bytes used now.
     bytes_used: u64,
-    /// Bytes there are.
+    /// The capacity in bytes.
     bytes_max: u64,
-    /// Whether what it holds is an answer just now.
+    /// Whether the near cache may serve reads now.
     trusted: bool,
-    /// Whether all changes are heard of. Else values are forgotten after
-    /// half of `staleness`.
+    /// Whether it receives all invalidations. If not, entries expire after half
+    /// of `staleness`.
     hears_all: bool,
 }
 
@@ -81,7 +80,7 @@ impl From<NearReport> for NearStats {
 
 #[pymethods]
 impl NearStats {
-    /// The same as a dict of plain types.
+    /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         to_dict(slf.as_any(), &NEAR_STATS)
     }

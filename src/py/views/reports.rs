@@ -9,31 +9,32 @@ use crate::model::shown::Shown;
 use crate::remote::engine;
 use crate::telemetry::stats::{self, NodeStats};
 
-/// One node as it is now. A node that is down counts nothing.
+/// The current status of one node. Its counts are 0 while it is down.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
 pub(crate) struct NodeStatus {
-    /// Its number.
+    /// The node's id.
     id: u8,
     /// "live", "cut off" (unreachable, memory kept) or "failed" (memory
     /// lost).
     state: &'static str,
-    /// Live entries, those included that have expired and still take space.
+    /// Live entries, including expired ones that still use memory.
     entries: u64,
-    /// Bytes used: keys, values, bookkeeping, markers and clocks.
+    /// Bytes used by keys, values, bookkeeping, markers and version vectors.
     bytes_used: u64,
-    /// Bytes there are.
+    /// The capacity in bytes.
     bytes_max: u64,
-    /// Removed or evicted keys that are still remembered.
+    /// Markers: the versions kept for removed or evicted keys.
     markers: u64,
-    /// Bytes of these.
+    /// Bytes of evicted entries.
     marker_bytes: u64,
     /// Partitions held.
     partitions: u64,
-    /// Partitions of which it has not yet pulled what it missed.
+    /// Partitions in which the node has not yet pulled the writes that it
+    /// missed.
     unsynced_partitions: u64,
-    /// Entries that fell off the end in this life.
+    /// Entries evicted since the node last started.
     evictions: u64,
-    /// Expired entries whose space was given back in this life. They are no
+    /// Expired entries freed since the node last started. They do not count as
     /// evictions.
     expired: u64,
 }
@@ -68,30 +69,30 @@ impl NodeStatus {
     }
 }
 
-/// One server of a cache on servers, as this process knows it: nobody is
-/// asked for it.
+/// The status of one server as this process last saw it. Reading it sends no
+/// request.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
 pub(crate) struct ServerStatus {
-    /// Its number, for `Cache.remove_server`.
+    /// The server's id, for `Cache.remove_server`.
     id: u8,
     /// Its URL, without user and password.
     address: String,
-    /// "live"; "behind" (it missed writes, which it is being brought);
-    /// "cold" (its memory was lost, or may be older than it was, and it is
-    /// being filled); "unheard" (it has yet to say how it is) or "down".
+    /// "live" (in sync), "behind" (lagging: it is receiving writes that it
+    /// missed), "cold" (needs resync: it lost data and is being refilled),
+    /// "unheard" (no heartbeat reply yet) or "down".
     state: &'static str,
     /// Why it is down and what to do about it, or "".
     trouble: String,
-    /// Seconds that an answer took lately, or None.
+    /// The recent round-trip time in seconds, or None.
     round_trip: Option<f64>,
     /// Such as "valkey 9.1.2", or None if it was never reached.
     version: Option<String>,
-    /// Bytes of memory that it uses, or None if the user may not ask (INFO).
+    /// Its memory use in bytes, or None if the ACL user may not run INFO.
     bytes_used: Option<u64>,
     /// Bytes that it may use (`maxmemory`): 0 for no limit, or None.
     bytes_max: Option<u64>,
-    /// What it does when these are used (`maxmemory-policy`), such as
-    /// "allkeys-lru", or None.
+    /// Its eviction policy (`maxmemory-policy`), such as "allkeys-lru", or
+    /// None.
     policy: Option<String>,
     /// Keys that it has evicted since it started, of any program, or None. It
     /// is updated by `stats`, by the metrics, and while it is nearly full.
@@ -99,8 +100,8 @@ pub(crate) struct ServerStatus {
     /// How many writes it missed that others keep for it; None if that is
     /// not known, and all is compared.
     missed: Option<u64>,
-    /// What is wrong with how it is set up, each in words that say what to
-    /// do. It is logged as well, once for a process.
+    /// Its configuration problems, each with what to do. Each is also logged
+    /// once per process.
     advice: Vec<String>,
 }
 
@@ -133,38 +134,35 @@ impl ServerStatus {
     }
 }
 
-/// What became of values on their way to the nodes and back, since the
-/// cache was made.
+/// Compression and signature counters since the cache was created.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
 pub(crate) struct ValueStats {
     /// "lz4", "zstd", "zstd-dict" or None. "zstd" also for "zstd-dict" when
     /// the nodes are too small for a dictionary.
     compression: Option<&'static str>,
-    /// Values that were long enough to be tried.
+    /// Values that were large enough to compress.
     tried: u64,
-    /// Those of them that became smaller by an eighth or more, and were
-    /// stored so.
+    /// Values stored compressed, because that saved at least an eighth.
     packed: u64,
-    /// Bytes of the values that were tried.
+    /// Bytes of the `tried` values before compression.
     bytes_in: u64,
-    /// Bytes of the same values as they were stored, once each.
+    /// Bytes of the `tried` values as stored, counting one replica.
     bytes_out: u64,
     /// bytes_in / bytes_out; 1.0 when nothing was tried.
     ratio: f64,
-    /// How far it is with a dictionary: "off", "collecting 40 %" (of the
-    /// samples for the first), "training", "in use", or "in use, collecting
-    /// 40 % for the next".
+    /// The state of dictionary training: "off", "collecting 40 %" (of the
+    /// samples for the first), "training", "in use", or "in use, collecting 40
+    /// % for the next".
     dictionary: String,
     /// Values that were kept as samples for a dictionary.
     samples: u64,
-    /// Dictionaries that were trained here, or came with a snapshot and
-    /// were adopted, and are kept.
+    /// Dictionaries held, whether trained here or restored from a snapshot.
     dictionaries: u64,
-    /// Trainings, those included that gave nothing better.
+    /// Training runs, including those that gave no better dictionary.
     trainings: u64,
-    /// Values that could not be unpacked: each raised SerializationError.
+    /// Values that could not be decompressed. Each raised SerializationError.
     corrupt: u64,
-    /// Values that were not signed as this cache asks for: each raised
+    /// Values that failed signature verification. Each raised
     /// SerializationError.
     refused: u64,
 }
@@ -190,7 +188,7 @@ impl From<stats::ValueStats> for ValueStats {
 
 #[pymethods]
 impl ValueStats {
-    /// The same as a dict of plain types.
+    /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         const NAMES: [&str; 12] = [
             "compression",
@@ -221,18 +219,18 @@ impl ValueStats {
     }
 }
 
-/// What rounds of gossip moved.
+/// The result of gossip rounds or of a sync.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
 pub(crate) struct SyncReport {
-    /// Rounds: in each, every live node compares notes with one other
+    /// Rounds run. In each, every live node reconciles with one other
     /// (`gossip`) or with all (`sync`).
     rounds: u64,
     /// Entries and markers that were sent.
     items: u64,
     /// Bytes that were sent.
     bytes: u64,
-    /// True when all live owners have seen the same and nobody waits for a
-    /// hand-over.
+    /// True if all live owners have seen the same writes and no rebalance is
+    /// pending.
     converged: bool,
     /// How long it took, in seconds.
     seconds: f64,
@@ -256,23 +254,21 @@ impl SyncReport {
     }
 }
 
-/// How well the cache keeps its promises at a moment, counted from what the
-/// nodes really hold.
+/// Replication health at one moment, counted from the contents of the nodes.
 #[pyclass(frozen, get_all, module = "distributed_consistent_cache")]
 pub(crate) struct Gauges {
-    /// Keys of which an owner holds the newest value.
+    /// Keys whose newest value is on at least one owner.
     keys: u64,
-    /// Copies of these values on live owners.
+    /// Replicas of the newest values on live owners.
     copies: u64,
-    /// Copies for each key, on average: the replicas, when nothing is
-    /// missing.
+    /// Average replicas per key. It equals `replicas` when none is missing.
     effective_copies: f64,
-    /// Markers that must be kept, because an owner may not have seen what
-    /// they stand for.
+    /// Markers that must be kept, because an owner may not have seen their
+    /// write.
     unstable_markers: u64,
     /// Entries and markers that not every live owner has seen.
     unseen_writes: u64,
-    /// The lowest timestamp among these, or None.
+    /// The lowest timestamp among the unseen writes, or None.
     oldest_unseen: Option<u64>,
 }
 

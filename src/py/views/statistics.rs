@@ -16,24 +16,24 @@ use crate::telemetry::counters::{Call, Miss};
 use crate::telemetry::servers::{FleetReport, JournalReport};
 use crate::telemetry::stats::{self, Activity, Gauges, KINDS, NodeReport, Statistics, figures};
 
-/// How long calls of one kind took: a sample of one call in about 64,
-/// measured where Python calls.
+/// The latency of one kind of call, sampled from about one call in 64 at the
+/// Python boundary.
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct Latency {
     /// Calls that were timed.
     count: u64,
-    /// Their mean, in seconds.
+    /// The mean, in seconds.
     mean: f64,
-    /// Half of them took at most so many seconds.
+    /// The median, in seconds.
     p50: f64,
-    /// Nine in ten.
+    /// The 90th percentile, in seconds.
     p90: f64,
-    /// 99 in 100.
+    /// The 99th percentile, in seconds.
     p99: f64,
-    /// 999 in 1,000.
+    /// The 99.9th percentile, in seconds.
     p999: f64,
-    /// The longest, in seconds.
+    /// The maximum, in seconds.
     max: f64,
 }
 
@@ -48,7 +48,7 @@ impl From<stats::Latency> for Latency {
 
 #[pymethods]
 impl Latency {
-    /// The same as a dict of plain numbers.
+    /// Returns the fields as a dict of numbers.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         to_dict(slf.as_any(), &LATENCY)
     }
@@ -75,21 +75,20 @@ macro_rules! methods {
                 self.done().hits
             }
 
-            /// Reads that found none.
+            /// Reads that found no value.
             #[getter]
             fn misses(&self) -> u64 {
                 self.done().misses_in_all()
             }
 
-            /// The part of reads that found a value, 0 to 1; 0 when there were
-            /// none.
+            /// The fraction of reads that were hits, 0 to 1; 0 without reads.
             #[getter]
             fn hit_rate(&self) -> f64 {
                 self.done().hit_rate()
             }
 
-            /// Reads that found none, by reason: never_seen, removed, expired,
-            /// evicted, superseded, owner_down, not_synced.
+            /// Misses by reason: never_seen, removed, expired, evicted, superseded,
+            /// owner_down, not_synced.
             #[getter]
             fn misses_by_reason<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
                 let reasons = self.reasons().iter();
@@ -102,14 +101,14 @@ macro_rules! methods {
                 self.done().$counter
             })*)*
 
-            /// Live entries now, each copy by itself, those included that have
-            /// expired and still take space.
+            /// Live entries, counting each replica, including expired ones that still
+            /// use memory.
             #[getter]
             fn entries(&self) -> u64 {
                 self.holds().entries
             }
 
-            /// Removed or evicted keys that are remembered now.
+            /// Markers: the versions kept for removed or evicted keys.
             #[getter]
             fn markers(&self) -> u64 {
                 self.holds().markers
@@ -121,7 +120,7 @@ macro_rules! methods {
                 self.holds().bytes_used
             }
 
-            /// Bytes there are.
+            /// The capacity in bytes.
             #[getter]
             fn bytes_max(&self) -> u64 {
                 self.holds().bytes_max
@@ -134,7 +133,7 @@ macro_rules! methods {
                 named(py, KINDS.into_iter().zip(self.holds().bytes_by_kind()))
             }
 
-            /// Partitions of which a node has yet to pull what it missed.
+            /// Partitions in which a node has not yet pulled the writes that it missed.
             #[getter]
             fn unsynced_partitions(&self) -> u64 {
                 self.holds().unsynced_partitions
@@ -156,10 +155,9 @@ fn common(done: &Activity, holds: &stats::NodeStats) -> Vec<&'static str> {
     figures(done, holds, &[]).into_iter().map(|(name, _)| name).collect()
 }
 
-/// What was done on one node in all its lives, and what it holds now. Of a
-/// read that asks several nodes, the hit counts on the node that has the
-/// value, and the miss on the one that was asked first; a write counts on
-/// the first owner of its key. A node that is down holds nothing.
+/// One node's counters, across restarts, and its current contents. A hit counts
+/// on the node that has the value, a miss on the node that was asked first, and
+/// a write on the key's first owner. A node that is down reports no contents.
 #[pyclass(frozen, module = "distributed_consistent_cache")]
 pub(crate) struct NodeStats(NodeReport);
 
@@ -178,19 +176,19 @@ impl NodeStats {
 }
 
 each_counter! { methods! { NodeStats {
-    /// Its number.
+    /// The node's id.
     #[getter]
     fn id(&self) -> u8 {
         self.0.node
     }
 
-    /// Whether it answers.
+    /// Whether the node is reachable.
     #[getter]
     fn live(&self) -> bool {
         self.0.is_live
     }
 
-    /// The same as a dict of plain types.
+    /// Returns the fields as a dict of plain types.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         let NodeReport { activity, holds, .. } = &slf.get().0;
         to_dict(slf.as_any(), &[vec!["id", "live"], common(activity, holds)].concat())
@@ -210,16 +208,15 @@ each_counter! { methods! { NodeStats {
     }
 } } }
 
-/// What a cache has done since it was made, and what it holds now. Counters
-/// go on when nodes fail or leave. When no call is under way, each `get`
-/// counts as one hit or as one miss for one reason.
+/// A cache's counters since it was created, and its current contents. Counters
+/// continue when nodes fail or leave. Each finished `get` counts as one hit, or
+/// as one miss with one reason.
 #[pyclass(frozen, module = "distributed_consistent_cache")]
 pub(crate) struct Stats {
-    /// One for each node that belongs to the cache.
+    /// The statistics of each node.
     #[pyo3(get)]
     nodes: Vec<Py<NodeStats>>,
-    /// What became of values: how many were made smaller, corrupt, or not
-    /// signed.
+    /// Compression and signature counters.
     #[pyo3(get)]
     values: Py<ValueStats>,
     report: Statistics,
@@ -271,26 +268,26 @@ impl Stats {
 }
 
 each_counter! { methods! { Stats {
-    /// Bytes of what `clear` took away, whose memory has yet to be given
-    /// back: mostly within milliseconds. Servers give back their own.
+    /// Bytes of cleared entries that are not freed yet, which usually takes
+    /// milliseconds. Servers free their own memory.
     #[getter]
     fn bytes_to_free(&self) -> u64 {
         self.report.bytes_to_free
     }
 
-    /// Rounds of gossip.
+    /// Gossip rounds.
     #[getter]
     fn gossip_rounds(&self) -> u64 {
         self.report.gossip_rounds
     }
 
-    /// Entries and markers that they moved.
+    /// Entries and markers transferred by gossip.
     #[getter]
     fn gossip_items(&self) -> u64 {
         self.report.gossip_items
     }
 
-    /// Bytes that they moved.
+    /// Bytes transferred by gossip.
     #[getter]
     fn gossip_bytes(&self) -> u64 {
         self.report.gossip_bytes
@@ -302,8 +299,8 @@ each_counter! { methods! { Stats {
         self.gauges.keys
     }
 
-    /// Copies of the newest value of a key on live owners, on average: the
-    /// replicas, when nothing is missing.
+    /// Average replicas of a key's newest value on live owners. It equals
+    /// `replicas` when none is missing.
     #[getter]
     fn effective_copies(&self) -> f64 {
         self.gauges.effective_copies()
@@ -315,13 +312,13 @@ each_counter! { methods! { Stats {
         self.gauges.unseen_writes
     }
 
-    /// The lowest timestamp among these, or None.
+    /// The lowest timestamp among the unseen writes, or None.
     #[getter]
     fn oldest_unseen(&self) -> Option<u64> {
         self.gauges.oldest_unseen.map(|oldest| oldest.get())
     }
 
-    /// How long calls took, for "get", "put" and "remove".
+    /// The latency of "get", "put" and "remove".
     #[getter]
     fn latency<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let dict = PyDict::new(py);
@@ -331,24 +328,23 @@ each_counter! { methods! { Stats {
         Ok(dict)
     }
 
-    /// The near cache of this process in front of servers, or None if there
-    /// is none.
+    /// The statistics of this process's near cache, or None without one.
     #[getter]
     fn near(&self) -> Option<NearStats> {
         self.report.near.map(NearStats::from)
     }
 
-    /// How stale its answers were, or None if there is none.
+    /// The measured staleness of the near cache, or None without one.
     #[getter]
     fn staleness(&self) -> Option<Staleness> {
         self.report.near.map(|near| Staleness::from(near.staleness))
     }
 
-    /// What this process did for servers beside its calls, or None for
-    /// nodes: "retries" (reads and writes that asked again), "compared"
-    /// (keys, to repair what differs), "mended" (copies), and "progress" of
-    /// the repair that is under way, 0 to 1. See `Cache.servers` for the
-    /// state, the round trip and the missed writes of each.
+    /// This process's retries and repairs on servers, or None for nodes:
+    /// "retries" of reads and writes, keys "compared" for repair, replicas
+    /// repaired (`"mended"`), and the "progress" of the running repair, 0 to 1.
+    /// `Cache.servers` has each server's state, round-trip time and missed
+    /// writes.
     #[getter]
     fn fleet<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         let Some(fleet) = &self.report.fleet else { return Ok(None) };
@@ -374,8 +370,7 @@ each_counter! { methods! { Stats {
         size.into_iter().chain(counters).into_py_dict(py).map(Some)
     }
 
-    /// The same as a dict of plain types, as deep as it goes: ready for
-    /// JSON.
+    /// Returns all fields as nested dicts of plain types, ready for JSON.
     fn as_dict<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         let Statistics { total, holds, .. } = &slf.get().report;
         to_dict(slf.as_any(), &[common(total, holds), OF_ALL.to_vec()].concat())

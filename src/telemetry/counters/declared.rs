@@ -20,29 +20,27 @@ macro_rules! each_counter {
 
             // Counted by calls, with `Counters::count`.
             by_calls {
-                /// Reads and writes that fewer owners answered than were asked for:
-                /// they raised an error.
+                /// Reads and writes that raised an error because they did not reach their
+                /// quorum.
                 unanswered: "Reads and writes that fewer owners answered than were asked for",
-                /// Puts that were the newest.
+                /// Puts that were accepted.
                 puts: "Puts that were the newest",
-                /// Puts that something newer refused.
+                /// Puts rejected because a newer write exists.
                 puts_refused: "Puts that something newer refused",
-                /// Removes that were the newest, whether or not there was a value to
-                /// remove.
+                /// Removes that were accepted, whether or not the key had a value.
                 removes: "Removes that were the newest",
-                /// Removes that something newer refused.
+                /// Removes rejected because a newer write exists.
                 removes_refused: "Removes that something newer refused",
-                /// Values that `get_or_compute` had computed.
+                /// Values that `get_or_compute` computed.
                 computed: "Values that were computed because they were missed",
-                /// Callers of `get_or_compute` that waited for what another computed.
+                /// Calls of `get_or_compute` that waited for another caller's computation.
                 compute_waits: "Callers that waited for a value that another computed",
-                /// Callers of `get_or_compute` that were given a value whose ttl had
-                /// ended.
+                /// Calls of `get_or_compute` that were served a stale value after its TTL.
                 stale_answers: "Callers that were given a value whose time to live had ended",
-                /// Values that were computed anew before their ttl had ended.
+                /// Values refreshed before they expired.
                 refreshes: "Values that were computed anew ahead of their end",
-                /// Computed values that were not kept: something newer was there, or the
-                /// cache could not take them.
+                /// Computed values that were not stored, because of a newer write or an
+                /// error.
                 fills_lost: "Computed values that were not kept",
                 /// Hits that `verify` has recomputed and compared.
                 verified: "Hits that were recomputed and compared",
@@ -58,19 +56,17 @@ macro_rules! each_counter {
                 evictions: "Entries evicted; for a server, of any program since it started",
                 /// Bytes of these.
                 evicted_bytes: "Bytes of entries that fell off the end",
-                /// Copies of expired entries whose space was given back. They are no
-                /// evictions.
+                /// Expired replicas whose memory was freed. They do not count as evictions.
                 expired: "Entries whose space was given back because they had ended",
-                /// Entries and markers that came by gossip and were news.
+                /// Entries and markers updated by gossip.
                 repairs: "Items that came by gossip and were news",
-                /// Entries and markers that were sent because something older had come,
-                /// and were news.
+                /// Entries and markers updated in reply to an older version.
                 fixes: "Items that were sent because something older had come, and were news",
             }
 
             // Counted by what carries messages to nodes.
             by_runtime {
-                /// Times that a call waited for a node that was in use.
+                /// Times that a call waited for a node's lock.
                 lock_waits: "Messages that waited for the node because it was in use",
             }
         }
