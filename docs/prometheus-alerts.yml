@@ -47,7 +47,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Node {{ $labels.node }} of the cache at {{ $labels.instance }} has yet to pull {{ $value }} partitions"
+          summary: "Node {{ $labels.node }} of the cache at {{ $labels.instance }} has not yet pulled {{ $value }} partitions"
           description: "It cannot reach the nodes that hold the writes it missed. Meanwhile reads also ask other replicas."
 
       - alert: CacheServerIsNotWhole
