@@ -22,23 +22,23 @@ macro_rules! each_counter {
             by_calls {
                 /// Reads and writes that raised an error because they did not reach their
                 /// quorum.
-                unanswered: "Reads and writes that fewer owners answered than were asked for",
+                unanswered: "Reads and writes that did not reach their quorum",
                 /// Puts that were accepted.
-                puts: "Puts that were the newest",
+                puts: "Puts that were accepted",
                 /// Puts rejected because a newer write exists.
-                puts_refused: "Puts that something newer refused",
+                puts_refused: "Puts rejected because a newer write exists",
                 /// Removes that were accepted, whether or not the key had a value.
-                removes: "Removes that were the newest",
+                removes: "Removes that were accepted",
                 /// Removes rejected because a newer write exists.
-                removes_refused: "Removes that something newer refused",
+                removes_refused: "Removes rejected because a newer write exists",
                 /// Values that `get_or_compute` computed.
-                computed: "Values that were computed because they were missed",
+                computed: "Values computed after a miss",
                 /// Calls of `get_or_compute` that waited for another caller's computation.
-                compute_waits: "Callers that waited for a value that another computed",
+                compute_waits: "Calls that waited for another caller's computation",
                 /// Calls of `get_or_compute` that were served a stale value after its TTL.
-                stale_answers: "Callers that were given a value whose time to live had ended",
+                stale_answers: "Calls that were served a stale value after its TTL",
                 /// Values refreshed before they expired.
-                refreshes: "Values that were computed anew ahead of their end",
+                refreshes: "Values refreshed before they expired",
                 /// Computed values that were not stored, because of a newer write or an
                 /// error.
                 fills_lost: "Computed values that were not kept",
@@ -57,17 +57,17 @@ macro_rules! each_counter {
                 /// Bytes of these.
                 evicted_bytes: "Bytes of entries that fell off the end",
                 /// Expired replicas whose memory was freed. They do not count as evictions.
-                expired: "Entries whose space was given back because they had ended",
+                expired: "Expired entries whose memory was freed",
                 /// Entries and markers updated by gossip.
-                repairs: "Items that came by gossip and were news",
+                repairs: "Entries and markers updated by gossip",
                 /// Entries and markers updated in reply to an older version.
-                fixes: "Items that were sent because something older had come, and were news",
+                fixes: "Entries and markers updated in reply to an older version",
             }
 
             // Counted by what carries messages to nodes.
             by_runtime {
                 /// Times that a call waited for a node's lock.
-                lock_waits: "Messages that waited for the node because it was in use",
+                lock_waits: "Messages that waited for the node's lock",
             }
         }
     };
