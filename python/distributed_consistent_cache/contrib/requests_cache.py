@@ -31,7 +31,7 @@ class Cache(BaseCache):
 
     def __init__(self, location: str | Iterable[str] = "", cache_name: str = "http_cache", **options: Any) -> None:
         super().__init__(cache_name)
-        # Responses are plain data, so never run a pickle, whoever wrote the entry.
+        # Responses are plain data, so never run a pickle, regardless of who wrote it.
         self._shared = shared = Shared.of(location, {"decode": "plain", **options})
         self.failures = shared.failures
         self.responses = Storage(shared, f"{cache_name}:responses")
