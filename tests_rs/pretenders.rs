@@ -82,7 +82,7 @@ fn replies_in_pieces_are_whole_and_those_that_are_none_end_the_connection() {
         ("$3\r\nAd", Err("the server closed it")),
         ("", Err("the server closed it")),
         ("what?\r\n", Err("no reply begins with")),
-        ("$99999999999\r\n", Err("the most it may have")),
+        ("$99999999999\r\n", Err("which is the limit")),
         ("+one\r\n+two\r\n", Ok(b"one".to_vec())),
     ] {
         let url = fake(move |_, mut stream| {

@@ -149,8 +149,8 @@ fn a_length_that_is_not_true_takes_no_memory() {
         (1_u8, 8 << 20, "corrupt"),
         (2, 8 << 20, "corrupt"),
         (2, 60 << 20, "corrupt"),
-        (2, 65 << 20, "more bytes than a node could have taken"),
-        (2, 1 << 30, "more bytes than a node could have taken"),
+        (2, 65 << 20, "larger than any node accepts"),
+        (2, 1 << 30, "larger than any node accepts"),
     ] {
         for filling in [0, 0xff, b'x'] {
             let mut head = [0; 1 + LENGTH_BYTES_MAX];

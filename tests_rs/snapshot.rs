@@ -246,7 +246,7 @@ fn blocks_that_are_missing_doubled_or_exchanged_are_noticed() {
     for parts in [&[second, first][..], &[first], &[second], &[first, first], &[first, second, second], &[]] {
         let changed = [head, &parts.concat(), footer].concat();
         let Err(Fault::Format { why, .. }) = read(&changed) else { panic!("not noticed") };
-        assert_eq!(why, "blocks are missing, doubled or out of order");
+        assert_eq!(why, "blocks are missing, duplicated or out of order");
     }
 }
 
@@ -258,10 +258,10 @@ fn a_length_that_the_file_does_not_have_is_not_allocated() {
     changed[header + 4..header + 12].fill(0xff); // 4 GiB stored, 4 GiB unpacked
     changed[header + 1] = 0;
     assert!(matches!(read(&changed), Err(Fault::Format { at, why })
-        if at == bytes.len() as u64 && why == "the file ends here, and is not whole"));
+        if at == bytes.len() as u64 && why == "the file is truncated"));
     // A few bytes that say they unpack to 4 GiB.
     let bomb = forged(&[0; 10], true, u32::MAX, 1);
-    assert!(matches!(read(&bomb), Err(Fault::Format { why, .. }) if why == "the head of a block is damaged"));
+    assert!(matches!(read(&bomb), Err(Fault::Format { why, .. }) if why == "the header of a block is damaged"));
 }
 
 #[test]

@@ -227,7 +227,7 @@ fn a_bomb_is_refused_before_memory_is_taken_for_it() {
         }
         bomb.extend([rest as u8, 0, 1, 2, 3]);
         let error = unpack(&packing, "key", Version::put(at(1), 0), stored(&bomb, Form::Packed)).expect_err("a bomb");
-        assert!(error.to_string().contains("more bytes than it can"), "{error}");
+        assert!(error.to_string().contains("the declared size is impossibly large"), "{error}");
     }
     // One that claims little and holds much: zeros by the megabyte, of which no more than claimed is written.
     let zeros = vec![0; 8 << 20];

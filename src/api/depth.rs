@@ -47,16 +47,16 @@ pub(super) fn check(pickle: &[u8]) -> Result<(), &'static str> {
         // Each mark is a container that is begun, for which the reader takes four kilobytes.
         let begun = u32::try_from(scan.marks.len()).unwrap_or(u32::MAX);
         if begun > DEPTH_MAX || scan.stack.last().is_some_and(|seen| seen.depth > DEPTH_MAX) {
-            return Err("it is nested too deep");
+            return Err("it is nested too deeply");
         }
     }
     Err(BROKEN)
 }
 
-const BROKEN: &str = "it is no complete pickle";
+const BROKEN: &str = "it is not a complete pickle";
 const NOT_PLAIN: &str = "it is not plain data";
-const SHARED: &str = "a container in it is shared";
-const GROWS: &str = "it would take many times its bytes when it is read";
+const SHARED: &str = "it references a container more than once";
+const GROWS: &str = "decoding it would take many times its size in memory";
 
 struct Scan<'a> {
     rest: &'a [u8],
@@ -239,14 +239,14 @@ mod tests {
     fn containers_that_are_begun_and_never_ended_take_no_memory() {
         let begun = |times: usize| [&b"\x80\x05"[..], &b"(".repeat(times), b"N", &b"t".repeat(times), b"."].concat();
         assert_eq!(check(&begun(100)), Ok(()));
-        assert_eq!(check(&begun(10_000)), Err("it is nested too deep"));
-        assert_eq!(check(&b"(".repeat(10_000)), Err("it is nested too deep"));
+        assert_eq!(check(&begun(10_000)), Err("it is nested too deeply"));
+        assert_eq!(check(&b"(".repeat(10_000)), Err("it is nested too deeply"));
     }
 
     #[test]
     fn depth_code_sharing_and_broken_pickles_do_not() {
         let deep: Vec<u8> = [&b"\x80\x05"[..], &b"]".repeat(200_000), &b"a".repeat(199_999), b"."].concat();
-        assert_eq!(check(&deep), Err("it is nested too deep"));
+        assert_eq!(check(&deep), Err("it is nested too deeply"));
         assert_eq!(check(b"\x80\x05\x8c\x02os\x94\x8c\x06system\x94\x93."), Err(NOT_PLAIN));
         assert_eq!(check(b"\x80\x05]\x94h\x00h\x00\x86."), Err(SHARED));
         for broken in

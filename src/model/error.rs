@@ -34,7 +34,7 @@ impl fmt::Display for Need {
             Self::Entry => "an entry",
             Self::Value => "the bytes of a value",
             Self::Keys => "a list of keys",
-            Self::File => "what a file holds",
+            Self::File => "a file's contents",
         })
     }
 }
@@ -173,16 +173,17 @@ impl fmt::Display for Error {
                 write!(f, "{argument} is {value}, but must be {expected}; nothing was done")
             }
             Self::KeyTooLarge { bytes, bytes_max } => {
-                write!(f, "the key has {bytes} bytes in UTF-8, the most is {bytes_max}; nothing was written")
+                write!(f, "the key has {bytes} bytes in UTF-8, the maximum is {bytes_max}; nothing was written")
             }
             Self::ValueTooLarge { key, bytes, bytes_max } => {
                 match key {
                     Some(key) => write!(
                         f,
-                        "the entry of {key} takes {bytes} bytes with its key and overhead, and the smallest of its owners has \
-                         room for {bytes_max}: raise node_capacity, or the capacity of added nodes (of servers: maxmemory)"
+                        "the entry of {key} takes {bytes} bytes with its key and overhead, and the smallest of its \
+                         owners has room for {bytes_max}: raise node_capacity, or the capacity of added nodes (on \
+                         servers: maxmemory)"
                     )?,
-                    None => write!(f, "the value takes {bytes} bytes, the most is {bytes_max}, whatever the capacity")?,
+                    None => write!(f, "the value takes {bytes} bytes, the maximum is {bytes_max} at any capacity")?,
                 }
                 f.write_str("; nothing was written and nothing was evicted")
             }
@@ -191,8 +192,8 @@ impl fmt::Display for Error {
             }
             Self::UnpacksTooLarge { key, bytes, bytes_max } => write!(
                 f,
-                "the value of {key} takes {bytes} bytes before it is packed, and the most is {bytes_max}, 64 times the \
-                 largest node: raise node_capacity; nothing was written and nothing was evicted"
+                "the value of {key} takes {bytes} bytes before compression, and the maximum is {bytes_max}, 64 times \
+                 the largest node: raise node_capacity; nothing was written and nothing was evicted"
             ),
             Self::NoLiveNode => write!(f, "every node is down; nothing was written"),
             Self::NodeDown { node } => write!(f, "node {node} is down; nothing was done"),
@@ -200,10 +201,11 @@ impl fmt::Display for Error {
             Self::Quorum { required, reached } => {
                 write!(
                     f,
-                    "{required} owners had to answer and {reached} did; a write they hold is not undone, and spreads from them"
+                    "{required} owners had to answer and {reached} did; a write that they stored is not undone, and \
+                     will be replicated"
                 )
             }
-            Self::Serialization(why) => write!(f, "{why}; the cache is as it was"),
+            Self::Serialization(why) => write!(f, "{why}; the cache is unchanged"),
             Self::Snapshot { path, at, why } => {
                 write!(f, "{}: at byte {at}: {why}; nothing was changed", shown(path))
             }
@@ -230,7 +232,7 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// What is said of a file that is in its place, perhaps not for ever.
-pub const IS_REPLACED: &str = "the file was written and is in its place, but a loss of power may undo that";
+pub const IS_REPLACED: &str = "the file was written, but a power failure may undo that";
 
 /// A file's name in a message.
 fn shown(path: &Path) -> String {

@@ -140,7 +140,7 @@ fn label(node: &NodeReport) -> String {
 impl Moment {
     /// What calls did.
     fn calls(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-        self.count(to, "hits", "Reads that found the value of this node", |done| done.hits)?;
+        self.count(to, "hits", "Reads that found a value on this node", |done| done.hits)?;
         let are_nodes = self.report.fleet.is_none();
         let is_known = |counter: &&Counter| counter.of_calls || are_nodes || counter.name == "evictions";
         for Counter { name, help, read, .. } in Activity::COUNTERS.iter().filter(is_known) {
@@ -149,23 +149,23 @@ impl Moment {
         self.misses(to)?;
         let (values, bytes) = (&self.values, Some(Unit::Bytes));
         let of_values: [(&str, &str, Option<Unit>, u64); 6] = [
-            ("dcc_values_tried", "Values that were long enough to be made smaller", None, values.tried),
-            ("dcc_values_packed", "Values that became smaller, and were stored so", None, values.packed),
-            ("dcc_values_in", "Bytes of the values that were tried", bytes.clone(), values.bytes_in),
-            ("dcc_values_out", "Bytes of the same values as they were stored", bytes, values.bytes_out),
-            ("dcc_values_corrupt", "Values that could not be unpacked", None, values.corrupt),
-            ("dcc_values_refused", "Values that were not signed as asked for", None, values.refused),
+            ("dcc_values_tried", "Values that were large enough to compress", None, values.tried),
+            ("dcc_values_packed", "Values that were stored compressed", None, values.packed),
+            ("dcc_values_in", "Bytes of values before compression", bytes.clone(), values.bytes_in),
+            ("dcc_values_out", "Bytes of the same values as stored", bytes, values.bytes_out),
+            ("dcc_values_corrupt", "Values that could not be decompressed", None, values.corrupt),
+            ("dcc_values_refused", "Values that failed signature verification", None, values.refused),
         ];
         let of_gossip = [
-            ("dcc_gossip_rounds", "Rounds of gossip", None, self.report.gossip_rounds),
-            ("dcc_gossip_items", "Entries and markers that gossip moved", None, self.report.gossip_items),
-            ("dcc_gossip", "Bytes that gossip moved", Some(Unit::Bytes), self.report.gossip_bytes),
+            ("dcc_gossip_rounds", "Gossip rounds", None, self.report.gossip_rounds),
+            ("dcc_gossip_items", "Entries and markers transferred by gossip", None, self.report.gossip_items),
+            ("dcc_gossip", "Bytes transferred by gossip", Some(Unit::Bytes), self.report.gossip_bytes),
         ];
         for (name, help, unit, count) in of_values.into_iter().chain(of_gossip.into_iter().filter(|_| are_nodes)) {
             let mut counter = to.encode_descriptor(name, help, unit.as_ref(), MetricType::Counter)?;
             counter.encode_counter::<NoLabelSet, u64, u64>(&count, None)?;
         }
-        let help = "How long calls took, of one in about 64";
+        let help = "Call latency, sampled from about one call in 64";
         let mut times = to.encode_descriptor("dcc_call_duration", help, Some(&Unit::Seconds), MetricType::Histogram)?;
         for (call, below, sum) in &self.times {
             let bounds = BOUNDS.iter().map(|&bound| bound as f64 * 1e-9).chain([f64::INFINITY]);
@@ -197,7 +197,7 @@ impl Moment {
     }
 
     fn misses(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-        let help = "Reads that found nothing, by reason, of the node that was asked first";
+        let help = "Misses by reason, counted on the node that was asked first";
         let mut misses = to.encode_descriptor("dcc_misses", help, None, MetricType::Counter)?;
         for node in &self.report.nodes {
             for reason in node.reasons() {
@@ -213,12 +213,14 @@ impl Moment {
     /// What nodes hold.
     fn nodes(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let gauges: [(&str, &str, Read<NodeStats>); 5] = [
-            ("dcc_entries", "Live entries, each copy by itself", |holds| holds.entries),
-            ("dcc_markers", "Removed or evicted keys that are remembered", |holds| holds.markers),
+            ("dcc_entries", "Live entries, counting each replica", |holds| holds.entries),
+            ("dcc_markers", "Markers of removed or evicted keys", |holds| holds.markers),
             ("dcc_partitions", "Partitions that the node holds", |holds| holds.partitions),
-            ("dcc_unsynced_partitions", "Partitions of which the node has yet to pull what it missed", |holds| {
-                holds.unsynced_partitions
-            }),
+            (
+                "dcc_unsynced_partitions",
+                "Partitions in which the node has not yet pulled the writes that it missed",
+                |holds| holds.unsynced_partitions,
+            ),
             (
                 "dcc_lost_partitions",
                 "Partitions in which markers were dropped before every owner had seen them",
@@ -231,7 +233,7 @@ impl Moment {
         // A server may have no limit, or not say what it is.
         let limited = nodes.iter().filter(|node| node.server.is_none() || node.holds.bytes_max > 0);
         let capacity = limited.map(|node| (node, node.holds.bytes_max));
-        each_node(to, "dcc_capacity", "Memory of the node, 0 while it has failed", bytes, capacity)?;
+        each_node(to, "dcc_capacity", "Capacity of the node, 0 while it has failed", bytes, capacity)?;
         for (name, help, read) in gauges.into_iter().filter(|_| self.report.fleet.is_none()) {
             each_node(to, name, help, None, nodes.iter().map(|node| (node, read(&node.holds))))?;
         }
@@ -258,10 +260,10 @@ impl Moment {
         };
         one("dcc_nodes", "Nodes that belong to the cache", None, self.report.nodes.len() as f64)?;
         one("dcc_live_nodes", "Nodes that answer", None, live as f64)?;
-        one("dcc_replicas", "Copies of each entry that are wanted", None, self.replicas.into())?;
+        one("dcc_replicas", "Configured replicas per entry", None, self.replicas.into())?;
         let Some((gauges, counted_ago)) = self.gauges else { return Ok(()) };
         one("dcc_keys", "Live keys", None, gauges.keys as f64)?;
-        one("dcc_copies", "Copies of the newest values on live owners", None, gauges.copies as f64)?;
+        one("dcc_copies", "Replicas of the newest values on live owners", None, gauges.copies as f64)?;
         one(
             "dcc_unseen_writes",
             "Entries and markers that not every live owner has seen",
@@ -274,7 +276,8 @@ impl Moment {
             let help = "Age of the oldest write that not every live owner has seen, 0 when there is none";
             one("dcc_oldest_unseen_write_age", help, Some(Unit::Seconds), age.as_secs_f64())?;
         }
-        let help = "How long ago keys, copies, markers and unseen writes were counted: at most once a second, and at most 5 % of the time";
+        let help = "Age of the counts of keys, replicas, markers and unseen writes, which are taken at most once a second and \
+         at most 5 % of the time";
         one("dcc_counted_ago", help, Some(Unit::Seconds), counted_ago.as_secs_f64())
     }
 }

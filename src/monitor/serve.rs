@@ -258,7 +258,7 @@ type HttpResponse = Response<Full<Bytes>>;
 impl Site {
     async fn answer(&self, request: &Request<Incoming>) -> HttpResponse {
         if !self.is_ours(request) {
-            let why = "This server answers to the names of its own machine only, and the Host header names another.\n";
+            let why = "This server accepts only its own machine's names in the Host header. Use allow_remote to accept others.\n";
             return text(StatusCode::FORBIDDEN, why);
         }
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -294,7 +294,8 @@ impl Site {
             },
             _ => text(
                 StatusCode::NOT_FOUND,
-                "There are /, /metrics, /healthz, /api/stats.json, /api/ring.json and /api/explain.json?key=..\n",
+                "Not found. The routes are /, /metrics, /healthz, /api/stats.json, /api/ring.json and \
+                 /api/explain.json?key=..\n",
             ),
         }
     }
@@ -348,7 +349,7 @@ fn wants_openmetrics(request: &Request<Incoming>) -> bool {
 /// The key of a query such as `key=user%3A1`.
 fn key(query: &str) -> Result<String, &'static str> {
     let given = query.split('&').find_map(|pair| pair.strip_prefix("key="));
-    let given = given.ok_or("say which key: /api/explain.json?key=..")?;
+    let given = given.ok_or("the key is missing: use /api/explain.json?key=..")?;
     let spaced: Cow<'_, str> = if given.contains('+') { given.replace('+', " ").into() } else { given.into() };
     let key = percent_decode_str(&spaced).decode_utf8().map_err(|_| "the key is not in UTF-8")?;
     Ok(key.into_owned())

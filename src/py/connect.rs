@@ -132,7 +132,11 @@ pub(super) fn urls_of(urls: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
         text.map_err(|_| convert::wrong_type("urls", "a str or an iterable of str", &url))
     };
     let all = urls.iterate()?.map(text).collect::<PyResult<Vec<_>>>()?;
-    if all.is_empty() { Err(PyValueError::new_err("urls names no server; nothing was connected")) } else { Ok(all) }
+    if all.is_empty() {
+        Err(PyValueError::new_err("urls is empty: pass at least one server URL; nothing was connected"))
+    } else {
+        Ok(all)
+    }
 }
 
 /// Compression and signing. Dictionaries are off, because other processes could not read what one has trained.
@@ -166,8 +170,9 @@ fn check_safe(
         return Ok(true);
     }
     Err(PyValueError::new_err(
-        "values from a network are pickles, and whoever can write to the servers could have this process run anything: give \
-         signing_key=, decode=\"plain\" or a serializer=, or say unsigned=True; nothing was connected",
+        "values from a network are pickles, so anyone who can write to the servers could run code in this process: \
+         pass signing_key=, decode=\"plain\" or a serializer=, or accept the risk with unsigned=True; nothing was \
+         connected",
     ))
 }
 

@@ -252,7 +252,7 @@ pub(super) fn signing_keys(given: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>
 }
 
 /// What a time to live must be.
-const TTL_EXPECTED: &str = "above 0 and at most 3153600000 seconds (100 years), or math.inf for ever";
+const TTL_EXPECTED: &str = "above 0 and at most 3153600000 seconds (100 years), or math.inf for no expiry";
 
 /// A time to live in seconds: a number or a `timedelta`, infinity for ever, or `None` for the cache's own.
 #[inline]

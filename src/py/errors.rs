@@ -183,8 +183,8 @@ fn internal_error(py: Python<'_>) -> PyResult<Bound<'_, PyType>> {
 fn describe(error: &Bound<'_, PyAny>) -> PyResult<String> {
     let what: String = error.getattr("args")?.get_item(0)?.extract()?;
     Ok(format!(
-        "a fault in distributed_consistent_cache: {what}; what was called may be half done; the cache goes on, and is best \
-         replaced by a new one"
+        "a bug in distributed_consistent_cache: {what}; the call may be partly done; the cache stays open, but \
+         should be replaced with a new one"
     ))
 }
 
@@ -330,7 +330,9 @@ pub(super) fn printable(text: &str) -> String {
 /// The error of a cache that a fork brought into another process.
 #[cold]
 pub(super) fn forked() -> PyErr {
-    closed("this was made in another process, and the fork could not bring it here; make a new one; nothing was done")
+    closed(
+        "this object was created in another process and did not survive the fork; create a new one; nothing was done",
+    )
 }
 
 /// What only nodes in this process can do was asked of servers.
@@ -339,8 +341,8 @@ pub(super) fn not_for_servers() -> PyErr {
     Python::attach(|py| {
         CACHE_ERROR.error(
             py,
-            "only nodes in this process can do that, and this cache is on servers, whose memory and failures are their own \
-             (see `servers`); nothing was done"
+            "only nodes in this process support this call, and this cache is on servers (see `servers`); nothing was \
+             done"
                 .to_owned(),
         )
     })
@@ -349,7 +351,8 @@ pub(super) fn not_for_servers() -> PyErr {
 /// What only servers can do was asked of nodes in this process.
 #[cold]
 pub(super) fn not_for_nodes() -> PyErr {
-    let why = "only a cache on servers has servers, as Cache.connect makes it; this one has nodes in this process; nothing was done";
+    let why =
+        "this call needs a cache on servers, from Cache.connect; this one has nodes in this process; nothing was done";
     Python::attach(|py| CACHE_ERROR.error(py, why.to_owned()))
 }
 
@@ -363,8 +366,8 @@ pub(super) fn closed(message: &str) -> PyErr {
 #[cold]
 pub(super) fn not_on_windows(py: Python<'_>, what: &str) -> PyErr {
     let message = format!(
-        "{what} is not for Windows: use Cache.connect(\"valkey://host:port\", ..) for a server that you run, or Cache(..) \
-         for one process; nothing was connected"
+        "{what} is not supported on Windows: use Cache.connect(\"valkey://host:port\", ..) for a server that you \
+         run, or Cache(..) for one process; nothing was connected"
     );
     CACHE_ERROR.error(py, message)
 }

@@ -130,7 +130,7 @@ impl Listeners {
     /// `OSError` when there can be no more threads; then it is not called.
     pub(super) fn add(self: &Arc<Self>, py: Python<'_>, engine: &Engine, callback: Py<PyAny>) -> PyResult<()> {
         self.run(py, engine).map_err(|error| {
-            let message = format!("no thread can be had to call back from: {}; nothing was done", error.value(py));
+            let message = format!("cannot start the callback thread: {}; nothing was done", error.value(py));
             let raised = made(py, PyOSError::new_err(message));
             raised.set_cause(py, Some(error));
             raised
@@ -169,7 +169,7 @@ impl Listeners {
             return;
         }
         if let Err(error) = self.run(py, engine) {
-            log::warn!("no callbacks of Cache.on_event: {}", error.value(py));
+            log::warn!("callbacks of Cache.on_event will not run: {}", error.value(py));
         }
     }
 

@@ -61,8 +61,8 @@ impl ServerHandle {
             && !allow_remote
         {
             return Err(PyValueError::new_err(format!(
-                "host {} is {}, which other machines can reach: what they could read includes keys; pass \
-                 allow_remote=True if that is meant; nothing was started",
+                "host {} is {}, which other machines can reach, so they could read cache keys; pass \
+                 allow_remote=True to allow that; nothing was started",
                 Quoted(&host),
                 remote.ip()
             )));
@@ -134,7 +134,9 @@ fn port_of(port: &Bound<'_, PyAny>) -> PyResult<u16> {
 
 #[cold]
 fn parents() -> PyErr {
-    closed("this server was started before a fork, and is the parent's; call Cache.serve here; nothing was done")
+    closed(
+        "this server was started before a fork, and belongs to the parent; call Cache.serve in this process; nothing was done",
+    )
 }
 
 fn addresses(host: &str) -> std::io::Result<Vec<SocketAddr>> {
@@ -142,7 +144,7 @@ fn addresses(host: &str) -> std::io::Result<Vec<SocketAddr>> {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     // A resolver may take no name for every address of this machine, and does not expect null characters.
     if bare.is_empty() || bare.contains('\0') {
-        return Err(unknown("no host is named so"));
+        return Err(unknown("the host name is unknown"));
     }
     let mut addresses: Vec<SocketAddr> = (bare, 0).to_socket_addrs()?.collect();
     // The older kind first, as most programs try it first.
@@ -220,6 +222,6 @@ impl ServerHandle {
     }
 
     fn __reduce__(&self) -> PyResult<()> {
-        Err(PyTypeError::new_err("a Server cannot be pickled: it lives in this process"))
+        Err(PyTypeError::new_err("a Server cannot be pickled: it belongs to this process"))
     }
 }

@@ -147,7 +147,7 @@ pub(super) fn tell(
     let name = Quoted(&name);
     let what = match refused {
         RejectReason::ByClockAhead(by) if by_clock && by > AHEAD_MIN => format!(
-            "the entry of {name} has a timestamp {} ahead of this machine's clock; writes without a timestamp go on from it",
+            "the entry of {name} has a timestamp {} ahead of this machine's clock; writes without a timestamp continue from it",
             format_duration(by)
         ),
         RejectReason::Older | RejectReason::ByClockAhead(_) => return Ok(()),
@@ -162,9 +162,9 @@ pub(super) fn tell(
             known.timestamp
         ),
         RejectReason::ByClock(known) => format!(
-            "the write of {name} with timestamp {tried} was refused: {} has the clock's timestamp {} (microseconds since \
-             1970); it changed nothing. Give every write of a key a timestamp, or none; cache.now() is the clock's, and a \
-             time to live is ttl=",
+            "the write of {name} with timestamp {tried} was refused: {} has the clock's timestamp {} (microseconds \
+             since 1970); it changed nothing. Give every write of a key a timestamp, or none; cache.now() returns \
+             the clock's timestamp, and a TTL is passed as ttl=",
             what_is_there(known.kind()),
             known.timestamp
         ),
@@ -183,16 +183,16 @@ pub(super) fn tell(
 pub(super) fn tell_ahead(py: Python<'_>, ahead: &Ahead) -> PyResult<()> {
     let (key, by) = (Quoted(&ahead.key), format_duration(ahead.by));
     let what = format!(
-        "the snapshot is of a clock that was ahead: {key} was written {by} from now by this machine's clock, which goes on \
-         from there; all of it is restored"
+        "the snapshot was saved with a clock that was ahead: {key} was written {by} from now by this machine's \
+         clock, and new timestamps continue from there; everything was restored"
     );
     warn(py, &what)
 }
 
 const fn what_is_there(kind: Kind) -> &'static str {
     match kind {
-        Kind::Put => "what is there",
-        Kind::Remove => "the remove before it",
+        Kind::Put => "the current entry",
+        Kind::Remove => "the previous remove",
     }
 }
 

@@ -102,8 +102,8 @@ fn backends(targets: &[Target], replicas: u8, options: &Options) -> Result<Selec
             (Seeds::Cluster(given.iter().map(address).collect()), first, Vec::new())
         }
         _ => {
-            let why =
-                "a Sentinel URL stands alone: list all Sentinels in it, as in redis+sentinel://host1,host2/service";
+            let why = "a Sentinel URL cannot be combined with other URLs: list all Sentinels in it, as in \
+                 redis+sentinel://host1,host2/service";
             return Err(Error::Url { why: why.to_owned() });
         }
     };

@@ -310,7 +310,8 @@ impl Servers {
         written: Result<WriteOutcome, Error>,
     ) -> Result<Outcome, Error> {
         let first = self.backend().first_owner(write.key);
-        let outcome = written.inspect_err(|_| self.counters.unanswered(first))?;
+        let outcome =
+            written.inspect_err(|_| self.counters.unanswered(first)).map_err(|error| self.with_cause(error))?;
         if !is_function_marker(write.key.bytes()) {
             self.counters.wrote(first, write.value.is_some(), outcome.newest);
         }
@@ -320,6 +321,20 @@ impl Servers {
             self.profile.write(write.key, value, || backend.time_us() / 1000);
         }
         Ok(outcome.into())
+    }
+
+    /// Names the cause of a failed write if an operator must fix it, such as a wrong password.
+    #[cold]
+    fn with_cause(&self, error: Error) -> Error {
+        if error != Error::NoLiveNode {
+            return error;
+        }
+        let all = self.status();
+        if all.iter().any(|server| server.state > State::Unheard) || !all.iter().any(ServerStatus::is_misconfigured) {
+            return error;
+        }
+        let causes: Vec<_> = all.iter().map(|server| format!("{}: {}", server.address, server.trouble())).collect();
+        Error::Unreachable { why: format!("{}; nothing was written", causes.join("; ")) }
     }
 }
 

@@ -50,12 +50,14 @@ impl Servers {
 
     fn explain_near(&self, near: &Near, key: Key<'_>) -> String {
         let (now_us, now_ms) = (self.backend().now_us(), || self.backend().now_ms());
-        let as_of = format!("as it was {:.1} s ago at the earliest", near.age_max(now_us).as_secs_f64());
+        let as_of = format!("as of at most {:.1} s ago", near.age_max(now_us).as_secs_f64());
         match near.read(key, (Usage::Peek, true), now_us, now_ms, &mut |_, _| {}) {
-            Here::Value(_) => format!("its value, {as_of}, which is the answer of a get"),
-            Here::Nothing(_) => format!("that there is none, {as_of}, which is the answer of a get"),
-            Here::Unknown | Here::Busy if near.is_trusted(now_us) => "nothing: a get asks the servers".to_owned(),
-            Here::Unknown | Here::Busy => "nothing that counts: servers are yet to say what was changed".to_owned(),
+            Here::Value(_) => format!("has the value, {as_of}, and a get returns it"),
+            Here::Nothing(_) => format!("has a cached miss, {as_of}, and a get returns it"),
+            Here::Unknown | Here::Busy if near.is_trusted(now_us) => "no entry, so a get asks the servers".to_owned(),
+            Here::Unknown | Here::Busy => {
+                "not in use until the servers confirm that all invalidations have arrived".to_owned()
+            }
         }
     }
 }
@@ -87,11 +89,11 @@ fn owner_report(replica: &Replica, now_ms: u64) -> OwnerReport {
 const fn describe_miss(miss: Miss) -> &'static str {
     match miss {
         Miss::Removed => "the key was removed",
-        Miss::Expired => "its ttl is over",
-        Miss::ServerDown | Miss::OwnerDown => "the servers that it belongs on are down",
-        Miss::Cold => "the servers that answer lost their memory, and are yet to be filled",
-        Miss::Behind | Miss::NotSynced => "the servers that answer missed writes, and are yet to be brought them",
-        Miss::Superseded => "only servers that may have missed something have a value",
-        Miss::NeverSeen | Miss::Evicted => "no server knows of it: it was never put, or evicted",
+        Miss::Expired => "its TTL has expired",
+        Miss::ServerDown | Miss::OwnerDown => "all of its replicas are on servers that are down",
+        Miss::Cold => "the reachable servers lost their data, and need a resync",
+        Miss::Behind | Miss::NotSynced => "the reachable servers missed writes, and have not caught up yet",
+        Miss::Superseded => "only servers that may have missed writes have a value",
+        Miss::NeverSeen | Miss::Evicted => "no server has it: it was never written, or was evicted",
     }
 }

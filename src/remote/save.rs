@@ -156,7 +156,7 @@ impl Saving<'_> {
 
     /// Checks that every key has a replica on a server that was scanned.
     fn check_complete(&self) -> Result<(), Error> {
-        let why = "it does not answer, and may have what no other server has: no file was written";
+        let why = "it does not answer, and may have keys that no other server has: no file was written";
         self.servers.backend().roster().check_covered(self.scan.scanned, why)
     }
 }

@@ -94,7 +94,7 @@ impl ServerStatus {
 
 /// The advice for a server that is in the fleet under two addresses.
 pub(super) fn same_as(other: &str) -> String {
-    format!("it is the same server as {}, so that two copies there are one: name each server once", Shown(other))
+    format!("it is the same server as {}, so its two replicas are not independent: name each server once", Shown(other))
 }
 
 /// Whether an error stays until an operator changes something.
@@ -114,8 +114,8 @@ fn of_memory(memory: &Memory) -> Option<&'static str> {
 }
 
 fn of_clock(ahead_us: i64) -> Option<&'static str> {
-    let behind = "its clock is more than 5 seconds behind the others: set the clocks of all servers";
-    let ahead = "its clock is more than 5 seconds ahead of the others: set the clocks of all servers";
+    let behind = "its clock is more than 5 seconds behind the others: synchronize the clocks of all servers";
+    let ahead = "its clock is more than 5 seconds ahead of the others: synchronize the clocks of all servers";
     (ahead_us.unsigned_abs() > AHEAD_MAX_MS * 1000).then_some(if ahead_us < 0 { behind } else { ahead })
 }
 

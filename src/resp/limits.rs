@@ -34,12 +34,12 @@ impl fmt::Display for Malformed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Type(byte) => write!(f, "no reply begins with the byte {byte:#04x}"),
-            Self::Line => write!(f, "a reply has a line that says nothing"),
+            Self::Line => write!(f, "a reply has a malformed line"),
             Self::LineTooLong => write!(f, "a reply has a line of more than {LINE_BYTES_MAX} bytes"),
             Self::ReplyTooLong { bytes_max } => {
-                write!(f, "a reply has more than {bytes_max} bytes, the most it may have")
+                write!(f, "a reply has more than {bytes_max} bytes, which is the limit")
             }
-            Self::TooDeep => write!(f, "a reply has lists in lists, more than {DEPTH_MAX} deep"),
+            Self::TooDeep => write!(f, "a reply is nested more than {DEPTH_MAX} levels deep"),
         }
     }
 }

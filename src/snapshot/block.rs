@@ -208,11 +208,11 @@ impl Head {
             _ => false,
         };
         if ![RECORDS, DICTIONARY, FOOTER].contains(&kind) {
-            return Err(format!("a block of kind {kind} is not known"));
+            return Err(format!("unknown block kind {kind}"));
         }
         let is_sane = is_sane && (kind != DICTIONARY || self.is_sane_dictionary());
         if !is_sane || reserved[..2] != [0, 0] {
-            return Err("the head of a block is damaged".to_owned());
+            return Err("the header of a block is damaged".to_owned());
         }
         Ok(())
     }
@@ -332,7 +332,7 @@ impl Block {
             totals.removes += u64::from(write.value.is_none());
         }
         if totals.entries + totals.removes != u64::from(self.records) {
-            return Err(Fault::format(self.at, "this block has more records than it says"));
+            return Err(Fault::format(self.at, "this block has more records than it declares"));
         }
         Ok(totals)
     }

@@ -128,7 +128,7 @@ impl Header {
     pub fn length(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, Fault> {
         if prefix[..8] != MAGIC {
             let at = prefix.iter().zip(MAGIC).position(|(is, should)| *is != should).unwrap_or_default();
-            return Err(Fault::format(at as u64, "it is no snapshot of a cache"));
+            return Err(Fault::format(at as u64, "it is not a snapshot"));
         }
         let format = u16::from_le_bytes([prefix[8], prefix[9]]);
         if format != FORMAT {
@@ -165,13 +165,13 @@ impl Header {
         let ttl = word(body, 32);
         let config = config.and_then(|config| config.default_ttl((ttl > 0).then(|| Duration::from_nanos(ttl))));
         let config =
-            config.map_err(|_| Fault::format(PREFIX_BYTES as u64, "the configuration is out of its ranges"))?;
+            config.map_err(|_| Fault::format(PREFIX_BYTES as u64, "the saved configuration is out of range"))?;
         Ok(Self { config, saved_at_us: word(body, 0) })
     }
 }
 
 /// What is said of a file that is shorter than it says.
-pub(crate) const ENDS_HERE: &str = "the file ends here, and is not whole";
+pub(crate) const ENDS_HERE: &str = "the file is truncated";
 
 /// What a snapshot holds in all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -80,7 +80,10 @@ fn say_not_synced(path: &Path, error: &io::Error) -> Result<(), Error> {
     let why = error.to_string();
     if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported) {
         let path = path.to_string_lossy();
-        log::warn!("saved {}; its folder cannot be synced, so that a loss of power may undo that: {why}", Shown(&path));
+        log::warn!(
+            "saved {}; its directory cannot be synced, so a power failure may undo the save: {why}",
+            Shown(&path)
+        );
         return Ok(());
     }
     Err(Error::FileReplaced { path: path.to_owned(), os_error: error.raw_os_error(), why })

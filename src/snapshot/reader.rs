@@ -72,10 +72,10 @@ impl<R: Read> Reader<R> {
         let body = packed.unpack()?.body;
         let totals = totals_of(&body);
         if body != footer_body(totals, self.chain.digest()) || totals.blocks != self.blocks {
-            return Err(Fault::format(at, "blocks are missing, doubled or out of order"));
+            return Err(Fault::format(at, "blocks are missing, duplicated or out of order"));
         }
         if self.at != self.length {
-            return Err(Fault::format(self.at, "something follows the end"));
+            return Err(Fault::format(self.at, "there is data after the footer"));
         }
         Ok(totals)
     }
@@ -107,7 +107,7 @@ pub(super) fn read_header(from: &mut impl Read, length: u64) -> Result<(Header, 
         let begun = &mut prefix[..length as usize];
         fill(from, begun, 0)?;
         let is_begun = begun.iter().zip(super::MAGIC).all(|(is, should)| *is == should) && length > 0;
-        let why = if is_begun { ENDS_HERE } else { "it is no snapshot of a cache" };
+        let why = if is_begun { ENDS_HERE } else { "it is not a snapshot" };
         return Err(Fault::format(if is_begun { length } else { 0 }, why));
     }
     fill(from, &mut prefix, 0)?;
@@ -131,7 +131,7 @@ pub(super) fn read_footer(from: &mut impl Read, at: u64) -> Result<Totals, Fault
     fill(from, &mut stored, at + HEAD_BYTES as u64)?;
     let head = Head::new(head);
     if head.check().is_err() || head.kind() != FOOTER || head.stored_bytes() != FOOTER_BYTES as u64 {
-        return Err(Fault::format(at, "there is no footer where it should be: the file is damaged or not whole"));
+        return Err(Fault::format(at, "the footer is missing: the file is damaged or truncated"));
     }
     Ok(totals_of(&Packed { at, head, stored }.unpack()?.body))
 }

@@ -78,7 +78,7 @@ pub fn decode<'a>(from: &mut &'a [u8]) -> Result<Write<'a>, &'static str> {
     };
     let lifetime = if has_lifetime { Lifetime::from_bytes(*take::<8>(from)?) } else { Lifetime::NONE };
     if lifetime.is_none() && has_lifetime {
-        return Err("its lifetime is out of range");
+        return Err("its expiry time is out of range");
     }
     let version = version.with_expiry(lifetime);
     let key = take_bytes(from, key_bytes)?;
@@ -95,7 +95,7 @@ pub fn decode<'a>(from: &mut &'a [u8]) -> Result<Write<'a>, &'static str> {
     };
     // A pickle is stored without its envelope, or the same value would have two digests.
     if tag == 0 && value.is_some_and(Value::is_unframed) {
-        return Err("its value is not as a node stores it");
+        return Err("its value has an invalid encoding");
     }
     Ok(Write::new(key, version, value))
 }
@@ -196,7 +196,7 @@ mod tests {
         let mut with_expiry = good.clone();
         with_expiry[0] |= WITH_LIFETIME;
         with_expiry.splice(19..19, [0; 8]);
-        assert_eq!(decode(&mut &with_expiry[..]).err(), Some("its lifetime is out of range"));
+        assert_eq!(decode(&mut &with_expiry[..]).err(), Some("its expiry time is out of range"));
         assert_eq!(changed(0, 3), Some("its tag is not known"));
         assert_eq!(changed(0, REMOVED), Some("its length is out of range"));
         assert_eq!(changed(2, 6), Some("it ends early"));
@@ -213,6 +213,6 @@ mod tests {
         let pickle = b"\x80\x05\x95\x04\0\0\0\0\0\0\0K\x01K.";
         let mut bytes = Vec::new();
         encode(&mut bytes, b"key", Version::put(at(1), 0), Some(Value::stored(pickle, Form::Raw)));
-        assert_eq!(decode(&mut &bytes[..]).err(), Some("its value is not as a node stores it"));
+        assert_eq!(decode(&mut &bytes[..]).err(), Some("its value has an invalid encoding"));
     }
 }

@@ -265,7 +265,9 @@ impl<T: Target> Restoring<T> {
         let RestoreReport { applied, expired, superseded, too_large, .. } = self.report;
         if let Some(Ahead { key, by }) = &self.newest {
             let key = Quoted(key);
-            log::warn!("the clock goes on from {key}, which was written {by:.0?} from now by this machine's clock");
+            log::warn!(
+                "timestamps continue from that of {key}, which was written {by:.0?} from now by this machine's clock"
+            );
         }
         log::info!(
             "restored {applied} entries and removes; {expired} had expired, {superseded} were superseded, {too_large} too large"

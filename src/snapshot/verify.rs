@@ -65,7 +65,7 @@ impl Verifying {
         }
         let Some(footer) = footer else { return Ok(None) };
         if footer != self.totals {
-            return Err(Fault::format(self.source.length(), "the footer counts other records than there are"));
+            return Err(Fault::format(self.source.length(), "the footer's record counts do not match the file"));
         }
         let header = self.reader.header().clone();
         Ok(Some(Info { header, totals: footer, file_bytes: self.source.length() }))

@@ -83,7 +83,7 @@ pub fn register(forked: Weak<dyn Forked>) {
             #[expect(unsafe_code, reason = "the C library calls back")]
             let failed = unsafe { libc::pthread_atfork(Some(prepare), Some(in_parent), Some(in_child)) };
             if failed != 0 {
-                log::warn!("forks cannot be noticed: a cache must not be used in a forked child");
+                log::warn!("cannot register a fork handler: a cache must not be used in a forked child");
             }
         });
     }

@@ -49,7 +49,7 @@ pub fn unpacked_bytes(stored: Value<'_>) -> u64 {
 }
 
 /// What is said of packed bytes that cannot have been packed so.
-pub const BROKEN: &str = "its packed bytes are corrupt";
+pub const BROKEN: &str = "its compressed bytes are corrupt";
 
 /// How a value's bytes are coded: the low bits of its flag byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,7 +121,7 @@ impl<'a> Parts<'a> {
             flag == COUNTER | SIGNED && matches!(number, Some([_, _, _, _, _, _, _, _, b'.']))
         };
         if flag & !(CODEC_BITS | UNFRAMED | SIGNED | TAGGED) != 0 && !is_counter() {
-            return Err("it is packed in a way that is not known here");
+            return Err("it is compressed with an unknown codec");
         }
         let codec = Codec::from_bits(flag);
         let mut signature = None;
@@ -148,7 +148,7 @@ impl<'a> Parts<'a> {
         }
         // No codec makes more of so few bytes, so no more memory is taken for them.
         if bytes > VALUE_BYTES_MAX || bytes as u64 > codec.unpacked_bytes_max(rest.len()) {
-            return Err("its packed bytes are corrupt: it says that it unpacks to more bytes than it can");
+            return Err("its compressed bytes are corrupt: the declared size is impossibly large");
         }
         Ok(Self { flag, codec, signature, body, tags, dictionary, bytes, packed: rest })
     }

@@ -170,7 +170,7 @@ impl ValueCodec {
     #[cold]
     fn check_length(&self, opened: &Opened<'_>, library: &dyn Library) -> Result<(), Error> {
         if opened.bytes as u64 > library.unpacked_bytes_max() {
-            return Err(self.failed(opened.key, "it says that it unpacks to more bytes than a node could have taken"));
+            return Err(self.failed(opened.key, "its declared size is larger than any node accepts"));
         }
         let Opened { codec, packed, bytes, dictionary, .. } = opened;
         let prepared = dictionary.as_deref();
@@ -197,7 +197,7 @@ impl ValueCodec {
     fn failed(&self, key: Key<'_>, why: impl Display) -> Error {
         self.counts.corrupt.fetch_add(1, Ordering::Relaxed);
         let key = String::from_utf8_lossy(key.bytes());
-        Error::Serialization(format!("the value of {} cannot be unpacked: {why}", Quoted(&key)))
+        Error::Serialization(format!("the value of {} cannot be decompressed: {why}", Quoted(&key)))
     }
 
     #[cold]

@@ -180,7 +180,7 @@ impl Connection {
             }
             let left = self.left_until(deadline);
             if left.is_zero() {
-                return Err(ConnectionError::Down("others were still sending".into()));
+                return Err(ConnectionError::Down("timed out waiting for other requests to be sent".into()));
             }
             traffic.want_to_write += 1;
             self.may_write.wait_for(&mut traffic, left);

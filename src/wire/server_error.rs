@@ -220,7 +220,7 @@ impl ServerError {
         if has("'sentinel") || has("'subscribe'") || has("channel") {
             format!("the rule {SENTINEL_ACL_RULE}")
         } else if !has("run the '") && has("key") {
-            "the rule ~PREFIX*, with the prefix of the cache".to_owned()
+            "the rule ~<prefix>* (~dcc:* with the default prefix)".to_owned()
         } else if !has("run the '") && has("database") {
             "access to the database in the URL".to_owned()
         } else {
@@ -278,7 +278,7 @@ mod tests {
             ("NOPERM this user has no permissions to run the 'client' command or its subcommand", ACL_RULE),
             ("ERR ACL failure in script: User keyholder has no permissions to run the 'set' command", ACL_RULE),
             ("ERR The user executing the script can't run this command or subcommand", ACL_RULE),
-            ("NOPERM this user has no permissions to access one of the keys used as arguments", "~PREFIX*"),
+            ("NOPERM this user has no permissions to access one of the keys used as arguments", "~<prefix>*"),
             ("NOPERM No permissions to access a channel", SENTINEL_ACL_RULE),
         ] {
             let refusal = ServerError::of(error.as_bytes());

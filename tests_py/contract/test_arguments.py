@@ -229,7 +229,7 @@ def test_a_key_of_64_kib_is_the_longest(key: str, make_cache: MakeCache, state: 
     for call in calls:
         with pytest.raises(
             KeyTooLargeError,
-            match=r"^the key has 65537 bytes in UTF-8, the most is 65536;( \w+ stopped at \w+ 0, .*;)? nothing was ",
+            match=r"^the key has 65537 bytes in UTF-8, the maximum is 65536;( \w+ stopped at \w+ 0, .*;)? nothing was ",
         ):
             call()
     assert state(cache) == before

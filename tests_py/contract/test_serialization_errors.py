@@ -98,7 +98,7 @@ def test_a_value_that_cannot_be_pickled_leaves_the_cache_as_it_was(
     assert isinstance(raised.value, CacheError)
     assert isinstance(raised.value.__cause__, cause)
     assert f"a value of type {type(value).__name__} cannot be pickled" in str(raised.value)
-    assert str(raised.value).endswith("the cache is as it was")
+    assert str(raised.value).endswith("the cache is unchanged")
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_a_traceback_shows_both_errors(cache: Cache) -> None:
         cache.put("key", FailsToPickle(BrokenError("the reason")))
     text = "".join(traceback.format_exception(raised.value))
     assert "BrokenError: the reason\n\nThe above exception was the direct cause" in text
-    assert "FailsToPickle cannot be pickled: the reason; the cache is as it was" in text
+    assert "FailsToPickle cannot be pickled: the reason; the cache is unchanged" in text
 
 
 def test_errors_leave_no_reference_to_the_value(cache: Cache) -> None:

@@ -218,7 +218,7 @@ def test_an_object_without_both_is_refused(serializer: Any, make_cache: MakeCach
 def test_arguments_that_do_not_fit(make_cache: MakeCache) -> None:
     with pytest.raises(ValueError, match="serializer is 'json', but must be"):
         make_cache(serializer="json")
-    with pytest.raises(ValueError, match="decode is 'plain', but must be left out beside a serializer"):
+    with pytest.raises(ValueError, match="decode is 'plain', but must be omitted with a serializer"):
         make_cache(serializer=json, decode="plain")
     assert make_cache(serializer="pickle", decode="pickle").get("nobody") == (None, -1)
     # It decodes by itself: that it is named does no harm.

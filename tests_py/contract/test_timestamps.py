@@ -72,7 +72,7 @@ def test_timestamps_of_two_units_are_told_once(cache: Cache, make_cache: MakeCac
         assert cache.put_many({"in nanoseconds": "new"}) == ["in nanoseconds"]
     other = make_cache()
     other.remove("never there")
-    with pytest.warns(TimestampWarning, match="the remove before it"):
+    with pytest.warns(TimestampWarning, match="the previous remove"):
         assert other.put("never there", "v6", timestamp=6) is False
 
 

@@ -58,7 +58,7 @@ def test_a_namespace_refuses_the_items_that_a_cache_refuses(item: Any, make_cach
 def test_add_and_incr_tell_of_a_remove_in_another_unit(make_cache: MakeCache) -> None:
     cache = make_cache()
     cache.remove("key", time.time_ns())
-    with pytest.warns(TimestampWarning, match="the remove before it"):
+    with pytest.warns(TimestampWarning, match="the previous remove"):
         assert not cache.add("key", 1)
     with pytest.raises(CacheError, match="removed with a timestamp in the future"):
         cache.incr("key")

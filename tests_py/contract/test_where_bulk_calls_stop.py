@@ -103,7 +103,7 @@ def test_a_value_that_cannot_be_written_is_named(at: int, cache: Cache) -> None:
         cache.put_many([*((key, 1) for key in names(at)), ("bad", lambda: 1), ("later", 1)])
     text = str(raised.value)
     ending = rf"; put_many stopped at item {at}, 'bad': {at} items are written, it and those after it are not"
-    became = "; (the cache is as it was|nothing was .*)"
+    became = "; (the cache is unchanged|nothing was .*)"
     assert re.search(ending + (became if at == 0 else "") + "$", text), text
     assert len(re.findall(became, text)) == (at == 0), text
     assert "later" not in cache
@@ -374,7 +374,7 @@ def test_one_value_that_cannot_be_read_does_not_hide_the_others(with_unreadable:
         assert type(error) is SerializationError
         assert isinstance(error.__cause__, ModuleNotFoundError)
         assert f'the value stored under "{key}" cannot be read' in str(error)
-        assert str(error).endswith("; the cache is as it was")
+        assert str(error).endswith("; the cache is unchanged")
         assert timestamp == 3
     assert returned == readable
     for arguments in ({}, {"on_error": "raise"}):

@@ -191,7 +191,7 @@ def test_a_key_above_64_kib_has_no_owners(cache: Cache) -> None:
     before = state(cache)
     for name, call in WITH_A_KEY.items():
         with pytest.raises(
-            KeyTooLargeError, match=r"^the key has 65537 bytes in UTF-8, the most is 65536; nothing was "
+            KeyTooLargeError, match=r"^the key has 65537 bytes in UTF-8, the maximum is 65536; nothing was "
         ):
             call(cache, "k" * 65537)
         assert state(cache) == before, name

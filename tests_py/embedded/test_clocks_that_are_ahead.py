@@ -80,12 +80,12 @@ def refuse_what_is_ahead() -> None:
     cache.put("key", "from the future", timestamp=cache.now() + 2000 * DAYS)
     cache.save(path)
     warnings.simplefilter("error")
-    with pytest.raises(TimestampWarning, match=r"go on from it; nothing was written$"):
+    with pytest.raises(TimestampWarning, match=r"continue from it; nothing was written$"):
         cache.put("key", "new")
     assert cache.get("key")[0] == "from the future"
     assert cache.put("key", "new"), "it is told once"
     cache.clear()
-    with pytest.raises(TimestampWarning, match=r"all of it is restored$"):
+    with pytest.raises(TimestampWarning, match=r"everything was restored$"):
         Cache(gossip_interval=None).restore(path)
     restored = Cache(gossip_interval=None)
     with pytest.raises(TimestampWarning):

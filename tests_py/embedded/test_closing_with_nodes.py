@@ -122,7 +122,7 @@ def test_every_call_of_nodes_after_closing_raises_closed_error(name: str) -> Non
 @pytest.mark.parametrize("attempt", [pickle.dumps, copy.copy, copy.deepcopy], ids=lambda attempt: attempt.__name__)
 def test_neither_a_cache_nor_a_node_can_be_pickled_or_copied(attempt: Callable[[Any], Any]) -> None:
     cache = filled()
-    with pytest.raises(TypeError, match="a Cache cannot be pickled: it lives in this process"):
+    with pytest.raises(TypeError, match="a Cache cannot be pickled: it belongs to this process"):
         attempt(cache)
     with pytest.raises(TypeError):
         attempt(cache.node(0))

@@ -161,7 +161,7 @@ def test_callbacks_can_be_taken_back() -> None:
 
 @pytest.mark.parametrize("wrong", [None, 7, "text"])
 def test_what_cannot_be_called_is_refused(wrong: Any) -> None:
-    with Cache(gossip_interval=None) as cache, pytest.raises(TypeError, match="callback must be something that can be"):
+    with Cache(gossip_interval=None) as cache, pytest.raises(TypeError, match="callback must be a callable"):
         cache.on_event(wrong)
 
 

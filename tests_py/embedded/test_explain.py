@@ -150,6 +150,6 @@ def test_it_prints_as_a_table_and_converts_to_plain_types() -> None:
     assert len(text.splitlines()) == 2 + 1 + 3
     assert json.loads(json.dumps(explained.as_dict())) == explained.as_dict()
     assert explained.as_dict()["owners"][0] == explained.owners[0].as_dict()
-    assert "a get misses: no live node knows of it" in str(cache.explain("nobody"))
+    assert "a get misses: no live node has it" in str(cache.explain("nobody"))
     assert repr(cache.explain("nobody")).endswith("hit=False, timestamp=None, reason='never_seen')")
     assert len(str(cache.explain("k" * 60_000))) < 1000

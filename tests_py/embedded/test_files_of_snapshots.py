@@ -114,7 +114,7 @@ with Cache(gossip_interval=None) as cache:
     print(cache.save({str(folder / "cache")!r}).entries)
 with Cache.load({str(folder / "cache")!r}, gossip_interval=None) as cache: print(len(cache))
 os.chmod({str(folder)!r}, 0o700)
-print([line for line in said if "cannot be synced" in line and "loss of power" in line] != [])
+print([line for line in said if "cannot be synced" in line and "power failure" in line] != [])
 """
     # pytest makes its folders private. Under xdist there is one more of them.
     for parent in [tmp_path, *tmp_path.parents]:

@@ -158,7 +158,7 @@ def test_a_value_that_cannot_be_pickled_leaves_every_node_as_it_was(name: str, c
     for put in (cache.node(0).put, cache.put, lambda key, value, timestamp: cache.put_many({key: value}, timestamp)):
         with pytest.raises(SerializationError, match="cannot be pickled") as raised:
             put("key", value, 9)
-        assert str(raised.value).endswith("; the cache is as it was")
+        assert str(raised.value).endswith("; the cache is unchanged")
         assert state(cache) == before
 
 

@@ -115,7 +115,7 @@ def test_too_few_owners_raise_and_the_write_is_not_undone(
         assert cache.put("key", "new", 2, write_quorum=quorum) is True
         assert cache.get("key", read_quorum=quorum) == ("new", 2)
     else:
-        message = f"^{wanted} owners had to answer and {reached} did; a write they hold is not undone"
+        message = f"^{wanted} owners had to answer and {reached} did; a write that they stored is not undone"
         with pytest.raises(QuorumError, match=message) as raised:
             cache.put("key", "new", 2, write_quorum=quorum)
         assert isinstance(raised.value, CacheError)

@@ -45,7 +45,7 @@ def test_a_value_that_fits_only_when_it_is_packed_is_written_one_by_one_and_in_b
 
 def test_a_value_that_is_too_large_before_it_is_packed_says_its_key_the_most_and_what_to_raise() -> None:
     cache = Cache(1, node_capacity="64KiB", gossip_interval=None)
-    what = r'"key" takes \d+ bytes .* the most is 4194304, 64 times the largest node: raise node_capacity;'
+    what = r'"key" takes \d+ bytes .* the maximum is 4194304, 64 times the largest node: raise node_capacity;'
     for call in (lambda value: cache.put("key", value), lambda value: cache.put_many({"key": value})):
         with pytest.raises(ValueTooLargeError, match=what):
             call(bytes(64 * 65536 + 1))

@@ -110,7 +110,7 @@ def test_the_largest_seeds_can_be_run() -> None:
         ({"nodes": 3, "replicas": 4}, "replicas is 4, but must be from 1 to 3; nothing was done"),
         (
             {"replicas": 3},
-            "replicas is 3, but must be from 1 to 2, as some seeds pick 2 nodes unless told; nothing was done",
+            "replicas is 3, but must be from 1 to 2, because some seeds pick 2 nodes by default; nothing was done",
         ),
     ],
 )

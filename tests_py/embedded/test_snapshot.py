@@ -443,20 +443,20 @@ def test_no_room_for_the_file(tmp_path: Path, run_program: RunProgram) -> None:
 
 
 BROKEN: dict[str, tuple[Callable[[bytes], bytes], str]] = {
-    "an empty file": (lambda _: b"", "at byte 0: it is no snapshot of a cache"),
-    "a text": (lambda _: b"hello, world\n" * 100, "at byte 0: it is no snapshot of a cache"),
-    "an image": (lambda _: b"\x89PNG\r\n\x1a\n" + bytes(100), "at byte 0: it is no snapshot of a cache"),
-    "a pickle": (lambda _: b"\x80\x05K\x01.", "at byte 0: it is no snapshot of a cache"),
-    "one byte short": (lambda whole: whole[:-1], "the file ends here, and is not whole"),
-    "half of it": (lambda whole: whole[: len(whole) // 2], "the file ends here, and is not whole"),
-    "its first bytes": (lambda whole: whole[:10], "at byte 10: the file ends here, and is not whole"),
-    "a byte more": (lambda whole: whole + b"\0", "something follows the end"),
+    "an empty file": (lambda _: b"", "at byte 0: it is not a snapshot"),
+    "a text": (lambda _: b"hello, world\n" * 100, "at byte 0: it is not a snapshot"),
+    "an image": (lambda _: b"\x89PNG\r\n\x1a\n" + bytes(100), "at byte 0: it is not a snapshot"),
+    "a pickle": (lambda _: b"\x80\x05K\x01.", "at byte 0: it is not a snapshot"),
+    "one byte short": (lambda whole: whole[:-1], "the file is truncated"),
+    "half of it": (lambda whole: whole[: len(whole) // 2], "the file is truncated"),
+    "its first bytes": (lambda whole: whole[:10], "at byte 10: the file is truncated"),
+    "a byte more": (lambda whole: whole + b"\0", "there is data after the footer"),
     "a changed header": (lambda whole: whole[:20] + b"!" + whole[21:], "the checksum of the header is wrong"),
     "a changed block": (
         lambda whole: whole[: len(whole) // 2] + bytes([whole[len(whole) // 2] ^ 1]) + whole[len(whole) // 2 + 1 :],
         "the checksum of a block is wrong",
     ),
-    "text mode": (lambda whole: whole.replace(b"\r\n", b"\n"), "at byte 4: it is no snapshot of a cache"),
+    "text mode": (lambda whole: whole.replace(b"\r\n", b"\n"), "at byte 4: it is not a snapshot"),
     "a later format": (
         lambda whole: whole[:8] + b"\x02" + whole[9:],
         "at byte 8: it is in format 2, and this release reads format 1 only",
@@ -478,7 +478,7 @@ def test_a_broken_file_is_a_clear_error_and_changes_nothing(what: str, path: Pat
         said = str(raised.value)
         assert said.startswith(f"{path}: at byte "), said
         # To load it, the footer is read first.
-        assert message in said or (call != cache.restore and "there is no footer where it should be" in said), said
+        assert message in said or (call != cache.restore and "the footer is missing" in said), said
         assert said.endswith("; nothing was changed"), said
     assert state(cache) == before
 
@@ -786,7 +786,7 @@ def test_json_is_one_object_and_nothing_else(saved: Path) -> None:
 def test_a_file_that_is_none_fails_with_one_line(action: str, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.write_text("hello, world")
-    for name, message in {other: "at byte 0: it is no snapshot", tmp_path / "missing": "No such file"}.items():
+    for name, message in {other: "at byte 0: it is not a snapshot", tmp_path / "missing": "No such file"}.items():
         done = run_command(action, name)
         assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1)
         assert done.stderr.startswith("error: ")

@@ -88,7 +88,7 @@ def test_caches_nodes_servers_and_iterators_are_referred_to_weakly() -> None:
 def test_a_fault_of_the_package_is_an_exception_that_says_what_became_of_the_cache(
     detached: bool, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    with pytest.raises(CacheError, match=r"a fault .*broken on purpose; .*half done; the cache goes on") as raised:
+    with pytest.raises(CacheError, match=r"a bug .*broken on purpose; .*partly done; the cache stays open") as raised:
         _core._break_down(detached)
     assert type(raised.value) is InternalError
     assert isinstance(raised.value, RuntimeError)

@@ -98,7 +98,7 @@ def test_a_missing_permission_is_answered_with_the_documented_rule(without: str,
 
 def test_keys_that_are_not_allowed_are_named(start: Start) -> None:
     server = start("--user", "app", "on", ">sesame", *RIGHTS)
-    with pytest.raises(NoLiveNodeError, match="PREFIX"):
+    with pytest.raises(NoLiveNodeError, match=r"the rule ~<prefix>\*"):
         Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="other:", connect_timeout=20)
 
 
@@ -171,3 +171,14 @@ def test_who_asks_for_more_copies_than_the_fleet_has_is_told(start: Start, caplo
     assert "keeps its replicas" not in caplog.text
     with Cache.connect(urls, replicas=2):
         wait_until(lambda: "keeps its replicas=1 (asked for: 2)" in caplog.text)
+
+
+def test_a_failed_write_names_a_wrong_password(start: Start) -> None:
+    url = start("--requirepass", "sesame").url.replace("unix://", "unix://:open-it@")
+    with Cache.connect(url, connect_timeout=None) as cache:
+        wait_until(lambda: "password" in cache.servers()[0].trouble)
+        with pytest.raises(
+            NoLiveNodeError, match=r"the user or the password is wrong.*; nothing was written$"
+        ) as raised:
+            cache.set("key", "value")
+        assert "open-it" not in str(raised.value)

@@ -32,7 +32,7 @@ def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], addr
     urls = [f"valkey://:sesame@{address}", *more]
     not_enough: dict[str, Any]
     for not_enough in ({}, {"unsigned": False}, {"serializer": "pickle"}, {"decode": "pickle"}):
-        with pytest.raises(ValueError, match=r"give signing_key=, .* or say unsigned=True; nothing was connected"):
+        with pytest.raises(ValueError, match=r"pass signing_key=, .* with unsigned=True; nothing was connected"):
             Cache.connect(urls, **not_enough)
     enough: list[dict[str, Any]] = [
         {"signing_key": b"16 secret bytes or more"},
@@ -130,7 +130,7 @@ def test_several_urls_may_be_words_of_one_text() -> None:
         ({"remember_removes": "1"}, TypeError, "remember_removes must be float, int or timedelta, not str"),
         ({"prefix": b"shop:"}, TypeError, "prefix must be str, not bytes"),
         ({"unsigned": 1}, TypeError, "unsigned must be bool, not int"),
-        ({"urls": []}, ValueError, "urls names no server"),
+        ({"urls": []}, ValueError, "urls is empty"),
         ({"urls": None}, TypeError, "urls must be a str or an iterable of str, not NoneType"),
         ({"urls": ["unix:///nowhere", 1]}, TypeError, "urls must be a str or an iterable of str, not int"),
         ({"urls": ["unix:///nowhere"] * 2}, ValueError, "unix:///nowhere, but must be there once"),
@@ -175,7 +175,7 @@ def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address:
     server, tcp = servers.Server("--requirepass", "sesame"), f"valkey://{address}"
     named = server.url.replace("unix://", "unix://:sesame@")
     with Cache.connect(named, timeout=20) as local, Cache.connect(named, timeout=20, unsigned=True) as trusting:
-        with pytest.raises(CacheError, match="reads unsigned pickles: give signing_key="):
+        with pytest.raises(CacheError, match="reads unsigned pickles: pass signing_key="):
             local.add_server(tcp)
         trusting.add_server(tcp)
         # Another process may add one: this one hears of it, and does not ask it.

@@ -131,15 +131,15 @@ def test_what_is_near_is_explained(connect: Connect) -> None:
     cache = connect()
     cache.put("key", 1, 1)
     hears_all(cache)
-    assert cache.explain("key").near == "nothing: a get asks the servers"
+    assert cache.explain("key").near == "no entry, so a get asks the servers"
     wait_until(
         lambda: (
             cache.get("key") == (1, 1)
-            and str(cache.explain("key").near).startswith("its value, as it was ")
-            and str(cache.explain("key").near).endswith(" s ago at the earliest, which is the answer of a get")
+            and str(cache.explain("key").near).startswith("has the value, as of at most ")
+            and str(cache.explain("key").near).endswith(" s ago, and a get returns it")
         )
     )
-    assert "near, in this process: its value" in str(cache.explain("key"))
+    assert "near cache: has the value" in str(cache.explain("key"))
 
 
 def test_its_answers_are_compared_with_what_servers_have(connect: Connect) -> None:

@@ -183,7 +183,7 @@ def test_the_key_explorer_answers(cache: Cache, server: Server, open_page: Any) 
     assert page.locator("#owner-rows tr").first.locator("td").all_text_contents()[1:5] == [
         "live", "yes", "the value", f"{2**62 + 1}",
     ]  # fmt: skip
-    assert "no live node knows of it" in explain(page, "nobody")
+    assert "no live node has it" in explain(page, "nobody")
     cache.remove("user:2")
     assert "the key was removed" in explain(page, "user:2")
     cache.fail_node(cache.owners("user:3")[0])

@@ -300,7 +300,8 @@ def test_any_key_is_explained_as_it_is(key: str, cache: Cache, server: Server) -
 @pytest.mark.parametrize(
     ("query", "why"),
     [
-        ("", "which key"), ("?", "which key"), ("?kex=1", "which key"), ("?key", "which key"), ("?key=%ff", "UTF-8"),
+        ("", "key is missing"), ("?", "key is missing"), ("?kex=1", "key is missing"),
+        ("?key", "key is missing"), ("?key=%ff", "UTF-8"),
         ("?key=%ed%a0%80", "UTF-8"), ("?key=%c0%80", "UTF-8"), ("?key=" + "k" * 64_000 + "%41" * 2000, "64 KiB"),
     ],
 )  # fmt: skip

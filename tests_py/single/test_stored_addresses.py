@@ -60,7 +60,7 @@ def test_restored_members_of_a_fleet_are_refused_until_the_record_is_deleted(sta
         restore(source, target)
     before = [connections_ever(server) for server in production]
     urls = [server.url for server in staging]
-    with pytest.raises(NoLiveNodeError, match=r"fleet that it does not belong to .* delete the key PREFIX~ring"):
+    with pytest.raises(NoLiveNodeError, match=r"fleet that it does not belong to .* delete the key <prefix>~ring"):
         Cache.connect(urls, timeout=20)
     with Cache.connect(urls, timeout=20, connect_timeout=None) as trial:
         with pytest.raises(NoLiveNodeError):

@@ -69,7 +69,7 @@ impl<R: Runtime + 'static> Cluster<R> {
                     self.has_no_tick.store(false, Ordering::Relaxed);
                 }
             }
-            Err(error) => log::warn!("no {name} in the background: {error}"),
+            Err(error) => log::warn!("cannot start the background thread for {name}: {error}"),
         }
     }
 }

@@ -98,16 +98,20 @@ fn in_words(known: Known) -> &'static str {
 fn sentence(answer: &Found, miss: Option<Miss>) -> String {
     let why = match (answer, miss) {
         (Ok(Some(timestamp)), _) => return format!("a get finds the value of timestamp {}", timestamp.get()),
-        (Err(_), _) => return "a get raises QuorumError: too few owners answer".to_owned(),
+        (Err(_), _) => return "a get raises QuorumError: too few replicas respond".to_owned(),
         (Ok(None), Some(Miss::Removed)) => "the key was removed",
-        (Ok(None), Some(Miss::Expired)) => "its ttl is over",
-        (Ok(None), Some(Miss::Evicted)) => "it fell off the end, as what was used least recently",
+        (Ok(None), Some(Miss::Expired)) => "its TTL has expired",
+        (Ok(None), Some(Miss::Evicted)) => "it was evicted as the least recently used entry",
         (Ok(None), Some(Miss::Superseded)) => {
-            "something newer is known, and only older copies are left, which are not served"
+            "a newer write is known, and only older replicas are left, which are not served"
         }
-        (Ok(None), Some(Miss::OwnerDown | Miss::ServerDown)) => "the nodes that it belongs on are down",
-        (Ok(None), Some(Miss::NotSynced | Miss::Cold | Miss::Behind)) => "an owner has yet to pull what it missed",
-        (Ok(None), Some(Miss::NeverSeen) | None) => "no live node knows of it: it was never put, or forgotten long ago",
+        (Ok(None), Some(Miss::OwnerDown | Miss::ServerDown)) => "all of its replicas are on nodes that are down",
+        (Ok(None), Some(Miss::NotSynced | Miss::Cold | Miss::Behind)) => {
+            "a replica has not yet pulled the writes that it missed"
+        }
+        (Ok(None), Some(Miss::NeverSeen) | None) => {
+            "no live node has it: it was never written, or was evicted long ago"
+        }
     };
     format!("a get misses: {why}")
 }

@@ -272,9 +272,7 @@ impl<R: Runtime> Cluster<R> {
             let id = member.peer.node;
             if member.state == State::Live {
                 self.stop(id);
-                log::warn!(
-                    "node {id} forgot everything: what it had to know of others' incarnations did not fit any more"
-                );
+                log::warn!("node {id} dropped all its entries: its version vectors no longer fit in its capacity");
                 self.events().tell(|| What::NodeFailed { node: id, memory_lost: true });
             }
             let back = Member { state: State::Live, is_outgrown: false, ..member };

@@ -357,7 +357,7 @@ fn reduce_key<'py>(key: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
 /// Splits one of our messages into what went wrong and its ending, which says what happened to the cache.
 fn split(message: &str) -> (&str, &str) {
     match message.rsplit_once("; ") {
-        Some((what, suffix)) if suffix.starts_with("nothing was ") || suffix == "the cache is as it was" => {
+        Some((what, suffix)) if suffix.starts_with("nothing was ") || suffix == "the cache is unchanged" => {
             (what, suffix)
         }
         _ => (message, ""),

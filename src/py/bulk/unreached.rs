@@ -38,8 +38,12 @@ impl Unreached {
         outcomes: &[Tried],
         rest: &Bound<'py, PyIterator>,
     ) {
-        let has_failed =
-            |tried: &Tried| matches!(tried, Some(Err(Error::NoLiveNode | Error::Quorum { .. } | Error::Server { .. })));
+        let has_failed = |tried: &Tried| {
+            matches!(
+                tried,
+                Some(Err(Error::NoLiveNode | Error::Unreachable { .. } | Error::Quorum { .. } | Error::Server { .. }))
+            )
+        };
         let Some(servers) = self.servers.as_ref().filter(|_| outcomes.iter().any(has_failed)) else { return };
         let record = |key: &Bound<'_, PyAny>, own: Option<Timestamp>| {
             // An invalid key has no stored value.

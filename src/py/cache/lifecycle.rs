@@ -88,7 +88,7 @@ impl Cache {
     }
 
     fn __reduce__(&self) -> PyResult<()> {
-        let why = "a Cache cannot be pickled: it lives in this process; pickle its contents, or make a new one there";
+        let why = "a Cache cannot be pickled: it belongs to this process; pickle its contents, or create a Cache in the other process";
         Err(PyTypeError::new_err(why))
     }
 

@@ -175,7 +175,7 @@ impl Cache {
     /// True
     fn on_event(&self, callback: Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         if !callback.is_callable() {
-            return Err(convert::wrong_type("callback", "something that can be called", &callback));
+            return Err(convert::wrong_type("callback", "a callable", &callback));
         }
         let engine = self.engine()?;
         engine.store().check_open().map_err(raise)?;

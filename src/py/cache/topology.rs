@@ -45,7 +45,7 @@ impl Cache {
         let node = convert::node(cluster, node)?;
         let (done, raised) = with_signals(py, |go_on| cluster.recover_node_while(node, go_on));
         done.map_err(raise)?;
-        let note = || format!("node {node} is back, and pulls the rest with the next rounds of gossip");
+        let note = || format!("node {node} is back, and pulls the rest in the next gossip rounds");
         raised.map_or(Ok(()), |raised| Err(noted(py, raised, note())))
     }
 
@@ -69,7 +69,7 @@ impl Cache {
         let cluster = self.cluster()?;
         let (done, raised) = with_signals(py, |go_on| cluster.add_node_while(capacity, go_on));
         let node = done.map_err(raise)?;
-        let note = || format!("node {node} was added, and pulls the rest with the next rounds of gossip");
+        let note = || format!("node {node} was added, and pulls the rest in the next gossip rounds");
         raised.map_or(Ok(node), |raised| Err(noted(py, raised, note())))
     }
 
@@ -86,7 +86,9 @@ impl Cache {
         let note = match done.map_err(raise)? {
             true => format!("node {node} was removed"),
             false => {
-                format!("node {node} owns nothing any more and still has to hand over; remove_node({node}) goes on")
+                format!(
+                    "node {node} owns no keys but has not transferred all its entries; call remove_node({node}) again to finish"
+                )
             }
         };
         raised.map_or(Ok(()), |raised| Err(noted(py, raised, note)))
@@ -166,7 +168,7 @@ impl Cache {
     /// Raises ValueError if there is no such server or it is the last, and
     /// otherwise as `add_server` does.
     fn remove_server(&self, py: Python<'_>, server: &Bound<'_, PyAny>) -> PyResult<()> {
-        let server = convert::whole("server", server, 0..=255, "the number of a server")? as NodeId;
+        let server = convert::whole("server", server, 0..=255, "the id of a server")? as NodeId;
         let servers = self.on_servers()?;
         py.detach(|| servers.remove(server)).map_err(raise)
     }

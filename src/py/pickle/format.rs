@@ -81,7 +81,7 @@ impl Format {
             return Err(convert::wrong_type("serializer", expected, serializer));
         };
         if plain {
-            let message = "decode is 'plain', but must be left out beside a serializer, which decodes by itself; \
+            let message = "decode is 'plain', but must be omitted with a serializer, which does its own decoding; \
                            nothing was done";
             return Err(PyValueError::new_err(message));
         }

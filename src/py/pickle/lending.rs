@@ -84,7 +84,7 @@ pub(crate) fn read<'py>(
     stored: &[u8],
     load: impl FnOnce(&[u8], Vec<Bound<'py, PyAny>>) -> PyResult<Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyAny>> {
-    let broken = || PyValueError::new_err("its bytes are broken");
+    let broken = || PyValueError::new_err("its bytes are corrupt");
     let parts = Parts::of(stored).ok_or_else(broken)?;
     let mut objects = parts.objects(py)?;
     if parts.kind != Kind::View {

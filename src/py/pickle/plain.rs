@@ -78,7 +78,7 @@ pub(crate) fn refusal(py: Python<'_>, pickle: &[u8]) -> String {
         Some(name) => format!("it would import {}", errors::printable(&name)),
         None => {
             let at = pickle.len() - reader.rest.len();
-            format!("it is broken, or not a pickle of plain data, at byte {at} of {}", pickle.len())
+            format!("it is corrupt, or not a pickle of plain data, at byte {at} of {}", pickle.len())
         }
     }
 }

@@ -219,7 +219,7 @@ fn options(nodes: Option<&Bound<'_, PyAny>>, replicas: Option<&Bound<'_, PyAny>>
     let nodes = nodes.map(|given| convert::whole("nodes", given, 1..=NODES_MAX, &of_nodes)).transpose()?;
     let (most, why) = match nodes {
         Some(nodes) => (nodes, ""),
-        None => (NODES_LEAST, ", as some seeds pick 2 nodes unless told"),
+        None => (NODES_LEAST, ", because some seeds pick 2 nodes by default"),
     };
     let of_replicas = format!("from 1 to {most}{why}");
     let replicas = replicas.map(|given| convert::whole("replicas", given, 1..=most, &of_replicas)).transpose()?;

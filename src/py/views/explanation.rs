@@ -154,7 +154,7 @@ impl Explanation {
         if key.len() < self.key.len() {
             key.push_str("..");
         }
-        let near = self.near.as_ref().map_or_else(String::new, |near| format!("\nnear, in this process: {near}"));
+        let near = self.near.as_ref().map_or_else(String::new, |near| format!("\nnear cache: {near}"));
         format!("{key:?}, partition {}: {}{near}\n\n{}", self.partition, self.sentence, table(&rows))
     }
 }

@@ -39,15 +39,15 @@ fn calls(report: &Statistics) -> Vec<Vec<String>> {
         row("gets", number(done.hits + done.misses_in_all())),
         row("  hits", number(done.hits)),
     ];
-    rows.extend(report.near.map(|near| row("    near, in this process", number(near.hits))));
+    rows.extend(report.near.map(|near| row("    from the near cache", number(near.hits))));
     rows.push(row("  misses", number(done.misses_in_all())));
     let reasons = Miss::ALL.iter().zip(done.misses).filter(|(_, count)| *count > 0);
     rows.extend(reasons.map(|(why, count)| row(&format!("    {}", spaced(why.name())), number(count))));
     rows.extend([
         row("puts", number(done.puts)),
-        row("  refused, as older", number(done.puts_refused)),
+        row("  refused as older", number(done.puts_refused)),
         row("removes", number(done.removes)),
-        row("  refused, as older", number(done.removes_refused)),
+        row("  refused as older", number(done.removes_refused)),
     ]);
     let others = Activity::COUNTERS.iter().filter(|of| !PLACED.contains(&of.name) && !of.name.ends_with("_bytes"));
     let others = others.filter(|of| of.of_calls || report.fleet.is_none());
@@ -55,7 +55,7 @@ fn calls(report: &Statistics) -> Vec<Vec<String>> {
     rows.extend(match &report.fleet {
         None => vec![row("gossip rounds", number(report.gossip_rounds)), row("lock waits", number(done.lock_waits))],
         Some(fleet) => vec![
-            row("asked again", number(fleet.retries)),
+            row("retries", number(fleet.retries)),
             row("keys compared", number(fleet.compared)),
             row("replicas repaired", number(fleet.mended)),
             row("invalidations retried", number(fleet.journal.retries)),
@@ -73,9 +73,9 @@ fn spaced(name: &str) -> String {
 fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
     let (holds, done) = (&report.holds, &report.total);
     let mut rows = vec![
-        row("held now", String::new()),
+        row("contents", String::new()),
         row("keys", number(gauges.keys)),
-        row("copies of each", format!("{:.2}", gauges.effective_copies())),
+        row("replicas per key", format!("{:.2}", gauges.effective_copies())),
         row("entries", number(holds.entries)),
         row("markers", number(holds.markers)),
         row("unseen writes", number(gauges.unseen_writes)),
@@ -90,7 +90,7 @@ fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
         let kinds = KINDS.iter().zip(holds.bytes_by_kind());
         rows.extend(kinds.map(|(kind, bytes)| row(&format!("    {kind}"), size(bytes))));
     }
-    rows.push(row("  used, of all", percent(holds.bytes_used, holds.bytes_max)));
+    rows.push(row("  utilization", percent(holds.bytes_used, holds.bytes_max)));
     if let Some(near) = &report.near {
         rows.extend([row("near keys", number(near.keys)), row("  bytes", size(near.bytes_used))]);
     }
@@ -99,7 +99,7 @@ fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
 }
 
 fn times(latencies: &[Latency]) -> Vec<Vec<String>> {
-    let mut rows = vec![["time of a", "timed", "p50", "p90", "p99", "p99.9", "max"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["latency", "timed", "p50", "p90", "p99", "p99.9", "max"].map(str::to_owned).to_vec()];
     for (call, latency) in Call::ALL.iter().zip(latencies).filter(|(_, latency)| latency.count > 0) {
         let Latency { count, p50, p90, p99, p999, max, .. } = *latency;
         let mut row = vec![call.name().to_owned(), number(count)];

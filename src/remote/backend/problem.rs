@@ -40,9 +40,10 @@ impl fmt::Display for Problem {
             ),
             Self::ForeignFleet(addresses) => write!(
                 f,
-                "it holds the member list of a fleet that it does not belong to ({}), as after restoring a backup or leaving it. That fleet \
-                 was not contacted. To start a new cache here, use another prefix or delete the key PREFIX~ring on this \
-                 server. To use that fleet, connect to one of its members",
+                "it holds the member list of a fleet that it does not belong to ({}), as after restoring a backup or \
+                 leaving it. That fleet was not contacted. To start a new cache here, use another prefix or delete \
+                 the key <prefix>~ring on this server (dcc:~ring with the default prefix). To use that fleet, \
+                 connect to one of its members",
                 Shown(&addresses.join(", "))
             ),
         }

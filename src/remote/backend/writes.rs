@@ -80,6 +80,6 @@ pub fn rejected(server: NodeId, write: &Write<'_>, error: &ServerError) -> Error
 
 /// The error for a server that rejected a correct timestamp as too far ahead.
 pub fn clock_behind(server: NodeId) -> Error {
-    let why = "its clock is more than 5 seconds behind the timestamp: set the clocks of all servers";
+    let why = "its clock is more than 5 seconds behind the timestamp: synchronize the clocks of all servers";
     Error::Server { server, why: why.to_owned() }
 }

@@ -75,7 +75,7 @@ impl Topology {
             (1..=ADDRESS_BYTES_MAX).contains(&address.len()) && address.bytes().all(|byte| byte.is_ascii_graphic())
         };
         if let Some(member) = self.members.iter().find(|member| !is_address(&member.address)) {
-            return Err(invalid("address", &*member.address, "one like valkey://10.0.0.1:6379"));
+            return Err(invalid("address", &*member.address, "a URL like valkey://cache.example:6379"));
         }
         let mut addresses: Vec<&str> = self.members.iter().map(|member| &*member.address).collect();
         addresses.sort_unstable();

@@ -44,7 +44,7 @@ pub struct NotOurs;
 
 impl fmt::Display for NotOurs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("it holds something that is no record of this cache")
+        f.write_str("it holds a value that this cache did not write")
     }
 }
 

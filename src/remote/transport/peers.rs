@@ -15,8 +15,8 @@ use crate::system::warn_once::warn_once;
 use crate::wire::{Accepts, ConnectionError, Endpoint, OnPush, Server, ServerInfo, Settings};
 
 /// Why a server on a network is refused while pickles are unsigned.
-pub(super) const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: give signing_key=, \
-                         decode=\"plain\" or a serializer=, or say unsigned=True";
+pub(super) const NOT_LOCAL: &str = "it is reached over a network, and this cache reads unsigned pickles: pass signing_key=, \
+                         decode=\"plain\" or a serializer=, or accept the risk with unsigned=True";
 
 /// How a deployment reaches the servers that it discovers.
 pub(super) struct Discovery {
