@@ -263,10 +263,11 @@ def measure(those: Sequence[Side], rounds: int, step: Callable[[], object]) -> d
 
 
 def short(nanoseconds: float) -> str:
-    """With two digits or three: `87 ns`, `4.1 us`, `71 us`."""
-    if nanoseconds < 1_000:
-        return f"{nanoseconds:.0f} ns"
-    return f"{nanoseconds / 1_000:.1f} us" if nanoseconds < 10_000 else f"{nanoseconds / 1_000:.0f} us"
+    """At most six characters, so that the table fits a terminal: `87 ns`, `4.1 us`, `71 us`, `2.5 ms`."""
+    for unit, size in (("ns", 1), ("us", 1e3), ("ms", 1e6)):
+        if (number := nanoseconds / size) < 999.5:
+            return f"{number:.{1 if number < 9.95 else 0}f} {unit}"
+    return f"{nanoseconds / 1e9:.0f} s"
 
 
 def report(those: Sequence[Side], medians: dict[tuple[str, str, str], float]) -> str:

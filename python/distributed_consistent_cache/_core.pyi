@@ -1885,7 +1885,7 @@ class NodeStats:
         """
     @property
     def evicted_bytes(self) -> int:
-        """Bytes of evicted entries."""
+        """Bytes of these."""
     @property
     def expired(self) -> int:
         """Expired replicas whose memory was freed. They do not count as evictions."""
@@ -1992,7 +1992,7 @@ class Stats:
         """
     @property
     def evicted_bytes(self) -> int:
-        """Bytes of evicted entries."""
+        """Bytes of these."""
     @property
     def expired(self) -> int:
         """Expired replicas whose memory was freed. They do not count as evictions."""
@@ -2327,8 +2327,8 @@ class ServerStatus:
         """
     @property
     def missed(self) -> int | None:
-        """Writes that it missed, which other servers hold for hinted handoff. None
-        if the number is unknown, so that all keys are compared.
+        """How many writes it missed that others keep for it; None if that is
+        not known, and all is compared.
         """
     @property
     def advice(self) -> list[str]:

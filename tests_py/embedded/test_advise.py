@@ -69,7 +69,7 @@ def test_it_prints_as_a_table_and_says_when_the_sample_is_small() -> None:
     cache.put("key", 1)
     cache.get("key")
     advice = cache.advise()
-    assert "small sample: may be off by over two points" in str(advice)
+    assert "small sample: may be off by over 2 points" in str(advice)
     assert str(advice).splitlines()[0].split() == ["size", "bytes", "hit", "rate"]
     assert all(len(line) <= 100 for line in str(advice).splitlines())
     assert json.loads(json.dumps(advice.as_dict())) == advice.as_dict()

@@ -15,6 +15,9 @@ def test_lease_is_renewed_while_the_function_runs(start, style):
     cache, other = site.connect(), site.connect()
 
     def lease_ms():
+        if len(site.servers) == 1:
+            # The lease is the first 10 seconds of its placeholder's TTL.
+            return site.servers[0].ask("PTTL", "dcc:row") - 50_000
         keys = [(server, key) for server in site.servers for key in server.ask("KEYS", "dcc:~fills:*")]
         return max(server.ask("PTTL", key) for server, key in keys)
 

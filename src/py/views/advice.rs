@@ -82,7 +82,7 @@ impl Advice {
             }
         });
         let Self { hit_rate, gets, watched, .. } = self;
-        let few = if *watched < 2000 { "; small sample: may be off by over two points" } else { "" };
+        let few = if *watched < 2000 { "; small sample: may be off by over 2 points" } else { "" };
         format!(
             "{}\n\nmeasured at 1 x: {:.1} % of {} gets; {} calls were sampled{few}",
             table(&rows),
