@@ -71,14 +71,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(arguments: argparse.Namespace) -> int:
-    """Run the action and print its result. Returns 3 if the cache is unhealthy, 1 if the action fails."""
+def start_server_command(arguments: argparse.Namespace) -> list[str]:
+    """Silence the log, and return the URLs from the arguments or the environment. Exits if there are none."""
     # Server problems are part of the output, so do not log them too.
     logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
-    parser: argparse.ArgumentParser = arguments.parser
-    urls = arguments.servers or _core.split_urls(os.environ.get(SERVERS_VARIABLE, ""))
+    urls: list[str] = arguments.servers or _core.split_urls(os.environ.get(SERVERS_VARIABLE, ""))
     if not urls:
-        parser.error(f"no server given: pass --server URL, or set {SERVERS_VARIABLE}")
+        arguments.parser.error(f"no server given: pass --server URL, or set {SERVERS_VARIABLE}")
+    return urls
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Run the action and print its result. Returns 3 if the cache is unhealthy, 1 if the action fails."""
+    parser: argparse.ArgumentParser = arguments.parser
+    urls = start_server_command(arguments)
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE, "dcc:")
     try:
         # For every action: this fails if a fleet does not exist, where `connect` would create it.

@@ -3,7 +3,6 @@
 import argparse
 import functools
 import json
-import logging
 import os
 import shlex
 import sys
@@ -14,7 +13,7 @@ from urllib.parse import unquote
 from .. import CacheError, _core
 from .._report.command import add_output_arguments, show
 from .._text import quoted, shown, tell_error
-from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE
+from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, start_server_command
 
 HELP: Final = "explain the hit rate of a cache on servers, across all its processes"
 
@@ -47,12 +46,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print or serve the report, or list the caches."""
-    # Server problems are part of the output, so do not log them too.
-    logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
     parser: argparse.ArgumentParser = arguments.parser
-    urls = arguments.servers or _core.split_urls(os.environ.get(SERVERS_VARIABLE, ""))
-    if not urls:
-        parser.error(f"no server given: pass --server URL, or set {SERVERS_VARIABLE}")
+    urls = start_server_command(arguments)
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
     try:
         urls = [_resolve_local(url) for url in urls]
