@@ -3,6 +3,7 @@ their own, for what a process does when it forks, is interrupted or ends."""
 
 import contextlib
 import faulthandler
+import gc
 import logging
 import os
 import signal
@@ -31,6 +32,17 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # These files take a minute or more each. In alphabetical order they would come last, and run while other workers idle.
 START_FIRST = ("tests_py/transactions/", "tests_py/served/test_dashboard.py")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Modules and test items live until the end of the run, so keep the garbage collector from scanning them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

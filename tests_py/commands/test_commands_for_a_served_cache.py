@@ -1,4 +1,4 @@
-"""The commands that look at a served cache, and the quick benchmark: as a program of its own, as a shell runs them."""
+"""The commands that look at a served cache, and the quick benchmark."""
 
 import contextlib
 import json
@@ -18,19 +18,16 @@ from typing import Any
 
 import pytest
 
+from commands.in_process import dccache
 from distributed_consistent_cache import Cache
+from servers import free_port
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache"]
 CLEAR = b"\x1b[H\x1b[J"
 
 
 def run(*arguments: str, url: str | None = None) -> subprocess.CompletedProcess[str]:
-    environment = {name: value for name, value in os.environ.items() if name != "DCCACHE_URL"}
-    if url is not None:
-        environment["DCCACHE_URL"] = url
-    return subprocess.run(
-        [*COMMAND, *arguments], capture_output=True, text=True, timeout=60, env=environment, check=False
-    )
+    return dccache(*arguments) if url is None else dccache(*arguments, DCCACHE_URL=url)
 
 
 @pytest.fixture
@@ -156,7 +153,7 @@ def answering(body: bytes, reason: str | None = None, **headers: str) -> Iterato
             pass
 
     with HTTPServer(("127.0.0.1", 0), Other) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
 
@@ -168,19 +165,19 @@ def can_resolve(name: str) -> bool:
     return False
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", [["status"], ["explain", "key 7"], ["metrics"], ["top", "--count", "1"]], ids=str)
 @pytest.mark.parametrize("name", ["http_proxy", "HTTP_PROXY", "all_proxy"])
-def test_this_machine_is_asked_without_a_proxy(name: str, command: list[str], url: str) -> None:
-    environment = {key: value for key, value in os.environ.items() if "proxy" not in key.lower()}
-    environment[name] = "http://127.0.0.1:9"
+def test_this_machine_is_asked_without_a_proxy(
+    name: str, command: list[str], url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for variable in [variable for variable in os.environ if "proxy" in variable.lower()]:
+        monkeypatch.delenv(variable)
+    monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
     # What listens everywhere is asked at 0.0.0.0 by some.
     names = ["localhost", "localhost.", "cache.localhost"] if can_resolve("cache.localhost") else ["localhost"]
     for there in (url, *(url.replace("127.0.0.1", name) for name in [*names, "0.0.0.0"])):
-        done = subprocess.run(
-            [*COMMAND, *command, "--url", there], capture_output=True, timeout=60, env=environment, check=False
-        )
-        assert (done.returncode, done.stderr) == (0, b"")
+        done = run(*command, "--url", there)
+        assert (done.returncode, done.stderr) == (0, "")
 
 
 ODD = "\x1b[2J\x07\r\x9b\u202egnp.exe\u2028\u200b\x00"
@@ -193,7 +190,6 @@ def check_plain(done: "subprocess.CompletedProcess[str]") -> None:
         assert [char for char in text if char != "\n" and not char.isprintable()] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("as_json", [False, True])
 def test_what_a_server_says_is_never_printed_raw(as_json: bool, cache: Cache, url: str) -> None:
     flags = ["--json"] if as_json else []
@@ -258,15 +254,15 @@ def test_streams_that_are_closed_or_full_leave_no_traceback(closed: str, command
         assert (done.returncode, done.stderr) == (1, b"error: [Errno 28] No space left on device\n")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [["status"], ["explain", "key"], ["metrics"], ["top"]], ids=lambda command: command[0]
 )
 class TestWhereThereIsNoCache:
     def test_nobody_answers(self, command: list[str]) -> None:
-        done = run(*command, "--url", "http://127.0.0.1:1")
+        unused = f"http://127.0.0.1:{free_port()}"
+        done = run(*command, "--url", unused)
         assert (done.returncode, done.stdout) == (1, "")
-        assert done.stderr.startswith("error: no cache answers at http://127.0.0.1:1: ")
+        assert done.stderr.startswith(f"error: no cache answers at {unused}: ")
         assert len(done.stderr.splitlines()) == 1
 
     def test_nobody_said_where(self, command: list[str]) -> None:
@@ -292,7 +288,7 @@ class TestWhereThereIsNoCache:
             assert f"'{wrong}' is not a URL like http://127.0.0.1:8080" in done.stderr
 
     def test_a_password_in_a_url_is_not_printed(self, command: list[str]) -> None:
-        wrong = "http://user:secret@127.0.0.1:8080"
+        wrong = f"http://user:secret@127.0.0.1:{free_port()}"
         for done in (run(*command, "--url", wrong), run(*command, url=wrong)):
             assert (done.returncode, "secret" in done.stderr) == (2, False)
             assert "a served cache takes no user name or password" in " ".join(done.stderr.split())
@@ -364,7 +360,6 @@ def test_every_answer_fits_in_80_columns(cache: Cache, url: str) -> None:
     assert headers == [["node", "state", "synced", "holds", "timestamp", "value", "age", "ttl"], ["node", "idle"]]
 
 
-@pytest.mark.slow
 def test_no_server_makes_a_line_longer_than_80_columns(url: str) -> None:
     stats = json.loads(run("status", "--json", url=url).stdout)
     explained = json.loads(run("explain", "--json", "key 7", url=url).stdout)

@@ -1,5 +1,6 @@
-"""The command that looks after servers, as a shell runs it, on real servers."""
+"""The `fleet` command, on real servers."""
 
+import functools
 import json
 import os
 import pty
@@ -17,6 +18,7 @@ import pytest
 
 import outside
 import servers
+from commands.in_process import dccache
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._cli import loopback
 from helpers import wait_until
@@ -26,8 +28,16 @@ pytestmark = outside.needs("server")
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache", "fleet"]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("DCCACHE_")}
 
+# A busy machine can exceed the default timeouts.
+connect = functools.partial(Cache.connect, timeout=20, connect_timeout=60)
+
 
 def run(*arguments: str, **environment: str) -> "subprocess.CompletedProcess[str]":
+    return dccache("fleet", *arguments, **environment)
+
+
+def run_as_process(*arguments: str, **environment: str) -> "subprocess.CompletedProcess[str]":
+    """Its stderr includes log records, which pytest captures in its own process."""
     return subprocess.run(
         [*COMMAND, *arguments],
         capture_output=True,
@@ -65,7 +75,7 @@ def ask(server: servers.Server, *words: str) -> str:
 
 def test_status_tells_how_servers_are(three: list[servers.Server]) -> None:
     where = {"DCCACHE_SERVERS": urls_of(three)}
-    with Cache.connect([server.url for server in three], replicas=2) as cache:
+    with connect([server.url for server in three], replicas=2) as cache:
         cache.put("key", 1)
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
         done = run("status", **where)
@@ -74,7 +84,8 @@ def test_status_tells_how_servers_are(three: list[servers.Server]) -> None:
         assert all(server.url in done.stdout.replace("\n  ", "") for server in three)
         ask(three[0], "CONFIG", "SET", "maxmemory", "0")
         three[1].kill()
-        done = run("status", "--json", "--server", three[0].url)
+        done = run_as_process("status", "--json", "--server", three[0].url)
+        assert done.stderr == ""
         said = json.loads(done.stdout)
         assert (done.returncode, said["well"], said["replicas"]) == (3, False, 2)
         by_address = {server["address"]: server for server in said["servers"]}
@@ -89,9 +100,9 @@ def test_status_tells_how_servers_are(three: list[servers.Server]) -> None:
 def test_a_cluster_shows_its_primaries_and_refuses_membership_changes(three: list[servers.Server]) -> None:
     with loopback.cluster(servers.program(), Path(three[0].folder.name, "cluster")) as cluster:
         where = {"DCCACHE_SERVERS": cluster.primaries[0].url}
-        with Cache.connect(cluster.primaries[0].url, decode="plain", timeout=20) as cache:
+        with connect(cluster.primaries[0].url, decode="plain") as cache:
             assert cache.put_many({f"key {number}": number for number in range(100)}, 1) == []
-        done = run("repair", **where)
+        done = run_as_process("repair", **where)
         assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True), done.stdout
         assert "3 servers, each entry written to one of them; all live" in done.stdout
         assert all(f":{primary.port}\n" in done.stdout for primary in cluster.primaries)
@@ -118,7 +129,7 @@ def test_where_there_is_no_cache_none_is_made(three: list[servers.Server], given
 
 
 def test_a_single_server_needs_no_membership_record_and_gets_none(three: list[servers.Server]) -> None:
-    Cache.connect(three[0].url).close()
+    connect(three[0].url).close()
     done = run("status", "--server", three[0].url)
     assert (done.returncode, done.stdout.splitlines()[0]) == (0, "1 server; live")
     done = run("check", "--server", three[0].url)
@@ -129,7 +140,7 @@ def test_a_single_server_needs_no_membership_record_and_gets_none(three: list[se
 def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(three: list[servers.Server]) -> None:
     where = {"DCCACHE_SERVERS": urls_of(three), "DCCACHE_PREFIX": "shop:"}
     options = {"prefix": "shop:", "report_interval": None}
-    with Cache.connect([server.url for server in three], replicas=3, write_quorum="all", **options) as cache:
+    with connect([server.url for server in three], replicas=3, write_quorum="all", **options) as cache:
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
         assert cache.put_many({f"key {number}": number for number in range(2000)}, 1) == []
     done = run("check", **where)
@@ -139,7 +150,7 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     # Behind the back of all clients.
     assert ask(three[0], "DEL", '"shop:key 7"', '"shop:key 8"') == ":2\r\n"
     assert ask(three[0], "RENAME", '"shop:key 1"', "elsewhere") == "+OK\r\n"
-    with Cache.connect([three[1].url, three[2].url], **options) as cache:
+    with connect([three[1].url, three[2].url], **options) as cache:
         assert cache.put("key 2", "newer", 2)
     # The repair lease of the closed client must expire first, or it would count as a change.
     wait_until(lambda: all(server.ask("PTTL", key) == -1 for server in three for key in server.ask("KEYS", "shop:~*")))
@@ -153,7 +164,7 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     assert {of["key"] for of in said["named"]} == {"key 1", "key 7", "key 8"}
     assert (said["well"], said["keys"], said["missing"], said["older"]) == (False, 2000, 3, 0)
     assert [set(server.ask("KEYS", "*")) for server in three] == keys
-    done = run("repair", **where)
+    done = run_as_process("repair", **where)
     assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True)
     assert "All servers are up and in sync." in done.stdout
     assert run("check", **where).returncode == 0
@@ -163,9 +174,9 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
 def test_servers_join_and_leave_and_what_they_have_is_handed_over(three: list[servers.Server]) -> None:
     first, second, third = three
     where = {"DCCACHE_SERVERS": first.url}
-    with Cache.connect([first.url, second.url], replicas=1) as cache:
+    with connect([first.url, second.url], replicas=1) as cache:
         assert cache.put_many({f"key {number}": number for number in range(300)}, 1) == []
-        done = run("add", third.url, **where)
+        done = run_as_process("add", third.url, **where)
         assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True), done.stdout
         assert "3 servers, each entry written to one of them; all live" in done.stdout
         assert int(ask(third, "DBSIZE")[1:]) > 50
@@ -177,7 +188,7 @@ def test_servers_join_and_leave_and_what_they_have_is_handed_over(three: list[se
 
 
 def test_a_server_that_is_not_there_does_not_join(three: list[servers.Server]) -> None:
-    with Cache.connect(three[0].url) as cache:
+    with connect(three[0].url) as cache:
         done = run("add", f"unix://{three[0].folder.name}/nobody", "--server", three[0].url)
         assert (done.returncode, done.stdout) == (1, "")
         assert len(cache.servers()) == 1
@@ -185,7 +196,7 @@ def test_a_server_that_is_not_there_does_not_join(three: list[servers.Server]) -
 
 @pytest.mark.slow
 def test_wrong_usage_is_told_and_no_password_is_printed(three: list[servers.Server]) -> None:
-    secret = "valkey://app:sesame@127.0.0.1:1"
+    secret = f"valkey://app:sesame@127.0.0.1:{servers.free_port()}"
     for arguments in (
         ["status"],
         ["status", secret],
@@ -197,11 +208,11 @@ def test_wrong_usage_is_told_and_no_password_is_printed(three: list[servers.Serv
         assert (done.returncode, done.stdout) == (2, ""), done
         assert "same" not in done.stderr
     for flags in ([], ["--json"]):
-        done = run("status", "--server", secret, *flags)
+        done = run_as_process("status", "--server", secret, *flags)
         assert done.returncode == 1
         assert "nothing listens there" in " ".join((done.stdout + done.stderr).split())
         assert "sesame" not in done.stdout + done.stderr
-    with Cache.connect(three[0].url) as cache:
+    with connect(three[0].url) as cache:
         cache.put("\x1b[2J\u202e", 1)
     assert run("remove", "9", "--server", three[0].url).returncode == 2
 
@@ -209,7 +220,7 @@ def test_wrong_usage_is_told_and_no_password_is_printed(three: list[servers.Serv
 @pytest.mark.timing
 @pytest.mark.parametrize("action", ["repair", "check"])
 def test_ctrl_c_ends_it_in_the_middle_and_the_bar_is_gone(action: str, three: list[servers.Server]) -> None:
-    with Cache.connect([server.url for server in three], timeout=20) as cache:
+    with connect([server.url for server in three]) as cache:
         cache.put_many({f"key {number}": number for number in range(60_000)}, 1)
     leader, follower = pty.openpty()
     process = subprocess.Popen(

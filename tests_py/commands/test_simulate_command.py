@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from commands.in_process import dccache
 from distributed_consistent_cache import simulation
 from distributed_consistent_cache.__main__ import main
 from distributed_consistent_cache._cli import simulate as command
@@ -32,7 +33,7 @@ ROWS = [
 
 
 def run_command(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*COMMAND, *arguments], capture_output=True, text=True, timeout=120, check=False)
+    return dccache("simulate", *arguments)
 
 
 @dataclass(frozen=True)
