@@ -106,6 +106,28 @@ def test_backend_option_repeats_a_delete_after_the_commit(db):
     assert backend.get("key") is None
 
 
+def test_delete_pattern_is_repeated_after_the_commit(db):
+    backend = caches["default"]
+    backend.clear()
+    with db.transaction():
+        db.run(WRITE)
+        backend.delete_pattern("user:*")
+        db.elsewhere(backend.set_many, {"user:1": "old", "user:2": "old", "other": "kept"})
+        backend.set("user:3", "new")
+    assert backend.get_many(["user:1", "user:2", "user:3", "other"]) == {"user:3": "new", "other": "kept"}
+
+
+def test_keys_and_delete_pattern_see_a_deferred_set(db):
+    backend = caches["default"]
+    backend.clear()
+    backend.set("user:1", "old")
+    with db.transaction():
+        backend.set_many({"user:1": "new", "user:2": "new"})
+        assert sorted(backend.keys("user:*")) == ["user:1", "user:2"]
+        assert (backend.delete_pattern("user:*"), backend.keys("user:*")) == (2, [])
+    assert backend.keys("user:*") == []
+
+
 def test_invalidation_is_repeated_when_an_on_commit_callback_raises(db, cache):
     db.track(cache)
     read, invalidate = memoized_read(cache)

@@ -38,6 +38,11 @@ def own_put(cache: Cache[Any], key: str) -> Put | None:
     return None
 
 
+def changed_keys(cache: Cache[Any]) -> set[str]:
+    """Return the keys that the caller has put or removed."""
+    return {key for one in open_for(cache) if cache in one.changes for key in one.changes[cache].keys}
+
+
 def own_entry(cache: Cache[Any], key: str, default: Any) -> tuple[Any, int]:
     """Return the result of `get` for a hidden key."""
     put = own_put(cache, key)

@@ -13,7 +13,7 @@ import math
 import pickle
 import time
 from datetime import datetime, timedelta
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from asgiref.sync import sync_to_async
@@ -23,7 +23,8 @@ from django.utils.module_loading import import_string
 
 from ..._compute.sync_driver import run_sync
 from ..._core import CacheError, SerializationError
-from ..._transactions.state import has_written
+from ..._transactions.state import has_written, open_for, repeat_at_end
+from ..._transactions.view import changed_keys
 from . import _operations as operations
 from ._patterns import compile_pattern, escape
 from ._settings import TrackedShared, shared_cache
@@ -338,7 +339,7 @@ class Cache(BaseCache):
         reverse = self._reverse_key_function
         reverse = import_string(reverse) if isinstance(reverse, str) else reverse
         head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
-        for batch in self._scan(search, version, self.key_prefix):
+        for batch in self._scan(self._matcher(search, version, self.key_prefix)):
             for key in self._run(_Call(operations.present, (batch,), ())):
                 yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
 
@@ -346,14 +347,38 @@ class Cache(BaseCache):
         self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
     ) -> int:
         """Delete the keys that `keys` would find, and return their number. prefix: replaces KEY_PREFIX."""
-        batches = self._scan(pattern, version, self.key_prefix if prefix is None else prefix)
-        return sum(self._run(_Call(operations.delete_many, (batch,), 0)) for batch in batches)
+        matches = self._matcher(pattern, version, self.key_prefix if prefix is None else prefix)
+        # The scan reports a cache that cannot be opened.
+        with contextlib.suppress(CacheError):
+            self._repeat_after_transaction(matches)
+        return self._delete_matching(matches)
 
-    def _scan(self, pattern: str, version: int | None, prefix: str) -> Iterator[list[str]]:
-        """Yield batches of the full keys that match. The scan ends early if the cache fails."""
+    def _repeat_after_transaction(self, matches: Callable[[str], object]) -> None:
+        """Scan again when a tracked transaction ends: until then, other workers store values from the old rows."""
+        cache = self._shared.cache()
+        # The transaction deletes or overwrites these keys itself, including those that it sets later.
+        changed = [transaction.changes_of(cache).keys for transaction in open_for(cache)]
+
+        def delete() -> int:
+            return self._delete_matching(lambda key: matches(key) and not any(key in keys for keys in changed))
+
+        repeat_at_end(cache, matches, lambda driver: driver.in_thread(delete))
+
+    def _delete_matching(self, matches: Callable[[str], object]) -> int:
+        return sum(self._run(_Call(operations.delete_many, (batch,), 0)) for batch in self._scan(matches))
+
+    def _matcher(self, pattern: str, version: int | None, prefix: str) -> Callable[[str], object]:
+        """Return a function that tests a full key against a glob pattern."""
         full_pattern = self.key_func(pattern, escape(prefix), self.version if version is None else version)
+        return compile_pattern(full_pattern).fullmatch
+
+    def _scan(self, matches: Callable[[str], object]) -> Iterator[list[str]]:
+        """Yield batches of the full keys that match. The scan ends early if the cache fails."""
         try:
-            keys = filter(compile_pattern(full_pattern).fullmatch, self._shared.cache())
+            cache = self._shared.cache()
+            # A deferred put is not in the cache yet.
+            own = changed_keys(cache)
+            keys = filter(matches, chain(own, (key for key in cache if key not in own)) if own else cache)
             while batch := list(islice(keys, _BATCH_KEYS)):
                 yield batch
         except CacheError as error:
