@@ -40,6 +40,12 @@ def test_each_call_counts_once(cache: Cache) -> None:
     assert (stats.puts, stats.puts_refused, stats.removes, stats.removes_refused) == (1, 1, 2, 1)
 
 
+def test_a_result_that_cannot_be_stored_is_one_miss(cache: Cache) -> None:
+    cache.get_or_compute("key", lambda: lambda: "not picklable", ttl=60)
+    stats = cache.stats()
+    assert (stats.misses, stats.fills_lost) == (1, 1)
+
+
 def test_bulk_calls_count_each_item(cache: Cache) -> None:
     cache.put_many({f"key {number}": number for number in range(1000)}, timestamp=2)
     cache.put_many({f"key {number}": number for number in range(10)}, timestamp=1)

@@ -41,6 +41,27 @@ def price(number):
         return database.execute("SELECT price FROM prices WHERE id = ?", (number,)).fetchone()[0]
 
 
+class Repository:
+    @cache.memoize(ttl=3600)
+    def user(self, number):
+        return number
+
+
+@cache.memoize(ttl=3600)
+def handler(number):
+    return lambda: number
+
+
+def new_instances(_):
+    for number in range(100):
+        Repository().user(number % 10)
+
+
+def unpicklable_result(_):
+    for number in range(100):
+        handler(number % 10)
+
+
 def too_little_memory(_):
     for _ in range(400):
         product(random.randrange(300))

@@ -48,6 +48,18 @@ def test_key_that_contains_the_time(run_application):
     assert "100.0 % of the calls of application.offers" in finding["text"]
 
 
+def test_method_of_short_lived_instances(run_application):
+    (finding,) = run_application("new_instances", 1150)["findings"]
+    assert finding["kind"] == "keys_not_reused"
+    assert "__cache_key__" in finding["action"]
+
+
+def test_result_that_cannot_be_pickled(run_application):
+    first = run_application("unpicklable_result", 1150)["findings"][0]
+    assert first["kind"] == "never_stored"
+    assert "application.handler miss because the computed result is not stored" in first["text"]
+
+
 def test_ttl_shorter_than_the_interval_between_calls(run_application):
     report = run_application("short_ttl", 930)
     assert report["findings"][0]["kind"] == "ttl_too_short"

@@ -288,6 +288,10 @@ class Computation:
             return
         for key in lost:
             self._count(key, "fills_lost")
+        # A read that misses would count the call as a second miss. A batch is not worth a request for each key.
+        with contextlib.suppress(QuorumError):
+            if len(lost) == 1 and not await self._driver.contains(lost[0]):
+                return
         for key, (value, timestamp) in (await self._get(lost)).items():
             # A value that was put during the computation is newer.
             if timestamp >= timestamps[key]:

@@ -22,6 +22,9 @@ _SHARE_OF_SERVER_CAUSES_MIN: Final = 0.02
 
 _LARGE_VALUE_BYTES: Final = 1 << 20
 
+# How `memoize` names the `self` of a method whose class has no `__cache_key__`.
+_INSTANCE_ID: Final = re.compile(r"\w#[0-9a-f]{32}")
+
 # The order of the kinds of findings.
 _WRONG_DATA, _OUTAGE, _MISSES, _NOTICE, _SETTING = range(5)
 
@@ -78,6 +81,9 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
         case "time_in_key":
             text = f"because the key contains the current time{example}"
             return cause, text, "Remove the time from the key, for example with ignore=, and use a TTL."
+        case "new_key" if keys and _INSTANCE_ID.search(keys[0]):
+            action = "Give the class a __cache_key__ method, so that equal instances share their results."
+            return "keys_not_reused", f"because results are cached per instance{example}", action
         case "new_key":
             action = (
                 "Check whether the key contains the time, a request id or a random value, and remove that. "
@@ -90,6 +96,11 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
                 ttl, gap = duration(timing["ttl"]), duration(timing["typical"])
                 text += f": its TTL is {ttl}, and a key is read again about {gap} after it is written"
             return "ttl_too_short", text, "Raise the TTL well above the time between calls, and invalidate on changes."
+        case "never_stored" if 2 * group["fills_lost"] > group["misses_by_cause"][cause]:
+            action = (
+                "Make the result picklable and small enough. The log of distributed_consistent_cache has the error."
+            )
+            return cause, f"because the computed result is not stored{example}", action
         case "never_stored":
             action = (
                 "Store a value for absent data too (negative_ttl). If values are computed but rejected, the log of "
