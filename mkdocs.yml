@@ -97,6 +97,8 @@ plugins:
           paths: [python]
           options:
             extensions: [tools/docs_types.py]
+            # Read the stubs even if the native module is built: the extension above needs them.
+            allow_inspection: false
             docstring_style: null
             show_source: false
             show_root_heading: true

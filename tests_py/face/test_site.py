@@ -115,6 +115,11 @@ def test_the_reference_has_every_public_name(site: Path) -> None:
     assert {*package.__all__, *simulation.__all__, *testing.__all__, *verbs} <= there
 
 
+def test_the_reference_shows_examples_as_code_and_aliases_by_their_documented_names(site: Path) -> None:
+    text = (site / "reference" / "cache.html").read_text(encoding="utf-8")
+    assert ("language-pycon" in text, "<blockquote>" in text, ">_Seconds<" in text) == (True, False, False)
+
+
 @pytest.mark.parametrize(("name", "last"), [("reliability", 18), ("fleet-rules", 22)])
 def test_every_rule_number_is_a_heading(site: Path, name: str, last: int) -> None:
     numbers = re.findall(r"<h3[^>]*>Rule (\d+):", (site / f"{name}.html").read_text(encoding="utf-8"))
