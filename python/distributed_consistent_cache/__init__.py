@@ -1,11 +1,11 @@
-"""A bounded cache in which the write with the newest timestamp wins.
+"""A thread-safe cache, in-process or on Redis and Valkey.
 
-It runs in your process, stores copies of your values, and is thread-safe.
-Its memory is divided among one or more nodes. With more than one replica
-per entry, nodes can fail and recover.
+Start with `Cache.from_url` and `Cache.memoize`, or `AsyncCache` for asyncio.
+Writes are versioned: the newest timestamp wins, so a slow computation does
+not overwrite a newer value. The framework backends are in `contrib`.
 
 >>> from distributed_consistent_cache import Cache
->>> cache = Cache(nodes=1, node_capacity="64MiB")
+>>> cache = Cache.from_url("memory://")
 >>> cache.put("user:1", {"name": "Ada"}, ttl=60)  # for 60 seconds
 True
 >>> value, timestamp = cache.get("user:1")
@@ -15,7 +15,7 @@ True
 (None, -1)
 >>> cache.put("row:1", "version 2", timestamp=2)
 True
->>> cache.put("row:1", "version 1", timestamp=1)  # older than what is known
+>>> cache.put("row:1", "version 1", timestamp=1)  # a newer write exists
 False
 >>> cache.close()
 """

@@ -894,7 +894,9 @@ class Cache(Generic[_Value]):
         each other. An evicted counter restarts at 0.
 
         Raises TypeError if the value is not an int, CacheError if other writes
-        keep conflicting, and the errors of `put`. Nothing changes then.
+        keep conflicting, and the errors of `put`. After QuorumError the number
+        may have been added, so a retry can count twice. After the other errors
+        it was not.
 
         >>> cache.incr("visits:today"), cache.incr("visits:today", 10)
         (1, 11)

@@ -213,7 +213,10 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return self._sync_path(Purpose.FILL).prefix + text
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
-        """Invalidate the result of a call, including one being computed. Returns whether a result was cached."""
+        """Invalidate the result of a call, including one being computed. Returns whether a result was cached.
+
+        Raises CacheError if the servers are unreachable. This process then repeats the invalidation when they return.
+        """
         return run_sync(self._invalidate(self._driver, self._key_builder.text(args, kwargs)))
 
     def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
@@ -224,8 +227,8 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     def invalidate_all(self) -> Any:
         """Invalidate the results of all calls, in every process that shares the cache.
 
-        On servers it is one write, and returns how many results this process has stored since it last called this. In
-        the process it scans all keys, and returns the number of results.
+        On servers it is one write, and returns how many results this process has stored since it last called this.
+        An in-process cache scans all keys, and returns the number of results.
         """
         return run_sync(self._invalidate_all(self._driver))
 

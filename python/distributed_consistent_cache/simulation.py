@@ -10,9 +10,9 @@ the same execution on every machine, so any failure can be replayed. Nothing
 here touches your caches, the network or the clock.
 
 >>> from distributed_consistent_cache.simulation import Scenario, simulate
->>> day = Scenario(nodes=5, replicas=3, loss=0.1)
->>> day = day.put(0.0, "user:1", b"Ada", timestamp=1).crash(0.1, node=2)
->>> report = day.run()
+>>> script = Scenario(nodes=5, replicas=3, loss=0.1)
+>>> script = script.put(0.0, "user:1", b"Ada", timestamp=1).crash(0.1, node=2)
+>>> report = script.run()
 >>> report.violation is None, report.values
 (True, {'user:1': (b'Ada', 1)})
 >>> simulate(first_seed=0, seeds=10).violations
@@ -62,9 +62,9 @@ class Scenario:
     number. A step that does not apply at its time, such as `recover` for a
     node that has left, does nothing.
 
-    >>> day = Scenario(nodes=3, replicas=2)
-    >>> day = day.put(0, "key", b"value", timestamp=1).crash(1, node=0)
-    >>> day.run().values
+    >>> script = Scenario(nodes=3, replicas=2)
+    >>> script = script.put(0, "key", b"value", timestamp=1).crash(1, node=0)
+    >>> script.run().values
     {'key': (b'value', 1)}
     """
 
@@ -259,9 +259,9 @@ class FleetScenario:
     server takes the next number. A client's timeout is a quarter of a
     second. Nothing is validated before `run`.
 
-    >>> day = FleetScenario(servers=3, replicas=2)
-    >>> day = day.stop(0, server=0).put(1, "key", b"value", timestamp=1)
-    >>> day.start(2, server=0, memory="lost").run().values
+    >>> script = FleetScenario(servers=3, replicas=2)
+    >>> script = script.stop(0, server=0).put(1, "key", b"value", timestamp=1)
+    >>> script.start(2, server=0, memory="lost").run().values
     {'key': (b'value', 1)}
     """
 

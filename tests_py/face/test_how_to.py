@@ -1,6 +1,7 @@
 """Examples that need more than `exec`: a pytest file, shell commands, Django settings and a FastAPI app."""
 
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -75,3 +76,23 @@ with TestClient(app) as client:
 @outside.needs("server")
 def test_the_fastapi_app_caches_and_invalidates(url: str) -> None:
     run(block("fastapi", "python") + USE_FASTAPI, {"REDIS_URL": url, "CACHE_KEY": "a secret of 16 to 64 bytes"})
+
+
+def test_the_fastapi_app_works_in_process() -> None:
+    run(block("fastapi", "python") + USE_FASTAPI, {"REDIS_URL": "memory://", "CACHE_KEY": "a secret of 16 to 64 bytes"})
+
+
+USE_FASTAPI_WITHOUT_A_SERVER = """
+from fastapi.testclient import TestClient
+with TestClient(app) as client:
+    assert client.get("/products/7").json() == {"price": 12}
+    assert client.put("/products/7?new_price=14").is_success
+    assert client.get("/products/7").json() == {"price": 14}
+"""
+
+
+def test_the_fastapi_app_starts_and_serves_while_its_server_is_down() -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        settings = {"REDIS_URL": f"redis://127.0.0.1:{unused.getsockname()[1]}", "CACHE_KEY": "a secret of 16 bytes"}
+        run(block("fastapi", "python") + USE_FASTAPI_WITHOUT_A_SERVER, settings)

@@ -45,7 +45,7 @@ _COALESCE_ONLY: Final = Policy(ttl=lambda _: 0)
 
 
 class CacheMiddleware:
-    """Caches the responses of an app that have an explicit lifetime.
+    """Caches the responses of an app that have an explicit expiry time.
 
     cache: a `Cache` or an `AsyncCache`. body_max: bytes; longer responses are not stored. An unavailable cache fails no
     request: `failures` counts such calls by error type.
