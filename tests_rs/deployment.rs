@@ -31,6 +31,27 @@ fn seeds_violate_no_invariant_and_exercise_hits_and_failures() {
     assert!(hits > 5_000 && refused > 500, "{hits} hits and {refused} failed calls");
 }
 
+fn passes(seeds: &[u64]) {
+    for &seed in seeds {
+        assert_eq!(deployment::run(seed).err(), None, "seed {seed}");
+    }
+}
+
+#[test]
+fn invalidation_right_after_a_failover_is_dated_by_server_time() {
+    passes(&[6_003_406, 6_037_025]);
+}
+
+#[test]
+fn first_read_after_a_long_clusterdown_starts_the_quarantine() {
+    passes(&[6_006_827]);
+}
+
+#[test]
+fn slow_first_heartbeat_dates_no_record_ahead_of_a_later_invalidation() {
+    passes(&[6_013_163, 6_023_870]);
+}
+
 #[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {

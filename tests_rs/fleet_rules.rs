@@ -97,6 +97,14 @@ fn a_value_that_has_just_expired_refuses_an_older_put() {
 }
 
 #[test]
+fn put_that_reaches_no_server_says_that_nothing_was_written() {
+    let (servers, client) = pair();
+    // No heartbeat has shown the outage yet.
+    let result = while_down(&servers, 0, || while_down(&servers, 1, || put(&client, "key", "new", 5)));
+    assert!(matches!(result, Err(Error::NoLiveNode)), "{result:?}");
+}
+
+#[test]
 fn a_minority_of_servers_does_not_change_the_ring() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);

@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-use super::skew::{ClockOffset, Spread};
+use super::skew::{ClockOffset, Spread, common_offset_us};
 use crate::model::hybrid_clock::ManualClock;
 use crate::model::version::Timestamp;
 use crate::remote::protocol::request::AHEAD_MAX_MS;
@@ -46,18 +46,20 @@ impl Clock {
         self.manual.as_ref().map_or_else(|| steady_us() / 1000, ManualClock::now_ms)
     }
 
-    /// Sets how far the servers' clocks are ahead of this process's.
-    pub(in crate::remote) fn set(&self, ahead_us: i64) {
+    /// Sets the clock from each server's offset. If none is known, as right after a failover, the last estimate stays.
+    pub(in crate::remote) fn update(&self, offsets: impl Iterator<Item = ClockOffset> + Clone, now_us: u64) {
+        if offsets.clone().any(|offset| offset.ahead_us.is_some()) {
+            self.set(common_offset_us(offsets.clone()));
+            self.spread.update(offsets, self.ahead_us(), now_us);
+        }
+    }
+
+    fn set(&self, ahead_us: i64) {
         self.ahead_us.store(ahead_us, Ordering::Relaxed);
         self.is_set.store(true, Ordering::Relaxed);
         if self.steady_ahead_us.load(Ordering::Relaxed).abs_diff(ahead_us) > OFFSET_JITTER_US {
             self.steady_ahead_us.store(ahead_us, Ordering::Relaxed);
         }
-    }
-
-    /// Records how far each server's clock is ahead of this process's. Call it after [`Clock::set`].
-    pub(in crate::remote) fn note_servers(&self, offsets: impl Iterator<Item = ClockOffset>, now_us: u64) {
-        self.spread.update(offsets, self.ahead_us(), now_us);
     }
 
     /// How far an earlier write can be dated ahead of a later one, because their clients followed different servers: other
@@ -117,6 +119,16 @@ mod tests {
         clock.set(-3_600_000_000);
         assert!(!clock.is_plausible(early, NOW + hour_us));
         assert!(clock.is_plausible(clock.stamp(NOW + hour_us), NOW + hour_us));
+    }
+
+    #[test]
+    fn clock_keeps_its_offset_while_no_server_has_told_its_time() {
+        let clock = Clock::default();
+        clock.update([ClockOffset::default()].into_iter(), NOW);
+        assert!(!clock.is_plausible(clock.stamp(NOW), NOW));
+        clock.update([ClockOffset { ahead_us: Some(7_000_000) }].into_iter(), NOW);
+        clock.update([ClockOffset::default()].into_iter(), NOW);
+        assert_eq!(clock.time_us(NOW), NOW + 7_000_000);
     }
 
     #[test]

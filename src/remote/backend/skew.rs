@@ -19,11 +19,13 @@ impl ClockOffset {
     /// Adds a sample: the server read `time_us` between `sent_us` and `received_us` by this process's clock.
     ///
     /// The estimate moves only as far as the sample proves it wrong. A slow reply therefore never makes it worse, and its error
-    /// stays below the fastest round trip.
+    /// stays below the fastest round trip. A wrong clock starts from the lowest possible offset, because the retry of a later
+    /// invalidation would spare a record that is dated ahead.
     pub fn update(&mut self, time_us: u64, sent_us: u64, received_us: u64) {
         let [least_us, most_us] =
             [received_us, sent_us].map(|own_us| time_us.cast_signed().wrapping_sub(own_us.cast_signed()));
-        self.ahead_us = Some(self.ahead_us.unwrap_or(0).max(least_us).min(most_us));
+        let first_us = if most_us < 0 { least_us } else { 0 };
+        self.ahead_us = Some(self.ahead_us.unwrap_or(first_us).max(least_us).min(most_us));
     }
 
     /// How far the server's clock is ahead of the common offset of all servers. 0 if unknown.
@@ -44,10 +46,6 @@ pub(super) struct Spread {
 impl Spread {
     /// Adds the servers' offsets. Those far from the common one are ignored, as clients ignore those clocks.
     pub(super) fn update(&self, offsets: impl Iterator<Item = ClockOffset>, common_us: i64, now_us: u64) {
-        let mut offsets = offsets.filter_map(|of| of.ahead_us).peekable();
-        if offsets.peek().is_none() {
-            return;
-        }
         let ([current, before], until_us) = (&self.periods, self.until_us.load(Relaxed));
         if now_us >= until_us {
             for (current, before) in current.iter().zip(before) {
@@ -56,7 +54,7 @@ impl Spread {
             }
             self.until_us.store(now_us + PERIOD_US, Relaxed);
         }
-        for us in offsets.filter(|us| us.abs_diff(common_us) <= AHEAD_MAX_MS * 1000) {
+        for us in offsets.filter_map(|of| of.ahead_us).filter(|us| us.abs_diff(common_us) <= AHEAD_MAX_MS * 1000) {
             current[0].fetch_min(us, Relaxed);
             current[1].fetch_max(us, Relaxed);
         }
@@ -108,5 +106,14 @@ mod tests {
         assert_eq!(offset.ahead_us, Some(0));
         offset.update(37_000_050, 30_000_000, 30_000_100);
         assert_eq!(offset.ahead_us, Some(6_999_950), "a clock that was set is followed");
+    }
+
+    #[test]
+    fn slow_first_reply_does_not_put_a_wrong_clock_ahead() {
+        for true_us in [-300_000_i64, 300_000] {
+            let mut offset = ClockOffset::default();
+            offset.update(1_100_000_u64.saturating_add_signed(true_us), 1_000_000, 1_101_000);
+            assert_eq!(offset.ahead_us, Some(true_us - 1_000));
+        }
     }
 }

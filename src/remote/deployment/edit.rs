@@ -4,17 +4,18 @@ use std::borrow::Cow;
 
 use super::Deployment;
 use super::route::{Mode, Reply};
+use super::write::failure;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
 use crate::model::write::Write;
 use crate::remote::backend::leases::{LeaseRequest, Leased};
-use crate::remote::backend::{Backend, ReadOutcome, foreign_key, writes};
+use crate::remote::backend::{Backend, ReadOutcome, writes};
 use crate::remote::protocol::edit::{Change, Claim, Edit, Edited};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{LeaseKind, Request, Response};
-use crate::remote::protocol::transport::{Transport, TransportError};
+use crate::remote::protocol::transport::Transport;
 
 /// The results of reads that were sent ahead of another request.
 type Reads = Vec<Result<ReadOutcome, Error>>;
@@ -114,11 +115,8 @@ impl<T: Transport> Deployment<T> {
         let Reply { server, response, .. } = self.after_reads(&[], request).await.1;
         match response {
             Ok(Response::Edited(edited)) => Ok(*edited),
-            Ok(Response::NotOurs) => Err(foreign_key(server, counter.key)),
             Ok(Response::Failed(error)) if error.said.contains("OOM ") => Err(writes::no_room(server, counter.key)),
-            Ok(Response::Failed(error)) => Err(writes::rejected(server, counter, &error)),
-            Err(TransportError::Down | TransportError::Refused(_)) => Err(Error::NoLiveNode),
-            Ok(_) | Err(TransportError::Silent) => Err(Error::Quorum { required: 1, reached: 0 }),
+            other => Err(failure(server, counter, other)),
         }
     }
 }

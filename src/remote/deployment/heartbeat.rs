@@ -137,9 +137,7 @@ impl<T: Transport> Deployment<T> {
             has_new_link
         });
         if reports.iter().any(|report| report.time_us.is_some()) {
-            let layout = self.layout.load();
-            self.shared.clock.set(layout.clock_offset_us());
-            self.shared.clock.note_servers(layout.primaries.iter().map(|primary| primary.clock), received_us);
+            self.shared.clock.update(self.layout.load().primaries.iter().map(|primary| primary.clock), received_us);
         }
         if self.layout.load().primaries.len() == usize::from(NODES_MAX) {
             warn_once(&format!(

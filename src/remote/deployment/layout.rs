@@ -162,13 +162,8 @@ impl Layout {
         self.primaries.iter().map(Primary::member).chain(contacts).collect()
     }
 
-    /// How far the servers' clocks are ahead of this process's.
-    pub(super) fn clock_offset_us(&self) -> i64 {
-        common_offset_us(self.primaries.iter().map(|primary| primary.clock))
-    }
-
     pub(super) fn server_states(&self) -> Vec<ServerState> {
-        let common_us = self.clock_offset_us();
+        let common_us = common_offset_us(self.primaries.iter().map(|primary| primary.clock));
         let state = |primary: &Primary| ServerState {
             member: primary.member(),
             state: primary.state,

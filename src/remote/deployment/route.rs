@@ -8,7 +8,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::Deployment;
-use super::layout::Layout;
+use super::layout::{Layout, Primary};
 use crate::model::ids::NodeId;
 use crate::remote::backend::Backend;
 use crate::remote::protocol::member::State;
@@ -66,8 +66,8 @@ struct Routing<'a> {
     pending: Vec<Pending<'a>>,
     /// The primaries that answered with a temporary error in the last round.
     busy: Vec<NodeId>,
-    /// The primaries that were read over a connection that no heartbeat has used.
-    reconnected: Vec<NodeId>,
+    /// The primaries that were read over a connection that no heartbeat has used, or since a heartbeat that failed.
+    unconfirmed: Vec<NodeId>,
 }
 
 impl<T: Transport> Deployment<T> {
@@ -77,7 +77,7 @@ impl<T: Transport> Deployment<T> {
         let pending: Vec<_> = pending.collect();
         let unsent = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false, marker: None };
         let mut routing =
-            Routing { replies: vec![unsent; pending.len()], pending, busy: Vec::new(), reconnected: Vec::new() };
+            Routing { replies: vec![unsent; pending.len()], pending, busy: Vec::new(), unconfirmed: Vec::new() };
         let (mut deadline_us, mut backoff_ms, mut busy_before) = (None, BACKOFF_MS, Vec::new());
         for round in 1.. {
             let mut layout = self.layout.load_full();
@@ -109,9 +109,9 @@ impl<T: Transport> Deployment<T> {
             self.transport.sleep(backoff_ms).await;
             backoff_ms = (2 * backoff_ms).min(BACKOFF_MAX_MS);
         }
-        if !routing.reconnected.is_empty() {
-            // The server may have been replaced. The client must know before it trusts these replies.
-            Box::pin(self.heartbeat_primaries(&routing.reconnected)).await;
+        if !routing.unconfirmed.is_empty() {
+            // The server may have been replaced, or an outage has ended. The client must know before it trusts these replies.
+            Box::pin(self.heartbeat_primaries(&routing.unconfirmed)).await;
             let layout = self.layout.load();
             let is_live = |server| layout.primary(server).is_some_and(|primary| primary.state == State::Live);
             for reply in routing.replies.iter_mut().filter(|reply| !is_live(reply.server)) {
@@ -189,11 +189,14 @@ impl<T: Transport> Deployment<T> {
         let ServerBatch { server, requests, is_asking, reply, .. } = batch;
         let responses = match reply {
             Ok(reply) => {
+                let is_serving = || !matches!(reply.responses.first(), Some(Response::Retry(_)));
+                let is_unconfirmed =
+                    |of: &Primary| of.link != reply.link || of.confirmed_us < of.asked_us && is_serving();
                 // Writes have a connection of their own.
-                if layout.primary(server).is_some_and(|of| of.link != reply.link)
+                if layout.primary(server).is_some_and(is_unconfirmed)
                     && (requests.iter().any(Request::reads_value) || !requests.iter().any(Request::is_write))
                 {
-                    routing.reconnected.push(server);
+                    routing.unconfirmed.push(server);
                 }
                 reply.responses
             }

@@ -11,6 +11,7 @@ use super::Deployment;
 use super::layout::Layout;
 use super::route::{Mode, Reply};
 use crate::model::error::Error;
+use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::write::{Condition, Write};
 use crate::remote::backend::leases::{Extension, LeaseRequest};
@@ -19,6 +20,17 @@ use crate::remote::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, f
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
 use crate::remote::protocol::transport::{Transport, TransportError};
+
+/// The error for a write that got this instead of its script's result.
+pub(super) fn failure(server: NodeId, write: &Write<'_>, response: Result<Response, TransportError>) -> Error {
+    match response {
+        Ok(Response::NotOurs) => foreign_key(server, write.key),
+        Ok(Response::Failed(error)) => writes::rejected(server, write, &error),
+        Err(TransportError::Down | TransportError::Refused(_)) => Error::NoLiveNode,
+        // It may have been applied.
+        Ok(_) | Err(TransportError::Silent) => Error::Quorum { required: 1, reached: 0 },
+    }
+}
 
 /// A write in progress.
 struct Writing<'a> {
@@ -48,11 +60,7 @@ impl Writing<'_> {
         let cleared = reply.marker.unwrap_or(layout.cleared);
         let result = match reply.response {
             Ok(Response::Put(result)) => result,
-            Ok(Response::NotOurs) => return Some(Err(foreign_key(server, key))),
-            Ok(Response::Failed(error)) => return Some(Err(writes::rejected(server, &self.write, &error))),
-            Err(TransportError::Down | TransportError::Refused(_)) => return Some(Err(Error::NoLiveNode)),
-            // It may have been applied.
-            Ok(_) | Err(TransportError::Silent) => return Some(Err(Error::Quorum { required: 1, reached: 0 })),
+            other => return Some(Err(failure(server, &self.write, other))),
         };
         self.tries += 1;
         let may_retry = self.tries <= RETRIES_MAX;

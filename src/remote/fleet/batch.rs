@@ -11,7 +11,7 @@ use super::Fleet;
 use crate::model::ids::NodeId;
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 
 /// The requests of one round trip, grouped by server.
 #[derive(Default)]
@@ -31,6 +31,8 @@ pub(super) struct ReplicaReply {
     pub(super) state: State,
     /// `None` if the server did not respond.
     pub(super) response: Option<Response>,
+    /// The server was unreachable or refused the whole batch, so the request had no effect.
+    pub(super) is_undelivered: bool,
 }
 
 impl<'a> FanOut<'a> {
@@ -65,6 +67,7 @@ impl<T: Transport> Fleet<T> {
         let batches = self.transport.execute(batches).await;
         let mut replies = Vec::with_capacity(batches.len());
         for (ServerBatch { server: from, requests, reply, .. }, indexes) in batches.into_iter().zip(indexes) {
+            let is_undelivered = matches!(reply, Err(TransportError::Down | TransportError::Refused(_)));
             // If a response is missing, the others cannot be matched to their requests.
             let reply = reply.ok().filter(|reply| reply.responses.len() == requests.len());
             self.note_reply(from, reply.as_ref());
@@ -77,6 +80,7 @@ impl<T: Transport> Fleet<T> {
                 index,
                 state,
                 response: responses.next(),
+                is_undelivered,
             }));
         }
         replies

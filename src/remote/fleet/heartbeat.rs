@@ -73,8 +73,7 @@ impl<T: Transport> Fleet<T> {
             view.update_states();
             view
         });
-        self.shared.clock.set(self.view().ahead_us());
-        self.shared.clock.note_servers(self.view().members().iter().map(|member| member.clock), received_us);
+        self.shared.clock.update(self.view().members().iter().map(|member| member.clock), received_us);
         self.after_clear(view.cleared);
         self.spread_clear(&replies);
         let ranks: Vec<_> = replies.iter().filter_map(|(id, reply)| Some((*id, reply.as_ref()?.0.topology))).collect();

@@ -81,8 +81,8 @@ impl<T: Transport> Fleet<T> {
         }
         let edited = match reply.response {
             Some(Response::Edited(edited)) => *edited,
-            Some(_) => return Ok(None),
-            None => return Err(Error::Quorum { required: 1, reached: 0 }),
+            None if !reply.is_undelivered => return Err(Error::Quorum { required: 1, reached: 0 }),
+            _ => return Ok(None),
         };
         let Some(Record { header, value }) = &edited.record else { return Ok(None) };
         if reply.state != State::Live {

@@ -61,8 +61,10 @@ struct PendingWrite<'a> {
     before: Option<Header>,
     newer: Option<Header>,
     tries: u32,
-    /// An owner did not respond, and may have applied the write.
+    /// An owner did not respond.
     silent: bool,
+    /// One of those may have applied the write.
+    may_be_applied: bool,
     /// Why an owner that responded did not store it.
     rejection: Option<Error>,
     /// An owner whose clock is far behind the write's timestamp.
@@ -87,6 +89,7 @@ impl<'a> PendingWrite<'a> {
             newer: None,
             tries: 0,
             silent: false,
+            may_be_applied: false,
             rejection: None,
             ahead: None,
             result: None,
@@ -199,6 +202,7 @@ impl<'a> PendingWrite<'a> {
             Some(Response::Put(PutResult::Ahead)) => self.ahead = Some(reply.from),
             _ => {
                 self.silent = true;
+                self.may_be_applied |= !reply.is_undelivered;
                 self.accepted.remove(reply.from);
                 self.missed.insert(reply.from);
             }
@@ -263,9 +267,8 @@ impl<'a> PendingWrite<'a> {
             return rejection.clone();
         }
         match ahead {
-            Some(server) if !self.silent => writes::clock_behind(server),
-            // The write may have been applied, but no owner confirmed it.
-            _ if self.silent => {
+            Some(server) if !self.may_be_applied => writes::clock_behind(server),
+            _ if self.may_be_applied => {
                 let required = options.quorum.and_then(|quorum| quorum.required(1)).unwrap_or(1);
                 Error::Quorum { required: required.into(), reached: 0 }
             }

@@ -61,6 +61,21 @@ pub struct PutRequest<'a> {
 }
 
 impl<'a> PutRequest<'a> {
+    fn into_owned(self) -> PutRequest<'static> {
+        PutRequest {
+            key: Cow::Owned(self.key.into_owned()),
+            record: self.record.into_owned(),
+            keep_ms: self.keep_ms,
+            only: self.only,
+            guard: self.guard,
+            removes_current: self.removes_current,
+            by_clock: self.by_clock,
+            cleared: self.cleared,
+            uses_metadata: self.uses_metadata,
+            missed: self.missed,
+        }
+    }
+
     /// A copy of a record that another replica has.
     pub const fn copy(key: Bytes<'a>, record: Record<'a>, keep_ms: Option<u64>, cleared: Option<Header>) -> Self {
         let only = Condition::Copy;
@@ -343,32 +358,7 @@ impl Request<'_> {
         match self {
             Self::Read(key) => Request::Read(own(key)),
             Self::Head(key) => Request::Head(own(key)),
-            Self::Put(PutRequest {
-                key,
-                record,
-                keep_ms,
-                only,
-                guard,
-                removes_current,
-                by_clock,
-                cleared,
-                uses_metadata,
-                missed,
-            }) => {
-                let (key, record) = (own(key), record.into_owned());
-                Request::Put(PutRequest {
-                    key,
-                    record,
-                    keep_ms,
-                    only,
-                    guard,
-                    removes_current,
-                    by_clock,
-                    cleared,
-                    uses_metadata,
-                    missed,
-                })
-            }
+            Self::Put(put) => Request::Put(put.into_owned()),
             Self::Edit(key, edit) => Request::Edit(own(key), edit),
             Self::Renew { key, held, header, keep_ms } => Request::Renew { key: own(key), held, header, keep_ms },
             Self::Lease { kind, holder, ms } => Request::Lease { kind, holder, ms },
