@@ -53,6 +53,11 @@ fn slow_first_heartbeat_dates_no_record_ahead_of_a_later_invalidation() {
 }
 
 #[test]
+fn new_primary_does_not_inherit_the_quarantine_of_its_server_number() {
+    passes(&[6_045_083]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed);

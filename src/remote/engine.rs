@@ -152,7 +152,7 @@ impl Servers {
         let status = |server: &ServerState| {
             let mut earlier = roster.up().take_while(|other| other.id() < server.id());
             let same = earlier.find(|other| server.run != 0 && other.run == server.run);
-            let is_quarantined = history.is_suspect(server.id(), None, self.backend().now_us());
+            let is_quarantined = history.is_suspect(server.id(), None, None, self.backend().now_us());
             ServerStatus {
                 is_quarantined,
                 id: server.id(),

@@ -5,12 +5,13 @@
 //! therefore *quarantines* the server for as long as they need: records from before count as misses.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::model::hash::point;
 use crate::model::hybrid_clock::was_of_clock;
-use crate::model::ids::NodeId;
+use crate::model::ids::{NodeId, PartitionId};
 use crate::remote::protocol::durability::{Persistence, Replication};
 use crate::remote::protocol::record::Header;
 use crate::system::lock::{Mutex, RawLock, raw};
@@ -37,6 +38,8 @@ pub struct Observation {
     pub name: Arc<str>,
     /// The server's number.
     pub server: NodeId,
+    /// The slots that it owns, in a cluster.
+    pub slots: Vec<RangeInclusive<PartitionId>>,
     /// A hash of its `run_id`, or 0.
     pub run: u64,
     /// The connection that the answers came by.
@@ -96,12 +99,22 @@ struct Known {
     has_failed: bool,
 }
 
+/// Records that count as misses for a while.
+struct Quarantine {
+    /// The number and name of the server that has them, until another server gets that number.
+    server: Option<(NodeId, Arc<str>)>,
+    /// Its slots. Their records stay suspect when a failover or a migration moves them to another server.
+    slots: Vec<RangeInclusive<PartitionId>>,
+    /// Only records from before this server time are suspect.
+    before_us: u64,
+    until_us: u64,
+}
+
 #[derive(Default)]
 struct Servers {
     known: BTreeMap<Arc<str>, Known>,
     first_us: Option<u64>,
-    /// By server: the server time before which records are suspect, and the end of that.
-    quarantined: BTreeMap<NodeId, (u64, u64)>,
+    quarantined: Vec<Quarantine>,
     unverified: BTreeMap<NodeId, Unverified>,
 }
 
@@ -113,6 +126,20 @@ impl Servers {
             Some((sent_us, sent_us == known.last.sent_us))
         };
         self.known.values().filter_map(of_known).max()
+    }
+
+    /// Drops the quarantines that have ended, and adds one for this server if `new` gives its `before_us` and `until_us`.
+    fn update_quarantines(&mut self, now: &Observation, now_us: u64, new: Option<(u64, u64)>) {
+        self.quarantined.retain(|of| now_us < of.until_us);
+        for quarantine in &mut self.quarantined {
+            quarantine.server.take_if(|(server, name)| *server == now.server && *name != now.name);
+        }
+        self.quarantined.extend(new.map(|(before_us, until_us)| Quarantine {
+            server: Some((now.server, Arc::clone(&now.name))),
+            slots: now.slots.clone(),
+            before_us,
+            until_us,
+        }));
     }
 
     /// Whether the server is not the one, or does not have the data, that the client last knew there.
@@ -142,7 +169,7 @@ impl History {
     fn change<R>(&self, change: impl FnOnce(&mut Servers) -> R) -> R {
         let mut servers = self.servers.lock();
         let result = change(&mut servers);
-        let until_us = servers.quarantined.values().map(|&(_, until_us)| until_us).max().unwrap_or(0);
+        let until_us = servers.quarantined.iter().map(|of| of.until_us).max().unwrap_or(0);
         self.calm_from_us.store(if servers.unverified.is_empty() { until_us } else { u64::MAX }, Ordering::Release);
         result
     }
@@ -187,15 +214,13 @@ impl History {
                 (is_blind && is_new_link || may_have_succeeded)
                     .then_some(Loss { replay_from_us: 0, intact_until_us: None })
             };
-            if let Some(quarantine_us) = quarantine_us.filter(|_| !is_harmless) {
-                servers.quarantined.insert(now.server, (time_us, now_us + quarantine_us));
-            } else if has_changed
-                && !is_harmless
-                && servers.quarantined.get(&now.server).is_none_or(|of| of.1 <= now_us)
-            {
+            let quarantine = match quarantine_us {
+                _ if is_harmless => None,
+                Some(quarantine_us) => Some((time_us, now_us + quarantine_us)),
                 // No record is suspect, but heartbeats stay frequent: only they show a clear marker that is stored again.
-                servers.quarantined.insert(now.server, (0, now_us + WITHOUT_OUTAGE_US));
-            }
+                None => has_changed.then_some((0, now_us + WITHOUT_OUTAGE_US)),
+            };
+            servers.update_quarantines(now, now_us, quarantine);
             if verifies && (is_new || has_changed) {
                 let (server, history_id) = (now.server, now.history_id());
                 let has_lost =
@@ -213,8 +238,8 @@ impl History {
         now_us < self.calm_from_us.load(Ordering::Acquire)
     }
 
-    /// Whether a record from this server may be stale. Without a header: whether any may.
-    pub fn is_suspect(&self, server: NodeId, header: Option<Header>, now_us: u64) -> bool {
+    /// Whether a record from this server and in this slot may be stale. Without a header: whether any may.
+    pub fn is_suspect(&self, server: NodeId, slot: Option<PartitionId>, header: Option<Header>, now_us: u64) -> bool {
         let servers = self.servers.lock();
         // A clock timestamp is more exact than the write time, which a clear moves ahead.
         let written_us = header.map_or(0, |header| match header.version.timestamp {
@@ -223,8 +248,11 @@ impl History {
             }
             _ => header.written_ms.saturating_add(1).saturating_mul(1000),
         });
-        let is_before = |&(before_us, until_us): &(u64, u64)| now_us < until_us && written_us < before_us;
-        servers.quarantined.get(&server).is_some_and(is_before)
+        let covers = |of: &Quarantine| {
+            of.server.as_ref().is_some_and(|&(id, _)| id == server)
+                || slot.is_some_and(|slot| of.slots.iter().any(|slots| slots.contains(&slot)))
+        };
+        servers.quarantined.iter().any(|of| now_us < of.until_us && written_us < of.before_us && covers(of))
             || servers.unverified.get(&server).is_some_and(|of| of.has_lost || !of.is_harmless)
     }
 
@@ -277,6 +305,7 @@ mod tests {
         Observation {
             name: "".into(),
             server: 0,
+            slots: Vec::new(),
             run,
             link: run,
             sent_us: second * SECOND,
@@ -297,7 +326,7 @@ mod tests {
         }
         let loss = history.observe(next, (next.sent_us, next.sent_us), false);
         assert!(!history.has_suspects(next.sent_us + WITHOUT_OUTAGE_US));
-        (loss, history.is_suspect(0, None, next.sent_us))
+        (loss, history.is_suspect(0, None, None, next.sent_us))
     }
 
     fn loss(replay_from: u64, intact_until: u64) -> Option<Loss> {
@@ -324,6 +353,19 @@ mod tests {
     #[test]
     fn restart_replays_everything_and_is_intact_up_to_the_snapshot() {
         assert_eq!(after(&seen(4, 2, (8, 0), None)), (loss(0, 2), true));
+    }
+
+    #[test]
+    fn quarantine_follows_the_slots_and_not_a_reused_server_number() {
+        let history = History::default();
+        let observe = |seen: Observation| history.observe(&seen, (seen.sent_us, seen.sent_us), false);
+        observe(seen(1, 1, (7, 10), None));
+        observe(Observation { slots: vec![0..=99], ..seen(2, 2, (8, 0), None) });
+        let suspects =
+            || [(0, 100), (1, 99), (1, 100)].map(|(id, slot)| history.is_suspect(id, Some(slot), None, 2 * SECOND));
+        assert_eq!(suspects(), [true, true, false]);
+        observe(Observation { name: "new".into(), ..seen(2, 3, (9, 0), None) });
+        assert_eq!(suspects(), [false, true, false]);
     }
 
     #[test]

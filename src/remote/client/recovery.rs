@@ -148,8 +148,9 @@ impl<B: Backend> Client<B> {
         // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.
         let is_dated = was_of_clock(header.version.timestamp)
             || backend.last_clear().is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
-        let is_suspect = |&server: &_| shared.history.is_suspect(server, is_dated.then_some(header), backend.now_us());
-        backend.owners_of(backend.partition_of(key)).iter().any(is_suspect).then_some(Miss::ServerDown)
+        let (partition, header) = (backend.partition_of(key), is_dated.then_some(header));
+        let is_suspect = |&server: &_| shared.history.is_suspect(server, Some(partition), header, backend.now_us());
+        backend.owners_of(partition).iter().any(is_suspect).then_some(Miss::ServerDown)
     }
 
     /// A clear for an overflow waits until every key has a reachable server. It would otherwise be repeated throughout an outage.

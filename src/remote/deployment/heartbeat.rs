@@ -160,9 +160,11 @@ impl<T: Transport> Deployment<T> {
             Some(Hello { run, .. }) => {
                 let Report { link, replication, persistence, .. } = *report;
                 let (server, may_be_successor) = (primary.id(), is_cluster);
+                let owned = report.slots.iter().flat_map(|of| &of.ranges).filter(|range| range.2 == primary.address);
                 let seen = Observation {
                     name,
                     server,
+                    slots: owned.map(|&(first, last, _)| first..=last).collect(),
                     run,
                     link,
                     sent_us,

@@ -37,6 +37,7 @@ impl<T: Transport> Fleet<T> {
             let mut seen = Observation {
                 name: member.address.as_str().into(),
                 server: batch.server,
+                slots: Vec::new(),
                 run: heartbeat.run,
                 link: *link,
                 sent_us,
