@@ -58,6 +58,16 @@ fn new_primary_does_not_inherit_the_quarantine_of_its_server_number() {
 }
 
 #[test]
+fn put_after_a_repeated_remove_does_not_survive_the_next_clear() {
+    passes(&[6_013_257]);
+}
+
+#[test]
+fn retry_that_found_nothing_on_a_replaced_primary_is_replayed() {
+    passes(&[6_072_886]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed);

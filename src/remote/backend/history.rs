@@ -142,6 +142,13 @@ impl Servers {
         }));
     }
 
+    /// The last heartbeat that was certainly before the promotion. A replaced primary refuses writes, so its offset stands still
+    /// while clients check their invalidations against its outdated records.
+    fn before_promotion_us(&self, (id, lacks_from): (u64, u64)) -> Option<u64> {
+        let offsets = self.known.values().flat_map(|known| &known.offsets);
+        offsets.filter(|&&(_, of, offset)| of == id && offset + 1 < lacks_from).map(|&(sent_us, ..)| sent_us).max()
+    }
+
     /// Whether the server is not the one, or does not have the data, that the client last knew there.
     fn has_changed(&self, now: &Observation) -> bool {
         let Some(Known { last, .. }) = self.known.get(&now.name) else {
@@ -204,8 +211,10 @@ impl History {
             };
             let saved_us = known.filter(|_| now.promoted_from().is_none()).map_or(0, |known| known.saved_us);
             let loss = if has_changed {
-                let replay_from_us = inherited.map_or(0, |(until_us, _)| until_us);
-                Some(Loss { replay_from_us, intact_until_us: (!is_harmless).then_some(replay_from_us.max(saved_us)) })
+                let replay_from_us =
+                    now.promoted_from().and_then(|from| servers.before_promotion_us(from)).unwrap_or(0);
+                let intact_until_us = inherited.map_or(0, |(until_us, _)| until_us).max(saved_us);
+                Some(Loss { replay_from_us, intact_until_us: (!is_harmless).then_some(intact_until_us) })
             } else {
                 // Without INFO, every new connection may lead to another server.
                 let is_blind = now.run == 0 && now.replication.is_none();
@@ -341,7 +350,7 @@ mod tests {
 
     #[test]
     fn planned_failover_is_replayed_without_a_quarantine() {
-        assert_eq!(after(&seen(4, 2, (8, 30), Some((7, 31)))), (loss(3, 3), false));
+        assert_eq!(after(&seen(4, 2, (8, 30), Some((7, 31)))), (loss(2, 3), false));
     }
 
     #[test]

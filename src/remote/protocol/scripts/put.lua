@@ -110,9 +110,10 @@ local function put(key, record, keep_ms, condition)
     end
   end
   if is_newer then
-    -- Without a metadata key, the writer may not know of a clear that the replaced record has survived. With its own write time,
-    -- the key would be a miss until the writer has repeated the write.
-    if members < 0 and by_clock and condition == '' and held and written_ms(held) > written_ms(new) then
+    -- Without a metadata key, the writer may not know of a clear that the replaced value has survived. With its own write time,
+    -- the key would be a miss until the writer has repeated the write. A repeated remove can be dated after the next clear.
+    local is_value = held and held:byte(10) % 2 == 0
+    if members < 0 and by_clock and condition == '' and is_value and written_ms(held) > written_ms(new) then
       record = new:sub(1, 24) .. held:sub(25, 30) .. record:sub(HEADER)
     end
     local done
@@ -124,7 +125,7 @@ local function put(key, record, keep_ms, condition)
     if done.err then
       if not done.err:find('OOM ', 1, true) then return redis.error_reply(done.err) end
       -- A miss is better than a stale value. A tombstone stays.
-      if held and held:byte(10) % 2 == 0 then redis.call('DEL', key) end
+      if is_value then redis.call('DEL', key) end
       return 'room'
     end
   end

@@ -72,6 +72,7 @@ impl Server {
         put.missed.iter().for_each(|member_id| self.note(*member_id, &put.key, newest));
         if is_newer {
             if let Some(held) = held
+                .filter(|held| !held.is_remove())
                 .filter(|_| !put.uses_metadata && put.by_clock && put.only == Condition::Always && put.guard.is_none())
             {
                 put.record.header.written_ms = put.record.header.written_ms.max(held.written_ms);
