@@ -68,6 +68,26 @@ fn retry_that_found_nothing_on_a_replaced_primary_is_replayed() {
 }
 
 #[test]
+fn client_learns_of_a_clear_while_the_marker_of_its_primary_migrates() {
+    passes(&[7_031_910]);
+}
+
+#[test]
+fn half_migrated_slot_does_not_mark_its_primary_as_down() {
+    passes(&[7_076_253]);
+}
+
+#[test]
+fn retry_cancels_a_fill_that_is_guarded_by_a_tombstone_from_a_faster_clock() {
+    passes(&[8_018_411]);
+}
+
+#[test]
+fn put_that_fails_during_the_first_heartbeat_of_a_slow_clock_invalidates() {
+    passes(&[9_021_230, 9_039_414]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed);

@@ -5,7 +5,7 @@
 //! Invariant: each timestamp is unique and above all that this process has seen, except those further ahead than a
 //! correct clock can be.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use super::skew::{ClockOffset, Spread, common_offset_us};
 use crate::model::hybrid_clock::ManualClock;
@@ -30,7 +30,8 @@ pub(in crate::remote) struct Clock {
     steady_ahead_us: AtomicI64,
     spread: Spread,
     last_us: AtomicU64,
-    is_set: AtomicBool,
+    /// The lowest timestamp that can have been made after a server told its time. 0 until one has.
+    set_from_us: AtomicU64,
 }
 
 impl Clock {
@@ -56,7 +57,8 @@ impl Clock {
 
     fn set(&self, ahead_us: i64) {
         self.ahead_us.store(ahead_us, Ordering::Relaxed);
-        self.is_set.store(true, Ordering::Relaxed);
+        let from_us = if ahead_us > 0 { self.last_us.load(Ordering::Relaxed) + 1 } else { 1 };
+        let _ = self.set_from_us.compare_exchange(0, from_us, Ordering::Relaxed, Ordering::Relaxed);
         if self.steady_ahead_us.load(Ordering::Relaxed).abs_diff(ahead_us) > OFFSET_JITTER_US {
             self.steady_ahead_us.store(ahead_us, Ordering::Relaxed);
         }
@@ -68,9 +70,10 @@ impl Clock {
         self.spread.us()
     }
 
-    /// Whether a timestamp from this clock is likely to be server time: a server has told its time, and is not far behind.
+    /// Whether a timestamp from this clock is likely to be server time: it is not from before a server told its time, and not far ahead.
     pub(in crate::remote) fn is_plausible(&self, timestamp: Timestamp, now_us: u64) -> bool {
-        self.is_set.load(Ordering::Relaxed) && timestamp.get() <= self.time_us(now_us) + AHEAD_MAX_MS * 1000
+        let from_us = self.set_from_us.load(Ordering::Relaxed);
+        from_us > 0 && (from_us..=self.time_us(now_us) + AHEAD_MAX_MS * 1000).contains(&timestamp.get())
     }
 
     /// Server time when this process's clock reads `now_us`.
@@ -113,12 +116,14 @@ mod tests {
 
     #[test]
     fn timestamps_are_not_trusted_before_a_server_has_told_its_time() {
-        let (clock, hour_us) = (Clock::default(), 3_600_000_000);
-        let early = clock.stamp(NOW + hour_us);
-        assert!(!clock.is_plausible(early, NOW + hour_us));
-        clock.set(-3_600_000_000);
-        assert!(!clock.is_plausible(early, NOW + hour_us));
-        assert!(clock.is_plausible(clock.stamp(NOW + hour_us), NOW + hour_us));
+        for ahead_us in [-3_600_000_000, 3_600_000_000, 300_000] {
+            let clock = Clock::default();
+            let early = clock.stamp(NOW);
+            assert!(!clock.is_plausible(early, NOW));
+            clock.set(ahead_us);
+            assert!(!clock.is_plausible(early, NOW));
+            assert!(clock.is_plausible(clock.stamp(NOW), NOW));
+        }
     }
 
     #[test]

@@ -59,7 +59,8 @@ impl Invalidation {
     /// The timestamp of the tombstone that applies it to a key with the record `held`. `None` if there is nothing to do.
     /// A record from before the call can be dated up to `spread_us` after it.
     pub fn tombstone(self, held: Option<Header>, spread_us: u64) -> Option<Timestamp> {
-        let up_to = |timestamp| held.is_none_or(|held| held.version < Version::remove(timestamp)).then_some(timestamp);
+        // The same tombstone is written again, which cancels the fills that began before.
+        let up_to = |timestamp| held.is_none_or(|held| held.version <= Version::remove(timestamp)).then_some(timestamp);
         let record = held.filter(|held| !held.is_placeholder());
         let written_by = |ms: u64| {
             record
@@ -70,16 +71,14 @@ impl Invalidation {
             |own: Timestamp, of: Timestamp| own.get().checked_sub(of.get()).is_some_and(|us| us <= spread_us);
         match self {
             Self::Put(timestamp) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
-            Self::PutCurrent { timestamp, digest } => {
-                match record.filter(|held| !held.is_remove()).map(|held| held.version) {
-                    Some(own)
-                        if is_ahead(own.timestamp, timestamp) && (own.timestamp, own.digest) != (timestamp, digest) =>
-                    {
-                        Some(own.timestamp)
-                    }
-                    _ => Self::Put(timestamp).tombstone(held, spread_us),
+            Self::PutCurrent { timestamp, digest } => match record.map(|held| held.version) {
+                Some(own)
+                    if is_ahead(own.timestamp, timestamp) && (own.timestamp, own.digest) != (timestamp, digest) =>
+                {
+                    Some(own.timestamp)
                 }
-            }
+                _ => Self::Put(timestamp).tombstone(held, spread_us),
+            },
             Self::Remove(timestamp) => up_to(timestamp),
             Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
                 Some(own) if is_ahead(own, timestamp) => up_to(own),
@@ -374,6 +373,18 @@ mod tests {
             Some(at(CLOCK + 2_000)),
             "dated after a clear"
         );
+    }
+
+    #[test]
+    fn retry_repeats_an_earlier_tombstone_to_cancel_a_fill() {
+        let held = Some(Header::new(Version::remove(at(CLOCK + 1_000)), 100, Form::Raw));
+        for failed in [
+            Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 },
+            Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 },
+            Invalidation::Remove(at(CLOCK + 1_000)),
+        ] {
+            assert_eq!(failed.tombstone(held, 2_000), Some(at(CLOCK + 1_000)));
+        }
     }
 
     #[test]

@@ -49,6 +49,8 @@ pub(super) struct Reply {
     pub(super) marker: Option<Option<Header>>,
 }
 
+const UNSENT: Reply = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false, marker: None };
+
 /// A request that still needs a response.
 struct Pending<'a> {
     index: usize,
@@ -62,10 +64,14 @@ type Indexes = SmallVec<[SmallVec<[usize; 2]>; 1]>;
 
 /// The state of one call.
 struct Routing<'a> {
+    /// How many requests the caller has made. One more reply may follow theirs: that of a redirected read of a clear marker.
+    count: usize,
     replies: Vec<Reply>,
     pending: Vec<Pending<'a>>,
-    /// The primaries that answered with a temporary error in the last round.
+    /// The primaries that could serve no request in the last round.
     busy: Vec<NodeId>,
+    /// A request of the last round met a slot that is half migrated. That says nothing about its primary.
+    is_migrating: bool,
     /// The primaries that were read over a connection that no heartbeat has used, or since a heartbeat that failed.
     unconfirmed: Vec<NodeId>,
 }
@@ -75,9 +81,9 @@ impl<T: Transport> Deployment<T> {
     pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, mode: Mode) -> Vec<Reply> {
         let pending = requests.into_iter().enumerate().map(|(index, request)| Pending { index, request, asking: None });
         let pending: Vec<_> = pending.collect();
-        let unsent = Reply { server: 0, response: Err(TransportError::Down), is_migrating: false, marker: None };
+        let (count, busy, unconfirmed) = (pending.len(), Vec::new(), Vec::new());
         let mut routing =
-            Routing { replies: vec![unsent; pending.len()], pending, busy: Vec::new(), unconfirmed: Vec::new() };
+            Routing { count, replies: vec![UNSENT; count], pending, busy, is_migrating: false, unconfirmed };
         let (mut deadline_us, mut backoff_ms, mut busy_before) = (None, BACKOFF_MS, Vec::new());
         for round in 1.. {
             let mut layout = self.layout.load_full();
@@ -95,7 +101,7 @@ impl<T: Transport> Deployment<T> {
             self.shared.counts.retried(routing.pending.len() as u64);
             let now_us = self.now_us();
             let deadline_us = *deadline_us.get_or_insert(now_us + self.config.timeout_ms * 1000);
-            if routing.busy.is_empty() && round < FREE_ROUNDS {
+            if !std::mem::take(&mut routing.is_migrating) && routing.busy.is_empty() && round < FREE_ROUNDS {
                 continue;
             }
             if now_us + backoff_ms * 1000 >= deadline_us {
@@ -118,6 +124,7 @@ impl<T: Transport> Deployment<T> {
                 reply.response = Err(TransportError::Silent);
             }
         }
+        routing.replies.truncate(count);
         routing.replies
     }
 
@@ -130,7 +137,7 @@ impl<T: Transport> Deployment<T> {
         if !layout.is_cluster {
             return Vec::new();
         }
-        let overdue = layout.primaries.iter().filter(|primary| self.is_overdue(primary)).map(|primary| primary.id());
+        let overdue = layout.primaries.iter().filter(|primary| self.is_overdue(primary)).map(Primary::id);
         overdue.filter(|&id| pending.iter().any(|one| self.target(layout, one) == Some(id))).collect()
     }
 
@@ -210,21 +217,24 @@ impl<T: Transport> Deployment<T> {
                 return indexes.iter().for_each(|&index| routing.replies[index].response = Err(error.clone()));
             }
         };
-        let marker = match responses.get(indexes.len()) {
-            Some(Response::ClearState(state)) => Some(state.cleared),
-            _ => None,
-        };
-        if let Some(cleared) = marker.flatten().filter(|cleared| !layout.is_cleared(cleared)) {
-            self.update(|layout| layout.note_clear(cleared));
-        }
-        for ((&index, mut request), response) in indexes.iter().zip(requests).zip(responses) {
+        let marker = self.note_markers(layout, &responses, indexes.len());
+        // While a primary's marker migrates, its reads could miss a clear. Follow the marker, unless another one is recent.
+        let is_followed = matches!(responses.get(indexes.len()), Some(Response::Ask(_) | Response::Moved(..)))
+            && routing.replies.len() == routing.count
+            && layout.primaries.iter().all(|of| of.clear_state.is_none() || self.is_overdue(of));
+        routing.replies.extend(is_followed.then_some(UNSENT));
+        let indexes = indexes.iter().copied().chain(is_followed.then_some(routing.count));
+        for ((index, mut request), response) in indexes.zip(requests).zip(responses) {
             let asking = match response {
                 Response::Moved(slot, address) => {
                     self.follow_redirect(server, &address, |layout, id| layout.set_slots(layout.slots.with(slot, id)));
                     None
                 }
                 Response::Ask(address) => self.follow_redirect(server, &address, |_, _| {}),
-                Response::Retry(error) if error.said.starts_with("TRYAGAIN") && request.drop_second_key() => None,
+                Response::Retry(error) if error.said.starts_with("TRYAGAIN") => {
+                    routing.is_migrating |= !request.drop_second_key();
+                    None
+                }
                 Response::Retry(_) => {
                     self.shared.request_heartbeat();
                     routing.busy.push(server);
@@ -238,6 +248,20 @@ impl<T: Transport> Deployment<T> {
             routing.pending.push(Pending { index, request, asking });
         }
         routing.busy.dedup();
+    }
+
+    /// Records the clear markers among a batch's responses. Returns the one that was read after its `count` requests.
+    fn note_markers(&self, layout: &Layout, responses: &[Response], count: usize) -> Option<Option<Header>> {
+        let marker = |response: &Response| match response {
+            Response::ClearState(state) => Some(state.cleared),
+            _ => None,
+        };
+        for cleared in responses.iter().filter_map(marker).flatten() {
+            if !layout.is_cleared(&cleared) {
+                self.update(|layout| layout.note_clear(cleared));
+            }
+        }
+        marker(responses.get(count)?)
     }
 
     /// Adds the target of a redirect to the layout, applies `patch`, and returns the target's number.

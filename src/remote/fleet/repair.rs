@@ -30,8 +30,8 @@ use crate::remote::protocol::transport::{ServerBatch, Transport};
 /// The TTL of the repair lease. It is renewed every second, so repair pauses this long after its holder dies.
 const LEASE_MS: u64 = 3_000;
 
-/// A repair that is blocked by a down or full server is retried when the situation changes, or after this multiple of
-/// its duration.
+/// A repair that is blocked twice by a down or full server is retried when the situation changes, or after this multiple
+/// of its duration.
 const BACKOFF_FACTOR: u64 = 10;
 
 /// After this long, every client uses a new ring: it sends a heartbeat at least every [`HEARTBEAT_AGE_MAX_MS`], and its
@@ -60,8 +60,9 @@ impl RepairState {
     }
 
     fn set_stuck(&self, situation: u64, until_us: u64) {
-        self.stuck_situation.store(situation, Relaxed);
-        self.stuck_until_us.store(until_us, Relaxed);
+        // A server may have been full for only a moment of the first try.
+        let is_again = self.stuck_situation.swap(situation, Relaxed) == situation;
+        self.stuck_until_us.store(if is_again { until_us } else { 0 }, Relaxed);
     }
 
     fn scrubbed(&self) -> (usize, u64) {

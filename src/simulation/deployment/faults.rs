@@ -72,7 +72,9 @@ impl Network {
         let longest_us = pick(&mut self.events.chance, &[5_000, 500_000, 8_000_000]);
         for step in steps {
             let lag_us = self.events.chance.below(longest_us);
-            if longest_us > 500_000 && self.nodes.kind != Kind::Single {
+            // After a failover there and back, only the clients that are still connected reach a single primary.
+            let is_back = matches!(step, Fault::MoveEndpoint) && self.nodes.truth.epoch > 1;
+            if longest_us > 500_000 && (self.nodes.kind != Kind::Single || is_back) {
                 // Some clients may find the new primary long before others.
                 self.oracle.losses.hinder(None, self.end_of(lag_us));
             }

@@ -257,10 +257,12 @@ impl Oracle {
             }
             let is_own = span.client == read.client && span.began_us >= client.started_us;
             let is_old = span.ended_us + client.staleness_us < read.began_us;
+            // A failed change is written by its retry, at some later time.
+            let written = if entry.outcome == Outcome::Failed { Span { ended_us: u64::MAX, ..*span } } else { *span };
             let is_due = match self.repeated_from_us(entry, shards) {
                 _ if entry.outcome == Outcome::Unknown => false,
                 // A client can read a promoted server before its heartbeat shows the loss.
-                _ if is_own && self.losses.lost_us(*span, shards).is_none() => span.ended_us < read.began_us,
+                _ if is_own && self.losses.lost_us(written, shards).is_none() => span.ended_us < read.began_us,
                 Some(from_us) => is_old && self.is_repeated(*span, from_us, read),
                 None => is_old,
             };
@@ -282,8 +284,9 @@ impl Oracle {
         let reader = self.clients[read.client];
         // A hit in the near cache may have been read this early.
         let fetched_us = read.began_us.saturating_sub(reader.staleness_us);
-        // A client that connects after a failover or an outage does not know of it, and quarantines nothing.
-        let is_unaware = reader.started_us > 0 && fetched_us < reader.started_us + BOUND_US;
+        // A client that connects or resumes after an outage does not know of it, and quarantines nothing.
+        let awake_us = reader.started_us.max(if change.client == read.client { 0 } else { reader.frozen_until_us });
+        let is_unaware = awake_us > 0 && fetched_us < awake_us + BOUND_US;
         change.ended_us + BOUND_US < read.began_us
             && self.clients[change.client].started_us <= change.began_us
             && !self.losses.is_hindered(change.client, from_us, fetched_us)
@@ -339,7 +342,12 @@ impl Oracle {
         let is_superseded = |other: &Entry| match other.change {
             // A put that fails invalidates its key later. One that is replayed hides the value that it replaces.
             Change::Put if self.has_faults && other.span.ended_us >= read.began_us => false,
-            Change::Fill if self.failed_over != 0 || self.losses.is_any() => {
+            Change::Fill
+                if skew_us > 0 && other.span.began_us < put.span.began_us && !put.supersedes(other, skew_us) =>
+            {
+                false
+            }
+            Change::Fill if self.has_faults || self.failed_over != 0 || self.losses.is_any() => {
                 other.returned_us < read.began_us || other.span.began_us == other.span.ended_us
             }
             Change::Put if skew_us > 0 && other.span.began_us < put.span.began_us => put.supersedes(other, skew_us),
@@ -375,7 +383,15 @@ impl Oracle {
     }
 
     pub(super) fn check_duration(&mut self, call: Span, keys: &[&[u8]]) {
-        if call.ended_us - call.began_us >= TIMEOUT_US && keys.iter().all(|key| self.is_healthy(call, key)) {
+        // A call follows its primary's clear marker to the node that imports it.
+        let own = keys.iter().fold(0, |shards, key| shards | self.range(key).shards);
+        let may_follow = self.ranges.iter().any(|range| {
+            range.migrated_us >= Some(call.began_us) && range.shards & own != 0 && range.shards & self.disturbed != 0
+        });
+        if call.ended_us - call.began_us >= TIMEOUT_US
+            && !may_follow
+            && keys.iter().all(|key| self.is_healthy(call, key))
+        {
             self.violate("D5", call.ended_us, format!("{call:?} waited, although its shards had no fault"));
         }
     }
