@@ -201,8 +201,8 @@ impl fmt::Display for Error {
             Self::Quorum { required, reached } => {
                 write!(
                     f,
-                    "{required} owners had to answer and {reached} did; a write that they stored is not undone, and \
-                     will be replicated"
+                    "{reached} of {required} required replicas answered; a write may have been stored, and is then \
+                     replicated and not undone"
                 )
             }
             Self::Serialization(why) => write!(f, "{why}; the cache is unchanged"),

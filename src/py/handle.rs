@@ -29,7 +29,8 @@ use crate::store::Store;
 use crate::values::ValueCodec;
 
 /// An in-process cache of N nodes that stores each entry on R of them. The
-/// newest timestamp wins. It is thread-safe.
+/// newest timestamp wins. It is thread-safe. For a cache on Redis or Valkey,
+/// use `Cache.from_url` or `Cache.connect`.
 ///
 /// Cache(nodes=1, node_capacity="64MiB") is a plain bounded LRU cache.
 /// `Cache[Report](..)` tells a type checker the type of the values.

@@ -94,6 +94,6 @@ const fn describe_miss(miss: Miss) -> &'static str {
         Miss::Cold => "the reachable servers lost their data, and need a resync",
         Miss::Behind | Miss::NotSynced => "the reachable servers missed writes, and have not caught up yet",
         Miss::Superseded => "only servers that may have missed writes have a value",
-        Miss::NeverSeen | Miss::Evicted => "no server has it: it was never written, or was evicted",
+        Miss::NeverSeen | Miss::Evicted => "no server has it: it was never written, was evicted, or has expired",
     }
 }

@@ -115,11 +115,11 @@ def test_too_few_owners_raise_and_the_write_is_not_undone(
         assert cache.put("key", "new", 2, write_quorum=quorum) is True
         assert cache.get("key", read_quorum=quorum) == ("new", 2)
     else:
-        message = f"^{wanted} owners had to answer and {reached} did; a write that they stored is not undone"
+        message = f"^{reached} of {wanted} required replicas answered; a write may have been stored"
         with pytest.raises(QuorumError, match=message) as raised:
             cache.put("key", "new", 2, write_quorum=quorum)
         assert isinstance(raised.value, CacheError)
-        with pytest.raises(QuorumError, match=f"^{wanted} owners had to answer and {reached} did"):
+        with pytest.raises(QuorumError, match=f"^{reached} of {wanted} required replicas answered"):
             cache.get("key", read_quorum=quorum)
         with pytest.raises(QuorumError):
             cache.get_many(["key"], read_quorum=quorum)

@@ -30,7 +30,7 @@ class CountingProxy(RewritingProxy):
         super().__init__(server, rb"(?!)", b"")
 
     def forward(self, data):
-        if re.match(rb"\*\d+\r\n\$\d+\r\n(EVALSHA|M?GET|GETRANGE)\r\n", data):
+        if re.search(rb"\*\d+\r\n\$\d+\r\n(EVALSHA|M?GET|GETRANGE)\r\n", data):
             self.messages.append(data)
         return data
 

@@ -42,7 +42,7 @@ impl Cache {
     ///
     /// on_error: "raise" propagates the factory's exception; "stale" returns
     /// the stale value if there is one. After a failure one waiting caller
-    /// tries again. If it fails alike, the others get its exception.
+    /// tries again. If it raises the same type of exception, so do the others.
     ///
     /// Returns the cached value, or the factory's result, even if
     /// that cannot be stored. Raises the factory's exception, TimeoutError,

@@ -13,8 +13,9 @@ use crate::py::runtime::process;
 
 #[pymethods]
 impl Cache {
-    /// Closes the cache: gossip stops, the nodes' memory is freed, and
-    /// later calls raise ClosedError. Closing it again does nothing.
+    /// Closes the cache: background work stops, connections are closed and
+    /// in-process entries are freed. Servers keep their entries. Later calls
+    /// raise ClosedError. Closing it again does nothing.
     fn close(&self, py: Python<'_>) {
         // Do not restart threads in a forked child just to stop them. A cache that the fork left unusable has nothing
         // to close.
