@@ -145,7 +145,9 @@ class KeyTooLargeError(CacheError, ValueError):
     """The key has more than 64 KiB in UTF-8. Nothing was written."""
 
 class NoLiveNodeError(CacheError):
-    """No node or server that could store the key is usable. Nothing was written."""
+    """No node or server that could store the key is usable. Nothing was written.
+    On servers, the key is invalidated as soon as they are back.
+    """
 
 class NodeDownError(CacheError):
     """The node that was addressed is down. Nothing was done."""
@@ -442,7 +444,8 @@ class _Memoize(Protocol):
 @disjoint_base
 class Cache(Generic[_Value]):
     """An in-process cache of N nodes that stores each entry on R of them. The
-    newest timestamp wins. It is thread-safe.
+    newest timestamp wins. It is thread-safe. For a cache on Redis or Valkey,
+    use `Cache.from_url` or `Cache.connect`.
 
     Cache(nodes=1, node_capacity="64MiB") is a plain bounded LRU cache.
     `Cache[Report](..)` tells a type checker the type of the values.
@@ -619,7 +622,7 @@ class Cache(Generic[_Value]):
 
         on_error: "raise" propagates the factory's exception; "stale" returns
         the stale value if there is one. After a failure one waiting caller
-        tries again. If it fails alike, the others get its exception.
+        tries again. If it raises the same type of exception, so do the others.
 
         Returns the cached value, or the factory's result, even if
         that cannot be stored. Raises the factory's exception, TimeoutError,
@@ -1603,8 +1606,9 @@ class Cache(Generic[_Value]):
         `Cache.load`, or None.
         """
     def close(self) -> None:
-        """Closes the cache: gossip stops, the nodes' memory is freed, and
-        later calls raise ClosedError. Closing it again does nothing.
+        """Closes the cache: background work stops, connections are closed and
+        in-process entries are freed. Servers keep their entries. Later calls
+        raise ClosedError. Closing it again does nothing.
         """
     @property
     def closed(self) -> bool:
