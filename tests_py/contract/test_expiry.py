@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from distributed_consistent_cache import Cache
+from distributed_consistent_cache import Cache, ManualClock
 from helpers import wait_until
 
 from .conftest import MakeCache
@@ -39,10 +39,12 @@ def test_it_is_found_until_its_end_and_a_miss_from_then_on(cache: Cache) -> None
     assert not cache.remove("key", timestamp=2), "there was nothing to remove any more"
 
 
-def test_an_older_value_does_not_come_back_when_the_newest_expires(cache: Cache) -> None:
+def test_an_older_value_does_not_come_back_when_the_newest_expires(make_cache: MakeCache) -> None:
+    clock = ManualClock()
+    cache = make_cache(replicas=3, clock=clock)
     cache.put("key", "older", timestamp=1)
-    cache.put("key", "newer", timestamp=2, ttl=0.001)
-    wait_until(lambda: cache.get("key") != ("newer", 2))
+    cache.put("key", "newer", timestamp=2, ttl=100)
+    clock.advance(101)
     assert cache.get("key") == (None, -1)
     assert not cache.put("key", "late", timestamp=1)
     assert cache.get("key") == (None, -1)

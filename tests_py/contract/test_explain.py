@@ -1,13 +1,12 @@
 """One call says whether a get finds a key, and why not; the statistics count the same."""
 
-import time
 from typing import Any
 
 import pytest
 
-from distributed_consistent_cache import Cache, KeyTooLargeError
+from distributed_consistent_cache import Cache, KeyTooLargeError, ManualClock
 
-from .conftest import State
+from .conftest import MakeCache, State
 
 
 @pytest.mark.parametrize(
@@ -18,35 +17,38 @@ def test_a_bad_key_is_refused(key: Any, error: type[Exception], cache: Cache) ->
         cache.explain(key)
 
 
-def fill(cache: Cache) -> None:
+@pytest.fixture
+def filled(make_cache: MakeCache) -> Cache:
     """Keys that are found, and keys that are not, for each reason that a cache with room has."""
+    # A server drops an entry with a very short TTL a second after it expires, and the reason of its miss changes.
+    clock = ManualClock()
+    cache = make_cache(clock=clock)
     cache.put_many({f"key {number}": number for number in range(100)}, 1)
     cache.remove_many([f"key {number}" for number in range(0, 100, 3)], 2)
-    cache.put_many({f"key {number}": "ends" for number in range(0, 100, 7)}, 3, ttl=0.001)
+    cache.put_many({f"key {number}": "ends" for number in range(0, 100, 7)}, 3, ttl=500)
     cache.put_many({f"key {number}": "goes on" for number in range(0, 100, 11)}, 4, ttl=1000)
-    time.sleep(0.01)
+    clock.advance(501)
+    return cache
 
 
-def test_what_it_says_is_what_a_get_answers_and_for_the_reason_that_is_counted(cache: Cache) -> None:
-    fill(cache)
+def test_what_it_says_is_what_a_get_answers_and_for_the_reason_that_is_counted(filled: Cache) -> None:
     met = set()
     for number in range(120):
         key = f"key {number}"
-        explained, before = cache.explain(key), cache.stats().misses_by_reason
+        explained, before = filled.explain(key), filled.stats().misses_by_reason
         assert explained.key == key
-        timestamp = cache.get(key)[1]
+        timestamp = filled.get(key)[1]
         assert explained.hit is (timestamp >= 0)
         assert explained.timestamp == (timestamp if timestamp >= 0 else None)
-        after, reason = cache.stats().misses_by_reason, explained.reason
+        after, reason = filled.stats().misses_by_reason, explained.reason
         assert after == (before if reason is None else before | {reason: before[reason] + 1})
         met.add(reason)
     assert met == {None, "never_seen", "removed", "expired"}
 
 
-def test_it_is_no_use_and_changes_nothing(cache: Cache, state: State) -> None:
-    fill(cache)
-    before, stats = state(cache), cache.stats()
+def test_it_is_no_use_and_changes_nothing(filled: Cache, state: State) -> None:
+    before, stats = state(filled), filled.stats()
     for number in range(120):
-        cache.explain(f"key {number}")
-    assert (cache.stats().hits, cache.stats().misses) == (stats.hits, stats.misses)
-    assert state(cache) == before
+        filled.explain(f"key {number}")
+    assert (filled.stats().hits, filled.stats().misses) == (stats.hits, stats.misses)
+    assert state(filled) == before

@@ -40,7 +40,7 @@ def logged(caplog: pytest.LogCaptureFixture, server: servers.Server) -> list[str
 
 def test_a_server_says_what_memory_it_has_and_nothing_is_wrong_with_it(start: Start) -> None:
     server = start("--maxmemory", "200mb", "--maxmemory-policy", "allkeys-lfu")
-    with Cache.connect(server.url) as cache:
+    with Cache.connect(server.url, timeout=20) as cache:
         (status,) = cache.servers()
         assert (status.address, status.state, status.trouble, status.missed) == (server.url, "live", "", 0)
         assert (status.bytes_max, status.policy, status.advice) == (200 << 20, "allkeys-lfu", [])
@@ -62,7 +62,10 @@ def test_advice_is_logged_once(
     options: tuple[str, ...], advice: str, start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = start(*options)
-    with Cache.connect(server.url) as cache, Cache.connect(server.url, prefix="another:") as another:
+    with (
+        Cache.connect(server.url, timeout=20) as cache,
+        Cache.connect(server.url, prefix="another:", timeout=20) as another,
+    ):
         assert [of.advice for of in cache.servers() + another.servers()] == [[advice]] * 2
         wait_until(lambda: logged(caplog, server) != [])
         # Each client has one connection for reads and one for writes.
@@ -106,7 +109,7 @@ def test_a_user_that_may_not_write_is_told_while_the_cache_is_there(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = start("--user", "app", "on", ">sesame", *RIGHTS)
-    with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:") as cache:
+    with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", timeout=20) as cache:
         assert cache.put("key", 1, 1)
         ask(server, "ACL", "SETUSER", "app", "-set")
         with pytest.raises(CacheError, match="ACL SETUSER"):
@@ -117,7 +120,7 @@ def test_a_user_that_may_not_write_is_told_while_the_cache_is_there(
 
 def test_who_may_not_ask_for_the_memory_has_a_cache_all_the_same(start: Start) -> None:
     server = start("--user", "app", "on", ">sesame", *RIGHTS, "-info", "+info|server")
-    with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:") as cache:
+    with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", timeout=20) as cache:
         assert cache.put("key", 1, 1)
         (status,) = cache.servers()
         assert (status.state, status.bytes_used, status.bytes_max, status.policy) == ("live", None, None, None)
@@ -135,7 +138,7 @@ def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(options: tuple[str, ...
     server, good = start(*options), start()
     with pytest.raises(NoLiveNodeError, match=advice):
         Cache.connect(server.url, connect_timeout=0.5, unsigned=True)
-    with Cache.connect([server.url, good.url]) as cache:
+    with Cache.connect([server.url, good.url], timeout=20) as cache:
         of_no_use = next(status for status in cache.servers() if status.address == server.url)
         assert of_no_use.state == "down"
         assert any(advice in one for one in of_no_use.advice)
@@ -143,7 +146,7 @@ def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(options: tuple[str, ...
 
 def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(start: Start) -> None:
     server = start()
-    with Cache.connect(server.url) as cache:
+    with Cache.connect(server.url, timeout=20) as cache:
         ask(server, "REPLICAOF", "127.0.0.1", "1")
         wait_until(lambda: any("name the primary" in advice for advice in cache.servers()[0].advice))
         # A refused write gives the advice at once. The state follows with the next heartbeat.
@@ -156,7 +159,7 @@ def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(sta
 
 def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start: Start) -> None:
     server = start("--maxmemory-policy", "noeviction")
-    with Cache.connect(server.url) as cache:
+    with Cache.connect(server.url, timeout=20) as cache:
         assert cache.put_many((f"key {number}", os.urandom(100_000)) for number in range(100)) == []
         server.ask("CONFIG", "SET", "maxmemory", "8mb")
         cache.clear()
@@ -167,9 +170,9 @@ def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start:
 
 def test_who_asks_for_more_copies_than_the_fleet_has_is_told(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     urls = [start().url, start().url]
-    Cache.connect(urls, replicas=1).close()
+    Cache.connect(urls, replicas=1, timeout=20).close()
     assert "keeps its replicas" not in caplog.text
-    with Cache.connect(urls, replicas=2):
+    with Cache.connect(urls, replicas=2, timeout=20):
         wait_until(lambda: "keeps its replicas=1 (asked for: 2)" in caplog.text)
 
 

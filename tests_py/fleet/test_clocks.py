@@ -51,12 +51,12 @@ def told_ahead() -> Iterator[Callable[[int], str]]:
 
 @pytest.mark.parametrize("verb", BY_THE_CLOCK)
 def test_a_server_refuses_a_clock_that_is_ahead(verb: str, told_ahead: Callable[[int], str]) -> None:
-    with Cache.connect(told_ahead(3600)) as cache:
+    with Cache.connect(told_ahead(3600), timeout=20) as cache:
         with pytest.raises(CacheError, match="its clock is more than 5 seconds behind"):
             BY_THE_CLOCK[verb](cache)
         assert cache.put("key", "nobody is silenced", 1)
         assert cache.put("key", "the user's timestamp is taken as it is", cache.now())
-    with Cache.connect(told_ahead(3)) as cache:
+    with Cache.connect(told_ahead(3), timeout=20) as cache:
         BY_THE_CLOCK[verb](cache)
 
 
@@ -64,7 +64,7 @@ def test_servers_whose_clocks_are_wrong_are_told_of(
     told_ahead: Callable[[int], str], caplog: pytest.LogCaptureFixture
 ) -> None:
     urls = [told_ahead(seconds) for seconds in (-60, 0, 60)]
-    with Cache.connect(urls) as cache:
+    with Cache.connect(urls, timeout=20) as cache:
         advice = {server.address: "".join(server.advice) for server in cache.servers()}
         assert "5 seconds behind" in advice[urls[0]]
         assert not advice[urls[1]]
@@ -77,23 +77,23 @@ def test_a_write_by_the_clock_goes_on_from_one_that_is_some_seconds_ahead() -> N
     server = servers.Server()
     for number in range(3):
         prefix = f"{number}:"
-        with Cache.connect(server.url, prefix=prefix) as ahead:
+        with Cache.connect(server.url, prefix=prefix, timeout=20) as ahead:
             assert ahead.put_many(dict.fromkeys("abc", "old"), ahead.now() + (number + 1) * SECOND) == []
         # Each new one has seen nothing yet.
-        with Cache.connect(server.url, prefix=prefix) as cache:
+        with Cache.connect(server.url, prefix=prefix, timeout=20) as cache:
             assert cache.put("a", "new")
             assert cache.get("a")[0] == "new"
-        with Cache.connect(server.url, prefix=prefix) as cache:
+        with Cache.connect(server.url, prefix=prefix, timeout=20) as cache:
             assert cache.put_many({"b": "new"}) == []
             assert cache.get("b")[0] == "new"
-        with Cache.connect(server.url, prefix=prefix) as cache:
+        with Cache.connect(server.url, prefix=prefix, timeout=20) as cache:
             assert asyncio.run(AsyncCache(cache).put("c", "new"))
             assert cache.get("c")[0] == "new"
 
 
 def test_an_entry_of_a_wrong_clock_is_told_of_and_can_be_removed() -> None:
     server = servers.Server()
-    with Cache.connect(server.url) as cache:
+    with Cache.connect(server.url, timeout=20) as cache:
         assert cache.put("key", "old", cache.now() + 36 * 3600 * SECOND)
         with pytest.warns(TimestampWarning, match=r"36\.0 hours ahead of the clock here"):
             assert not cache.put("key", "new")
@@ -106,12 +106,12 @@ def test_an_entry_of_a_wrong_clock_is_told_of_and_can_be_removed() -> None:
 def test_of_two_servers_the_one_is_right_that_agrees_with_this_process(
     seconds: int, told_ahead: Callable[[int], str]
 ) -> None:
-    with Cache.connect([told_ahead(seconds), told_ahead(0)]) as cache:
+    with Cache.connect([told_ahead(seconds), told_ahead(0)], timeout=20) as cache:
         assert abs(cache.now() / SECOND - time.time()) < 5
 
 
 def test_a_clear_by_a_clock_that_is_far_ahead_silences_nobody(told_ahead: Callable[[int], str]) -> None:
-    with Cache.connect(told_ahead(3600)) as cache:
+    with Cache.connect(told_ahead(3600), timeout=20) as cache:
         assert cache.put("before", 1, time.time_ns() // 1000)
         cache.clear()
         assert cache.put("after", 2, time.time_ns() // 1000), "as a right clock stamps it"
@@ -122,7 +122,7 @@ def test_a_clear_by_a_clock_that_is_far_ahead_silences_nobody(told_ahead: Callab
 @pytest.mark.parametrize("is_awaited", [False, True])
 def test_tags_and_namespaces_are_cleared_though_their_notes_are_from_the_future(*, is_awaited: bool) -> None:
     server = servers.Server()
-    with Cache.connect(server.url) as cache:
+    with Cache.connect(server.url, timeout=20) as cache:
         users = cache.namespace("users")
         users.clear()
         cache.clear_tag("news")
@@ -143,7 +143,7 @@ def test_tags_and_namespaces_are_cleared_though_their_notes_are_from_the_future(
 @pytest.mark.parametrize("timestamp", [None, 7])
 def test_who_has_not_heard_of_a_clear_does_not_count_on_from_what_it_took(timestamp: int | None) -> None:
     server = servers.Server()
-    with Cache.connect(server.url) as one, Cache.connect(server.url) as other:
+    with Cache.connect(server.url, timeout=20) as one, Cache.connect(server.url, timeout=20) as other:
         for _ in range(5):
             one.clear()
             assert other.put("visits", 100, timestamp)

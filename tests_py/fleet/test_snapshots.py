@@ -134,7 +134,7 @@ def test_no_file_is_written_while_servers_are_away_that_may_have_more(tmp_path: 
     started = [servers.Server() for _ in range(3)]
     path = tmp_path / "snapshot"
     path.write_text("what was there")
-    with Cache.connect([server.url for server in started], replicas=2) as cache:
+    with Cache.connect([server.url for server in started], replicas=2, timeout=20) as cache:
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
         cache.put_many({f"key {number}": number for number in range(300)}, 1)
         started[0].kill()
