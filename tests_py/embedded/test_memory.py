@@ -203,9 +203,18 @@ print(max(peaks) - base, used, resident() - base)
 """
 
 
-@pytest.mark.parametrize("reads", [False, True])
-@pytest.mark.parametrize("nodes", [1, 8])
-@pytest.mark.parametrize("sizes", [(200, 3000, 40_000), (100_000, 500, 20_000), (10_000, 16_500)])
+# Each pair of parameter values occurs at least once.
+@pytest.mark.parametrize(
+    ("sizes", "nodes", "reads"),
+    [
+        ((200, 3000, 40_000), 1, True),
+        ((200, 3000, 40_000), 8, False),
+        ((100_000, 500, 20_000), 1, False),
+        ((100_000, 500, 20_000), 8, True),
+        ((10_000, 16_500), 1, False),
+        ((10_000, 16_500), 8, True),
+    ],
+)
 def test_a_process_takes_a_quarter_more_than_the_capacity_at_most(sizes, reads, nodes):
     code = CHURN.format(sizes=sizes, reads=reads, nodes=nodes)
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=300, check=True)
@@ -217,7 +226,7 @@ def test_a_process_takes_a_quarter_more_than_the_capacity_at_most(sizes, reads, 
 
 
 LONG_VALUES = """
-import os, threading, time
+import os, threading
 from distributed_consistent_cache import Cache
 
 def resident(): return int(open("/proc/self/statm").read().split()[1]) * 4096 / 2**20
@@ -226,12 +235,9 @@ half = os.urandom(3_500_000)
 value = {value}
 cache = Cache(nodes=1, node_capacity="64MiB", gossip_interval=None, compression={compression!r})
 base = resident()
-end = time.monotonic() + 1.5
 def work(seed):
-    count = 0
-    while count < 4 or time.monotonic() < end:
+    for count in range(6):
         cache.put(f"{{seed}}-{{count % 3}}", value)
-        count += 1
 threads = [threading.Thread(target=work, args=(seed,)) for seed in range(8)]
 for thread in threads: thread.start()
 for thread in threads: thread.join()

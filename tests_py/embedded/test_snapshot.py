@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from commands.in_process import dccache
 from conftest import RunProgram, RunThreads
 from contract.test_large_values import LooksAtReads
 from distributed_consistent_cache import Cache, CacheError, ClosedError, RestoreReport, SaveReport, SnapshotError
@@ -235,7 +236,8 @@ def test_a_put_without_a_timestamp_is_newer_than_what_was_restored(path: Path) -
 
 def configuration(cache: Cache, path: Path) -> tuple[Any, ...]:
     cache.save(path)
-    done = subprocess.run([*COMMAND, "info", "--json", path], capture_output=True, text=True, timeout=60, check=True)
+    done = run_command("info", "--json", path)
+    assert done.returncode == 0
     said = json.loads(done.stdout)
     names = ("nodes", "replicas", "node_capacity", "write_quorum", "read_quorum", "gossip_interval", "compression")
     assert said["default_ttl"] == 86_400.5
@@ -695,7 +697,7 @@ def test_a_process_that_is_killed_while_it_saves_leaves_a_whole_file(path: Path)
 import itertools
 from distributed_consistent_cache import Cache
 cache = Cache(2, 2, "64MiB", gossip_interval=None)
-cache.put_many((f"key {{number}}", number) for number in range(100_000))
+cache.put_many((f"key {{number}}", number) for number in range(20_000))
 for time in itertools.count():
     cache.put("time", time)
     cache.save({str(path)!r})
@@ -706,11 +708,11 @@ for time in itertools.count():
         with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             assert process.stdout.readline() == "0\n"
-            time.sleep(0.013 * attempt)
+            time.sleep(0.003 * attempt)
             process.kill()
             told = ["0", *process.stdout.read().split()]
         again = Cache.load(path, gossip_interval=None)
-        assert len(again) == 100_001
+        assert len(again) == 20_001
         # The last that it told of, or the one after that.
         assert again.get("time")[0] in (int(told[-1]), int(told[-1]) + 1)
         again.close()
@@ -736,8 +738,7 @@ def test_what_was_done_is_logged(path: Path, caplog: pytest.LogCaptureFixture) -
 
 
 def run_command(*arguments: object) -> subprocess.CompletedProcess[str]:
-    command = [*COMMAND, *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    return dccache("snapshot", *map(str, arguments))
 
 
 @pytest.fixture

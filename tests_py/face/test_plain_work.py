@@ -178,9 +178,9 @@ def grows(make: Callable[[int], bytes]) -> str | None:
     return "; ".join(seen)
 
 
-@pytest.mark.parametrize("bomb", BOMBS)
-def test_a_bomb_takes_time_in_proportion_to_its_length(bomb: str, run_program: RunProgram) -> None:
-    assert run_program(PROGRAM + f"print(tests.grows(tests.BOMBS[{bomb!r}]))") == "None\n"
+def test_a_bomb_takes_time_in_proportion_to_its_length(run_program: RunProgram) -> None:
+    program = PROGRAM + "for name, make in tests.BOMBS.items(): print(name, tests.grows(make), flush=True)"
+    assert run_program(program, seconds=150).splitlines() == [f"{name} None" for name in BOMBS]
 
 
 def test_equal_buffers_are_compared_once(run_program: RunProgram) -> None:
@@ -201,11 +201,16 @@ WORDS = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("PLAIN_SEEDS", "40"))))
+SEEDS_PER_PROGRAM = 10
+
+
+@pytest.mark.parametrize("first", range(0, int(os.environ.get("PLAIN_SEEDS", "40")), SEEDS_PER_PROGRAM))
 def test_made_up_pickles_that_repeat_take_time_in_proportion_to_their_length(
-    seed: int, run_program: RunProgram
+    first: int, run_program: RunProgram
 ) -> None:
-    assert run_program(PROGRAM + f"print(tests.grows(tests.made_up({seed})))") == "None\n"
+    seeds = range(first, first + SEEDS_PER_PROGRAM)
+    output = run_program(PROGRAM + f"for seed in {seeds}: print(seed, tests.grows(tests.made_up(seed)))")
+    assert output.splitlines() == [f"{seed} None" for seed in seeds]
 
 
 def made_up(seed: int) -> Callable[[int], bytes]:
