@@ -72,17 +72,23 @@ def browser() -> Iterator[Any]:
         browser.close()
 
 
-@pytest.fixture
-def phone(browser: Any) -> Iterator[Any]:
-    """A page of the smallest width there is. It fails at its end if anything was wrong, or asked of a network."""
+@pytest.fixture(scope="module")
+def tab(browser: Any) -> tuple[Any, list[str]]:
+    """A tab of the smallest phone, and its errors and network requests. Shared, because a new one takes seconds."""
     complaints: list[str] = []
-    context = browser.new_context(viewport={"width": 320, "height": 640}, reduced_motion="reduce")
-    page = context.new_page()
+    page = browser.new_page(viewport={"width": 320, "height": 640}, reduced_motion="reduce")
     page.on("console", lambda message: complaints.append(f"{message.type}: {message.text}"))
     page.on("pageerror", lambda error: complaints.append(str(error)))
     page.on("request", lambda asked: asked.url.startswith(("file:", "data:", "blob:")) or complaints.append(asked.url))
+    return page, complaints
+
+
+@pytest.fixture
+def phone(tab: tuple[Any, list[str]]) -> Iterator[Any]:
+    """The tab. The test fails at its end if there was an error or a network request."""
+    page, complaints = tab
+    complaints.clear()
     yield page
-    context.close()
     assert complaints == []
 
 

@@ -1,6 +1,8 @@
 """The dashboard, in a real browser without a screen: it loads, draws, shows a failed node within two seconds, explains
 keys, says when nobody answers, and touches nothing on the page when nothing changes."""
 
+import contextlib
+import functools
 import json
 import os
 import random
@@ -27,7 +29,7 @@ ARGUMENTS = [
 LAPTOP = {"width": 1280, "height": 900}
 PHONE = {"width": 390, "height": 844}
 
-SECONDS = 15_000
+SECONDS = 60_000
 """How long the browser waits for something to be there: a shared machine may be slow."""
 
 
@@ -41,21 +43,40 @@ def browser() -> Iterator[Any]:
         browser.close()
 
 
+@pytest.fixture(scope="module")
+def tab(browser: Any) -> Any:
+    """One tab with touch input and one without. Tests share them, because a new tab takes seconds."""
+    return functools.cache(lambda has_touch: browser.new_page(has_touch=has_touch))
+
+
 @pytest.fixture
-def open_page(browser: Any) -> Iterator[Any]:
+def open_page(tab: Any) -> Iterator[Any]:
     """Open a page and have the test fail at its end if the browser complained of anything, unless it may."""
     complaints: list[str] = []
-    contexts = []
+    stack = contextlib.ExitStack()
 
-    def open_page(server: Server, *, may_complain: bool = False, **options: Any) -> Any:
-        context = browser.new_context(**{"viewport": LAPTOP} | options)
-        contexts.append(context)
-        page = context.new_page()
+    def listen(page: Any, event: str, listener: Any) -> None:
+        page.on(event, listener)
+        stack.callback(page.remove_listener, event, listener)
+
+    def open_page(
+        server: Server,
+        *,
+        may_complain: bool = False,
+        viewport: dict[str, int] = LAPTOP,
+        color_scheme: str = "light",
+        has_touch: bool = False,
+    ) -> Any:
+        page = tab(has_touch)
         page.set_default_timeout(SECONDS)
+        page.set_viewport_size(viewport)
+        page.emulate_media(color_scheme=color_scheme)
         if not may_complain:
-            page.on("console", lambda message: complaints.append(f"{message.type}: {message.text}"))
-        page.on("pageerror", lambda error: complaints.append(str(error)))
-        page.on("request", lambda request: check_address(request.url))
+            listen(page, "console", lambda message: complaints.append(f"{message.type}: {message.text}"))
+        listen(page, "pageerror", lambda error: complaints.append(str(error)))
+        listen(page, "request", lambda request: check_address(request.url))
+        stack.callback(leave, page)
+        stack.callback(page.unroute_all, behavior="ignoreErrors")
         page.goto(server.url)
         page.wait_for_selector("#connection[data-state=live]")
         return page
@@ -64,9 +85,8 @@ def open_page(browser: Any) -> Iterator[Any]:
         if not url.startswith(("http://127.0.0.1:", "data:")):
             complaints.append(f"asked for {url}")
 
-    yield open_page
-    for context in contexts:
-        context.close()
+    with stack:
+        yield open_page
     assert complaints == []
 
 
@@ -82,6 +102,11 @@ def cache() -> Iterator[Cache]:
 @pytest.fixture
 def server(cache: Cache) -> Server:
     return cache.serve()
+
+
+def leave(page: Any) -> None:
+    """Call this before the server closes. Otherwise the page's next poll fails, and the browser logs an error."""
+    page.goto("about:blank")
 
 
 def wait_for_text(page: Any, selector: str, text: str) -> None:
@@ -253,6 +278,7 @@ def test_nothing_is_touched_while_nothing_changes(open_page: Any) -> None:
         # And the eye of the test is open.
         cache.put("key", 2)
         page.wait_for_function("() => window.touched.length > 0")
+        leave(page)
 
 
 @pytest.mark.timing
@@ -330,6 +356,7 @@ def test_servers_are_shown_with_what_is_wrong_with_them(open_page: Any) -> None:
         assert page.locator("#owner-rows tr").count() == 2
         assert page.evaluate("document.documentElement.scrollWidth") <= 320
         assert page.evaluate(CONTRAST) == []
+        leave(page)
     for server in three:
         server.kill()
 
@@ -380,7 +407,6 @@ def test_large_numbers_and_long_names_run_over_nothing(
         }).map((node) => node.outerHTML.slice(0, 80))"""
     )
     assert over == []
-    page.unroute_all(behavior="ignoreErrors")
 
 
 def test_whole_numbers_arrive_whole_and_odd_characters_are_written_out(
@@ -463,6 +489,7 @@ def test_a_screenshot_for_people_to_look_at(tmp_path: Path, open_page: Any) -> N
             explain(page, "user:7")
             path = Path(kept) if kept else tmp_path / "dashboard.png"
             page.screenshot(path=path, full_page=True)
+            leave(page)
         finally:
             ended.set()
             thread.join(30)
