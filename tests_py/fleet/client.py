@@ -1,6 +1,6 @@
 """One client process of a bad day: some threads that read and write, and note what they did.
 
-    client.py NUMBER SEED SERVERS COPIES      in a folder with a socket 0, 1, 2 .. for each server, until stdin ends
+    client.py NUMBER SEED SERVERS COPIES RATE    in a folder with a socket 0, 1, 2 .. for each server, until stdin ends
 
 Each line of the file `log` is one thing that ended. Times are microseconds since 1970 by one clock of all processes:
 
@@ -30,8 +30,6 @@ THREADS: Final = 4
 TIMEOUT: Final = 0.25
 # No answer is staler than this, in microseconds, as all times here.
 STALE: Final = 2_000_000
-# Seconds between two calls of a thread, on the average.
-PAUSE: Final = 0.004
 # Processes go by the servers' clocks, as well as they can be asked: a write that is timed by them is at most so much
 # below its time.
 CLOCK_US: Final = 300_000
@@ -57,8 +55,8 @@ def connect(servers: int, copies: int) -> Cache[Any]:
 class Client:
     """What its threads share."""
 
-    def __init__(self, seed: str, servers: int, copies: int) -> None:
-        self.seed, self.copies = seed, copies
+    def __init__(self, seed: str, servers: int, copies: int, rate: int) -> None:
+        self.seed, self.copies, self.rate = seed, copies, rate
         self.cache = connect(servers, copies)
         self.over = threading.Event()
         # Which of those that are written often was read last: that is near.
@@ -73,7 +71,7 @@ class Client:
         """Reads and writes until it is over."""
         chance = random.Random(f"{self.seed} {thread}")
         ended = now()
-        while not self.over.wait(chance.expovariate(1 / PAUSE)):
+        while not self.over.wait(chance.expovariate(self.rate)):
             began = now()
             calls = [self.read, self.read, self.read_many, self.write, self.write, self.remove]
             # This process was stopped: what is near was changed by others meanwhile, and nothing was heard of it.
@@ -172,8 +170,8 @@ def a_key(chance: random.Random) -> str:
 
 def main() -> None:
     """Work until somebody says that it is enough, or kills this process."""
-    number, seed, servers, copies = sys.argv[1:]
-    client = Client(f"{seed} {number}", int(servers), int(copies))
+    number, seed, servers, copies, rate = sys.argv[1:]
+    client = Client(f"{seed} {number}", int(servers), int(copies), int(rate))
     threads = [threading.Thread(target=client.work, args=(thread,)) for thread in range(THREADS)]
     threads.append(threading.Thread(target=client.listen))
     for thread in threads:

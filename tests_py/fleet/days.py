@@ -57,8 +57,9 @@ print(json.dumps([report.converged, *(server.state for server in cache.servers()
 class Day:
     """One of them."""
 
-    def __init__(self, seed: int) -> None:
-        self.seed = seed
+    def __init__(self, seed: int, rate: int = 250) -> None:
+        """rate: the calls a second that each thread of a client aims for."""
+        self.seed, self.rate = seed, rate
         chance = random.Random(seed)
         self.copies = chance.choice([2, 2, 2, 3])
         self.servers = [Server("--enable-debug-command", "yes") for _ in range(chance.choice([3, 3, 4]))]
@@ -117,7 +118,7 @@ class Day:
     def start_client(self, number: int) -> None:
         """Starts one, also in the place of one that died."""
         folder = self.folder_of(str(number), has_lines=number == 0)
-        given = map(str, (number, self.seed, len(self.servers), self.copies))
+        given = map(str, (number, self.seed, len(self.servers), self.copies, self.rate))
         with (folder / "errors").open("a") as errors:
             self.clients[number] = subprocess.Popen(
                 [sys.executable, "-m", "fleet.client", *given],

@@ -13,13 +13,15 @@ from .days import SECONDS, Day
 from .oracle import Fault, Oracle, Read, Stale, Write
 
 DAYS = range(1, 1 + round(float(os.environ.get("DCC_BAD_SECONDS", "120")) / (SECONDS + 5)))
+# A fifth of the rate of `make faults`, which needs a whole core. It is still 800 calls a second over all threads.
+RATE = 50
 
 
 @pytest.mark.slow
 @outside.needs("server")
 @pytest.mark.parametrize("seed", DAYS)
 def test_a_bad_day_breaks_no_promise(seed: int) -> None:
-    assert Day(seed).run().broken == []
+    assert Day(seed, RATE).run().broken == []
 
 
 # Seconds are short here: a write of 0 to 1, a later one of 1 to 2, and what is known of them in the 10th.
