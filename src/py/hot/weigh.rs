@@ -114,7 +114,9 @@ fn parts_of<'py>(tools: &Tools, object: &Bound<'py, PyAny>) -> PyResult<Vec<Boun
         return Ok(Vec::new());
     }
     let referents = tools.referents_of.bind(object.py()).run((object,))?;
-    let mut parts: Vec<_> = referents.cast::<PyList>()?.iter().collect();
+    // An instance of a heap type, such as `Decimal` since Python 3.13, refers to its class, which is no part of the value.
+    let class = object.get_type();
+    let mut parts: Vec<_> = referents.cast::<PyList>()?.iter().filter(|part| !part.is(&class)).collect();
     // The garbage collector does not visit keys that are strings.
     if let Ok(dict) = object.cast::<PyDict>() {
         parts.extend(dict.keys());
