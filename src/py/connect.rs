@@ -16,7 +16,7 @@ use super::engine::Engine;
 use super::errors::{not_on_windows, raise};
 use super::handle::Cache;
 use super::pickle::format::Format;
-use super::runtime::interrupts::watched;
+use super::runtime::interrupts::connecting;
 use super::runtime::unwinding::Run;
 use super::timestamps;
 use crate::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
@@ -87,9 +87,7 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     if let Some(refresher) = &refresher {
         targets = targets.into_iter().map(|target| target.with_credentials(refresher.provider())).collect();
     }
-    let (servers, raised) =
-        watched(py, |_| Ok(()), |should_continue| Servers::connect_to(targets, options, should_continue));
-    raised.map_or(Ok(()), Err)?;
+    let servers = connecting(py, |should_continue| Servers::connect_to(targets, options, should_continue))?;
     let cache =
         Cache::of(py, Engine::Servers(servers.map_err(raise)?), format, Arc::new(ValueCodec::new(&config)), copies)?;
     if let Some(refresher) = refresher {

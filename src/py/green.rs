@@ -64,6 +64,11 @@ fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopEx
     Ok(Some((driver, executor)))
 }
 
+/// The `sleep` function of gevent or eventlet, if the caller is a greenlet that may switch to its hub.
+pub(super) fn hub_sleep(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
+    driver(py)?.map(|(driver, _)| driver.getattr("library")?.getattr("sleep")).transpose()
+}
+
 /// Runs a call that may wait for a server, and lets other threads or greenlets run meanwhile.
 ///
 /// # Errors

@@ -6,6 +6,7 @@ WHEN says whether monkey-patching comes "before" or "after" the cache is made, o
 import importlib
 import os
 import signal
+import socket
 import sys
 import time
 from pathlib import Path
@@ -94,6 +95,19 @@ def killed_write_completes(cache):
     assert cache.get("killed")[0] == 1
 
 
+def connecting_yields(cache):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"redis://127.0.0.1:{silent.getsockname()[1]}"
+        connector = green.spawn(package.Cache.connect, url, connect_timeout=60, **options)
+        green.sleep(0)
+        assert not connector.dead
+        connector.kill()
+        wait_until(lambda: connector.dead)
+    cache.put("shared", 1)
+    with together(lambda: package.Cache.connect(URL.split(), **options))[0] as other:
+        assert other.get("shared")[0] == 1
+
+
 def fork(cache):
     together(lambda: cache.put("parent", 1))
     if (child := os.fork()) == 0:
@@ -110,7 +124,7 @@ def events(cache):
 
 
 def everything(cache):
-    for case in (calls_yield, one_computes, killed_write_completes, fork, events):
+    for case in (calls_yield, one_computes, killed_write_completes, connecting_yields, fork, events):
         cache.clear()
         case(cache)
 

@@ -1,10 +1,19 @@
 //! Ctrl-C during native code. Long operations run without the GIL, in steps of milliseconds, and signals are checked
 //! between steps.
 
+use std::sync::Arc;
+use std::sync::mpsc::{self, TryRecvError};
+
+use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
-use crate::py::green::{outside, wait_and_catch};
+use super::unwinding::Run;
+use crate::py::green::{hub_sleep, outside, wait_and_catch};
 use crate::store::ShouldContinue;
+use crate::system::{fork, signals};
+
+/// A greenlet checks this often whether its thread has connected. A connection over loopback takes about as long.
+const CONNECT_POLL_SECONDS: f64 = 0.002;
 
 /// Runs a long operation without the GIL. Each time it polls its callback, signal handlers run, and an exception from
 /// one stops it.
@@ -35,6 +44,31 @@ pub(in crate::py) fn watched<T: Send>(
     let mut raised = None;
     let done = py.detach(|| run(&mut || poll(&mut raised, &mut watch)));
     (done, raised)
+}
+
+/// Like [`interruptible`], for a first connection, which blocks its thread. A greenlet gives it a thread of its own, and sleeps.
+pub(in crate::py) fn connecting<T: Send + 'static>(
+    py: Python<'_>,
+    run: impl FnOnce(ShouldContinue<'_>) -> T + Send + 'static,
+) -> PyResult<T> {
+    let Some(sleep) = hub_sleep(py)? else {
+        let (done, raised) = watched(py, |_| Ok(()), run);
+        return raised.map_or(Ok(done), Err);
+    };
+    // After an exception in the greenlet, `waiting` is gone. The thread then stops, and drops its result.
+    let (waiting, (sender, receiver), generation) = (Arc::new(()), mpsc::channel(), fork::generation());
+    let waiter = Arc::downgrade(&waiting);
+    signals::begin("cache-connect", move || drop(sender.send(run(&mut || waiter.strong_count() > 0))))?;
+    while fork::generation() == generation {
+        match receiver.try_recv() {
+            Ok(done) => return Ok(done),
+            Err(TryRecvError::Empty) => sleep.run((CONNECT_POLL_SECONDS,))?,
+            Err(TryRecvError::Disconnected) => break,
+        };
+    }
+    // A result that a fork has copied belongs to the parent.
+    std::mem::forget(receiver);
+    Err(PyRuntimeError::new_err("the connecting thread is gone, as after a fork; nothing was connected: connect again"))
 }
 
 /// Like [`with_signals`], but discards the result after an exception. For operations with no partial result to report.
