@@ -147,11 +147,8 @@ fn python_code_is_called_only_where_the_end_of_the_process_aborts_nothing() {
 }
 
 #[test]
-fn the_module_says_that_it_needs_the_gil() {
-    assert!(
-        code_of(&root().join("py/mod.rs")).contains("#[pymodule(gil_used = true)]"),
-        "proofs of `unsafe` rest on it"
-    );
+fn the_module_declares_that_it_needs_no_gil() {
+    assert!(code_of(&root().join("py/mod.rs")).contains("#[pymodule(gil_used = false)]"));
 }
 
 #[test]

@@ -26,8 +26,8 @@ CRATE: Final = ROOT / "target" / "mutants" / "crate"
 BUILT: Final = ROOT / "target" / "mutants" / "built"
 # Everything that cargo and the tests read.
 COPIED: Final = (
-    "Cargo.toml", "Cargo.lock", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml", "src", "examples", "tests_rs",
-    "tests_py", "python", "docs", "benches", "fuzz/README.md",
+    "Cargo.toml", "Cargo.lock", "build.rs", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml", "src", "examples",
+    "tests_rs", "tests_py", "python", "docs", "benches", "fuzz/README.md",
 )  # fmt: skip
 ENVIRONMENT: Final = {
     "PYO3_PYTHON": sys.executable,

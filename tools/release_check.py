@@ -44,6 +44,7 @@ PROMISES = [
     "tests_py/embedded/test_processes.py",
     "tests_py/face/test_interpreter.py",
     "tests_py/face/test_gil.py",
+    "tests_py/face/test_parallel_reads.py",
 ]
 TESTERS = [
     needed for needed in PROJECT["dependency-groups"]["test"] if str(needed).startswith(("hypothesis", "pytest"))
@@ -197,11 +198,13 @@ def installed(built: Path, version: str, python: Path | None) -> str:
     return f"the demo, and {last_line(run(environment / 'bin/python', '-m', 'pytest', *PROMISES, cwd=sources))}"
 
 
-def without_gil() -> str:
-    """On a build of Python without a GIL the package can be built and works; it switches the GIL on."""
-    python = next(iter(pythons(without_gil=True).values()), None) or conda("python-freethreading") / "python"
-    run(*MATURIN, "--profile", "quick", "--out", WITHOUT_GIL, "--interpreter", python)
-    (built,) = WITHOUT_GIL.glob("*.whl")
+def without_gil(built: Path | None = None) -> str:
+    """The cp314t wheel works on free-threaded Python. If none is given, a quick one is built."""
+    found = (python for version, python in pythons(without_gil=True).items() if version.startswith("3.14."))
+    python = next(found, None) or conda("python-freethreading=3.14") / "python"
+    if built is None:
+        run(*MATURIN, "--profile", "quick", "--out", WITHOUT_GIL, "--interpreter", python)
+        (built,) = WITHOUT_GIL.glob("*.whl")
     return f"{built.name}: {installed(built, 'without-gil', python)}"
 
 
@@ -230,8 +233,6 @@ def main() -> int:
     # maturin and the checkers are beside this Python. What pip builds finds the crates that are built already.
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     os.environ.setdefault("CARGO_TARGET_DIR", str(ROOT / "target"))
-    # Where Python has no GIL, the package switches one on, and Python warns of that unless it is told to have one.
-    os.environ["PYTHON_GIL"] = "1"
     for folder in (DIST, AGAIN, UNPACKED, WITHOUT_GIL):
         shutil.rmtree(folder, ignore_errors=True)
     wheels = [Path(name).resolve() for name in sys.argv[1:]]
@@ -248,8 +249,11 @@ def main() -> int:
     for built in wheels:
         check("notices in the wheel", has_notices, built)
         check("twine: metadata", passes, "twine", "check", "--strict", built, *DIST.glob("*.tar.gz"))
-        check("abi3audit: stable ABI", passes, "abi3audit", "--strict", "--summary", built)
         check("check-wheel-contents", passes, "check-wheel-contents", built)
+        if "-cp314t-" in built.name:
+            check("Python without a GIL", without_gil, built)
+            continue
+        check("abi3audit: stable ABI", passes, "abi3audit", "--strict", "--summary", built)
         for version, python in wanted_pythons().items():
             check(f"CPython {version}", installed, built, version, python)
     print("== release-check: what was looked at", *SUMMARY, sep="\n")

@@ -62,6 +62,12 @@ jobs:
           target: ${{ matrix.target }}
           manylinux: ${{ matrix.manylinux }}
           args: --release --locked --compatibility pypi --out dist
+      # The stable ABI does not cover free-threaded Python.
+      - uses: PyO3/maturin-action@v1
+        with:
+          target: ${{ matrix.target }}
+          manylinux: ${{ matrix.manylinux }}
+          args: --release --locked --compatibility pypi --out dist --interpreter python3.14t
       - name: Try it on each Python
         if: ${{ !contains(matrix.target, 'musl') }}
         run: |
@@ -72,7 +78,7 @@ jobs:
         if: contains(matrix.target, 'musl')
         run: |
           docker run --rm --volume "$PWD/dist:/dist" python:3.14-alpine \
-            sh -c 'pip install --no-index /dist/*.whl && dccache demo'
+            sh -c 'pip install --no-index /dist/*-abi3-*.whl && dccache demo'
       - uses: actions/upload-artifact@v7
         with:
           name: wheel-${{ matrix.target }}
@@ -88,19 +94,29 @@ jobs:
         with:
           python-version: "3.11"
       - uses: actions/setup-python@v7
+        id: free-threaded
+        with:
+          python-version: "3.14t"
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.14"
       - uses: PyO3/maturin-action@v1
         with:
           target: x86_64-pc-windows-msvc
           args: --release --locked --compatibility pypi --out dist
-      - name: Try it on the oldest Python and on the newest
+      - uses: PyO3/maturin-action@v1
+        with:
+          target: x86_64-pc-windows-msvc
+          args: --release --locked --compatibility pypi --out dist --interpreter ${{ steps.free-threaded.outputs.python-path }}
+      - name: Try it on the oldest Python, the newest and the free-threaded one
         shell: bash
         env:
           OLDEST: ${{ steps.oldest.outputs.python-path }}
+          FREE_THREADED: ${{ steps.free-threaded.outputs.python-path }}
         run: |
-          for python in "$(cygpath "$OLDEST")" python; do
-            "$python" -m pip install dist/*.whl 'pytest>=9,<10'
+          for python in "$(cygpath "$OLDEST")" python "$(cygpath "$FREE_THREADED")"; do
+            "$python" -m pip install --no-index --find-links dist distributed-consistent-cache
+            "$python" -m pip install 'pytest>=9,<10'
             "$python" tools/try_on_windows.py
             "$python" -m distributed_consistent_cache demo
           done

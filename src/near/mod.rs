@@ -30,6 +30,8 @@ use crate::model::write::Write;
 use crate::ring::partition_count;
 use crate::store::Visit;
 use crate::system::lock::{Mutex, RawLock, raw};
+use crate::system::read_mostly::ReadMostly;
+use crate::system::stripes::Striped;
 use crate::telemetry::counters::Miss;
 use crate::telemetry::near::NearReport;
 use meter::Meter;
@@ -63,7 +65,7 @@ impl Default for Settings {
 /// A client-side cache of server entries.
 pub struct Near {
     settings: Settings,
-    node: Mutex<Node>,
+    node: ReadMostly<Node>,
     /// Invalidation counters, indexed by key hash.
     changes: Box<[AtomicU32]>,
     /// How often the cache was flushed.
@@ -75,8 +77,8 @@ pub struct Near {
     tracked_servers: Mutex<Option<u64>>,
     /// See [`Near::lend`].
     lent_bytes: AtomicUsize,
-    hits: AtomicU64,
-    misses: AtomicU64,
+    hits: Striped<AtomicU64>,
+    misses: Striped<AtomicU64>,
     invalidated: AtomicU64,
     meter: Meter,
     recency: Recency,
@@ -118,14 +120,14 @@ impl Near {
     pub fn new(settings: Settings) -> Self {
         Self {
             settings,
-            node: Mutex::new(empty_node(settings.bytes)),
+            node: ReadMostly::new(empty_node(settings.bytes)),
             changes: (0..CHANGE_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
             emptied: AtomicU32::new(0),
             trusted_until_us: AtomicU64::new(0),
             tracked_servers: Mutex::new(None),
             lent_bytes: AtomicUsize::new(0),
-            hits: AtomicU64::new(0),
-            misses: AtomicU64::new(0),
+            hits: Striped::default(),
+            misses: Striped::default(),
             invalidated: AtomicU64::new(0),
             meter: Meter::default(),
             recency: Recency::default(),
@@ -163,16 +165,23 @@ impl Near {
         if !self.is_trusted(now_us) {
             return Here::Unknown;
         }
-        let node = if waits { Some(self.node.lock()) } else { self.node.try_lock() };
-        let Some(mut node) = node else { return Here::Busy };
-        let read = node.get(key, usage != Usage::Peek, visit);
-        drop(node);
+        let promote = usage != Usage::Peek;
+        let read = match self.node.read_shared(|node| Some(node.get_shared(key, promote, visit))) {
+            Some(read) => read,
+            None => {
+                let node = if waits { Some(self.node.lock()) } else { self.node.try_lock() };
+                let Some(mut node) = node else { return Here::Busy };
+                let read = node.get(key, promote, visit);
+                self.node.end_read(node);
+                read
+            }
+        };
         match read.known {
             Known::Live(version) if !version.lifetime.expires() || !version.lifetime.is_expired(now_ms()) => {
-                if usage != Usage::Peek {
+                if promote {
                     self.recency.note_hit(key, now_us);
                 }
-                if usage == Usage::Counted && self.hits.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
+                if usage == Usage::Counted && self.hits.increment().is_multiple_of(SAMPLE_EVERY) {
                     self.meter.sample(key, version, now_us);
                 }
                 Here::Value(version.timestamp)
@@ -180,7 +189,7 @@ impl Near {
             Known::Marker(version) => match decode_miss(version) {
                 Some(why) => {
                     if usage == Usage::Counted {
-                        self.misses.fetch_add(1, Ordering::Relaxed);
+                        self.misses.increment();
                     }
                     Here::Nothing(why)
                 }
@@ -285,11 +294,10 @@ impl Near {
     /// The cache's size and counters.
     pub fn report(&self, now_us: u64) -> NearReport {
         let held = self.node.lock().stats();
-        let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         NearReport {
-            hits: get(&self.hits),
-            misses: get(&self.misses),
-            invalidated: get(&self.invalidated),
+            hits: self.hits.sum(),
+            misses: self.misses.sum(),
+            invalidated: self.invalidated.load(Ordering::Relaxed),
             emptied: self.emptied.load(Ordering::Relaxed).into(),
             keys: held.entries,
             bytes_used: held.bytes_used,
@@ -300,10 +308,10 @@ impl Near {
         }
     }
 
-    /// The number of hits so far.
+    /// The number of hits so far by the threads of one stripe.
     #[inline]
-    pub fn hits(&self) -> u64 {
-        self.hits.load(Ordering::Relaxed)
+    pub fn hits(&self, stripe: usize) -> u64 {
+        self.hits.at(stripe).load(Ordering::Relaxed)
     }
 
     /// The keys to touch on their servers.
@@ -320,7 +328,7 @@ impl Near {
     /// Visits the cache's locks, in the order in which [`Near::trust`] takes two of them.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.tracked_servers));
-        each(raw(&self.node));
+        self.node.locks(each);
         each(self.meter.lock());
         each(self.recency.lock());
     }

@@ -19,6 +19,7 @@ use super::pickle::decode::{FetchedValue, Unpacker, hit};
 use super::pickle::format::Format;
 use super::runtime::interpreter;
 use super::runtime::process::{self, Background};
+use super::runtime::refcounts::ForeignCalls;
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::config::Quorum;
@@ -118,6 +119,7 @@ pub(super) struct Cache {
     pub(super) background: Option<Arc<Background>>,
     /// Memoized calls, `get_or_compute` and namespaces skip the native hit path, because Python code must see them.
     pub(super) memoizes_in_python: AtomicBool,
+    pub(super) foreign_calls: ForeignCalls,
 }
 
 /// The parts of a cache that one call needs, checked to be usable in this process.
@@ -171,6 +173,7 @@ impl Cache {
             generation,
             background,
             memoizes_in_python: AtomicBool::new(false),
+            foreign_calls: ForeignCalls::new(),
         })
     }
 

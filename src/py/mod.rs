@@ -4,6 +4,8 @@
 //! The GIL: a call hashes the key and tries the node's lock with the GIL held, because releasing it costs more than the
 //! whole call and lets a CPU-bound thread take over. The GIL is released when a node is busy, and for slow work: large
 //! values, bulk calls, sync, membership changes and close. No Python code runs while a node is locked.
+//!
+//! On free-threaded Python, "holding the GIL" means being attached to the interpreter, which excludes no other thread.
 
 mod asyncio;
 mod bulk;
@@ -46,12 +48,7 @@ use pyo3::types::PyMapping;
 
 /// The native module. `distributed_consistent_cache` re-exports everything
 /// public.
-///
-/// It declares that it needs the GIL, so a free-threaded Python enables it.
-/// Several safety arguments rely on that: only one thread at a time runs
-/// CPython's C code on a value (`encode.rs`, `buffers.rs`, `decode.rs`),
-/// and no thread is inside `key_strings.rs` during a fork.
-#[pymodule(gil_used = true)]
+#[pymodule(gil_used = false)]
 fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     // This must come before any process-wide object is created.
     runtime::process::claim(module.py())?;

@@ -1,7 +1,7 @@
 //! The hit path of read-through calls: `get_or_compute` and memoized functions, in a namespace or not. A fresh hit is
 //! returned at once. For anything else Python code gets a `_NoHit`, which holds what has been read so far.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyFloat, PyString, PyTuple};
@@ -15,6 +15,7 @@ use super::key_text::KeyText;
 use super::lookup::{Lookup, Options, Reader};
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
+use crate::system::stripes::Striped;
 
 /// What the native hit path has read for a call that it cannot answer.
 #[pyclass(frozen, name = "_NoHit", module = "distributed_consistent_cache")]
@@ -99,7 +100,7 @@ pub(super) struct ReadThrough<'a> {
     pub(super) freshness: Freshness,
     pub(super) options: Options,
     /// Counts the fresh values.
-    pub(super) hits: Option<&'a AtomicU64>,
+    pub(super) hits: Option<&'a Striped<AtomicU64>>,
 }
 
 impl ReadThrough<'_> {
@@ -201,7 +202,7 @@ impl ReadThrough<'_> {
         };
         let found = match found {
             Ok(Lookup::Hit(value, _, lifetime)) if is_fresh(lifetime) => {
-                self.hits.map(|hits| hits.fetch_add(1, Ordering::Relaxed));
+                self.hits.map(|hits| hits.increment());
                 return Ok(value);
             }
             Ok(found) => no_hit(reader, Ok(found), seen),

@@ -114,9 +114,10 @@ impl Servers {
         here
     }
 
+    /// The number of near hits so far, by stripe.
     #[inline]
-    pub(super) fn near_hits(&self) -> u64 {
-        self.client.near().map_or(0, |near| near.hits())
+    pub(super) fn near_hits(&self) -> impl Fn(usize) -> u64 {
+        |stripe| self.client.near().map_or(0, |near| near.hits(stripe))
     }
 
     /// The near cache, if it is enabled.

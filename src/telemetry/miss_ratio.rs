@@ -23,6 +23,7 @@ use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use crate::system::lock::{Mutex, RawLock, raw};
+use crate::system::stripes::{STRIPES, Striped, stripe};
 
 use crate::model::hash::KeyHash;
 use crate::telemetry::counters::ON;
@@ -56,7 +57,7 @@ pub enum Use {
 /// A sample of what happens.
 pub struct Sample {
     /// Uses until the next that is watched.
-    left: AtomicU32,
+    left: Striped<AtomicU32>,
     bits: Box<[AtomicU64]>,
     watch: Mutex<Watch>,
 }
@@ -65,7 +66,7 @@ impl Default for Sample {
     fn default() -> Self {
         let words = if ON { BITS / 64 } else { 1 };
         let bits = (0..words).map(|_| AtomicU64::new(0)).collect();
-        Self { left: AtomicU32::new(EVERY_FIRST), bits, watch: Mutex::default() }
+        Self { left: Striped::from_fn(|| AtomicU32::new(EVERY_FIRST)), bits, watch: Mutex::default() }
     }
 }
 
@@ -78,8 +79,9 @@ impl Sample {
             return false;
         }
         // Two threads at once may count one use: then it is one in 17.
-        let left = self.left.load(Ordering::Relaxed).wrapping_sub(1);
-        self.left.store(left, Ordering::Relaxed);
+        let countdown = self.left.own();
+        let left = countdown.load(Ordering::Relaxed).wrapping_sub(1);
+        countdown.store(left, Ordering::Relaxed);
         is_due(left) || self.watches(key)
     }
 
@@ -97,15 +99,17 @@ impl Sample {
     /// waits: when another thread tells something at this moment, this is lost.
     #[cold]
     pub fn tell(&self, key: KeyHash, happened: Use, bytes: impl FnOnce() -> u64) {
-        let left = self.left.load(Ordering::Relaxed);
+        let stripe = stripe();
+        let countdown = self.left.at(stripe);
+        let left = countdown.load(Ordering::Relaxed);
         let Some(mut watch) = self.watch.try_lock() else {
             if is_due(left) {
-                self.left.store(1, Ordering::Relaxed);
+                countdown.store(1, Ordering::Relaxed);
             }
             return;
         };
         let is_due = is_due(left);
-        watch.now = watch.until.saturating_sub(if is_due { 0 } else { left.into() });
+        watch.advance(stripe, left);
         if watch.end(key, happened) {
             self.mark(key, false);
         }
@@ -120,8 +124,8 @@ impl Sample {
         }
         // No rhythm of a program falls in step with it.
         let next = 1 + crate::model::hash::point(&[key.0, watch.now]) % (2 * watch.every() - 1);
-        watch.until = watch.now + next;
-        self.left.store(next as u32, Ordering::Relaxed);
+        watch.left[stripe] = next as u32;
+        countdown.store(next as u32, Ordering::Relaxed);
     }
 
     fn mark(&self, key: KeyHash, is_watched: bool) {
@@ -142,8 +146,9 @@ impl Sample {
     /// The curve as it is, for a cache with so many uses (hits and puts) and gets in all.
     pub fn curve(&self, uses: u64, gets: u64) -> Curve {
         let mut watch = self.watch.lock();
-        let left = self.left.load(Ordering::Relaxed);
-        watch.now = watch.until.saturating_sub(if is_due(left) { 0 } else { left.into() });
+        for (stripe, countdown) in self.left.all().enumerate() {
+            watch.advance(stripe, countdown.load(Ordering::Relaxed));
+        }
         watch.curve(uses, gets)
     }
 }
@@ -169,9 +174,10 @@ struct Watched {
 
 /// What is watched, and what became of what was.
 struct Watch {
-    /// Counted in uses: now, and when the next is watched.
+    /// The time, counted in uses.
     now: u64,
-    until: u64,
+    /// Each stripe's countdown when its uses were last added to `now`.
+    left: [u32; STRIPES],
     begun: u64,
     /// By the bit of the key.
     watched: HashMap<usize, Watched>,
@@ -189,7 +195,7 @@ impl Default for Watch {
     fn default() -> Self {
         Self {
             now: 0,
-            until: EVERY_FIRST.into(),
+            left: [EVERY_FIRST; STRIPES],
             begun: 0,
             watched: HashMap::new(),
             thinned: 1,
@@ -201,6 +207,12 @@ impl Default for Watch {
 }
 
 impl Watch {
+    /// Adds a stripe's uses to the time, given its countdown.
+    fn advance(&mut self, stripe: usize, left: u32) {
+        let left = if is_due(left) { 0 } else { left.min(self.left[stripe]) };
+        self.now += u64::from(std::mem::replace(&mut self.left[stripe], left) - left);
+    }
+
     /// One use in so many is watched.
     fn every(&self) -> u64 {
         let every = if self.begun < FIRST { EVERY_FIRST } else { EVERY };

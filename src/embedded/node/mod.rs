@@ -26,6 +26,7 @@ mod payload;
 mod pull;
 mod replicate;
 mod room;
+mod shared_reads;
 mod slot;
 mod store;
 mod table;
@@ -41,7 +42,6 @@ use crate::model::error::Error;
 use crate::model::ids::PartitionId;
 use crate::model::key::Key;
 use crate::model::known::{Known, Read};
-use crate::model::lifetime::{LIFETIME_BYTES, Lifetime};
 use crate::model::version::Timestamp;
 use crate::telemetry::counters::RemovalLog;
 use crate::telemetry::stats::NodeStats;
@@ -256,9 +256,7 @@ impl Node {
             partition.recency.push(key.hash());
         }
         let slot = self.memory.slot(at);
-        let (lifetime, skipped) =
-            if slot.has_lifetime() { (slot.lifetime_kept(), LIFETIME_BYTES) } else { (Lifetime::NONE, 0) };
-        let version = slot.version_with(lifetime);
+        let (version, skipped) = slot.version_and_value_offset();
         if slot.state() != State::Live {
             return Read { known: Known::Marker(version), synced };
         }

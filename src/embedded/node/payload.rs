@@ -65,6 +65,10 @@ pub(super) struct Payload {
 #[expect(unsafe_code, reason = "the bytes are owned or immutable")]
 unsafe impl Send for Payload {}
 
+// Safety: its memory is written only through a mutable reference.
+#[expect(unsafe_code, reason = "threads read a node in parallel")]
+unsafe impl Sync for Payload {}
+
 impl Payload {
     /// No key, no value, no memory.
     pub(super) const EMPTY: Self = Self { bytes: NonNull::dangling(), len: 0, word: 0 };

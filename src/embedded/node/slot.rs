@@ -185,6 +185,14 @@ impl Slot {
         self.payload.share(skipped, self.form())
     }
 
+    /// The version, and the length of the TTL that is stored before the value.
+    #[inline(always)]
+    pub(super) fn version_and_value_offset(&self) -> (Version, usize) {
+        let (lifetime, offset) =
+            if self.has_lifetime() { (self.lifetime_kept(), LIFETIME_BYTES) } else { (Lifetime::NONE, 0) };
+        (self.version_with(lifetime), offset)
+    }
+
     /// Bytes of the key, and what is kept beside it.
     #[inline]
     pub(super) fn bytes_apart(&self) -> [usize; 2] {

@@ -25,6 +25,10 @@ pub(super) struct Slots(NonNull<[Slot; PAGE]>);
 #[expect(unsafe_code, reason = "owned memory behind a pointer")]
 unsafe impl Send for Slots {}
 
+// Safety: its memory is written only through a mutable reference.
+#[expect(unsafe_code, reason = "threads read a node in parallel")]
+unsafe impl Sync for Slots {}
+
 impl Deref for Slots {
     type Target = [Slot; PAGE];
 
@@ -71,6 +75,10 @@ pub(super) struct Store {
 // Safety: what is reserved is the store's alone.
 #[expect(unsafe_code, reason = "owned memory behind a pointer")]
 unsafe impl Send for Store {}
+
+// Safety: its memory is written only through a mutable reference.
+#[expect(unsafe_code, reason = "threads read a node in parallel")]
+unsafe impl Sync for Store {}
 
 impl Store {
     pub(super) fn new(bytes_max: usize) -> Self {

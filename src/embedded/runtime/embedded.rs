@@ -7,7 +7,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use crate::system::lock::{Mutex, MutexGuard, RawLock, raw};
+use crate::system::lock::{MutexGuard, RawLock};
+use crate::system::read_mostly::ReadMostly;
 
 use super::{Runtime, Unreached, Unread, Wait};
 use crate::embedded::node::{Node, Visit};
@@ -45,7 +46,7 @@ enum TimeSource {
 /// One node and its lock, aligned so that neighbouring locks do not share a cache line.
 #[repr(C, align(128))]
 struct NodeCell {
-    node: Mutex<Option<Node>>,
+    node: ReadMostly<Option<Node>>,
     /// How many messages waited for it.
     waits: AtomicU64,
 }
@@ -64,11 +65,17 @@ impl Default for Embedded {
 
 impl Embedded {
     #[inline]
-    fn hold(&self, to: Peer, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, Unread> {
-        let place = self.places.get(usize::from(to.node)).and_then(OnceLock::get).ok_or(Unread::Down)?;
+    fn cell(&self, to: Peer) -> Result<&NodeCell, Unread> {
+        self.places.get(usize::from(to.node)).and_then(OnceLock::get).map(|place| &**place).ok_or(Unread::Down)
+    }
+}
+
+impl NodeCell {
+    #[inline]
+    fn hold(&self, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, Unread> {
         match wait {
-            Wait::Never => place.node.try_lock().ok_or(Unread::Busy),
-            Wait::Blocking => Ok(place.node.try_lock().unwrap_or_else(|| wait_for(place))),
+            Wait::Never => self.node.try_lock().ok_or(Unread::Busy),
+            Wait::Blocking => Ok(self.node.try_lock().unwrap_or_else(|| wait_for(self))),
         }
     }
 }
@@ -119,7 +126,7 @@ impl Embedded {
 impl Runtime for Embedded {
     #[inline]
     fn carry(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, Unreached> {
-        let mut held = self.hold(to, wait)?;
+        let mut held = self.cell(to)?.hold(wait)?;
         let node = addressed(&mut held, to)?;
         node.tell_time(self.told_ms.load(Ordering::Relaxed));
         node.answer(request).map_err(Unreached::Refused)
@@ -127,14 +134,25 @@ impl Runtime for Embedded {
 
     #[inline(always)]
     fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, Unread> {
-        let mut held = self.hold(to, wait)?;
+        let cell = self.cell(to)?;
+        let shared = cell.node.read_shared(|node| {
+            // A node that is behind the clock must be told the time first, which is a write.
+            let is_ready = |node: &&Node| node.peer() == to && node.now_ms() >= self.told_ms.load(Ordering::Relaxed);
+            Some(node.as_ref().filter(is_ready)?.get_shared(key, promote, visit))
+        });
+        if let Some(read) = shared {
+            return Ok(read);
+        }
+        let mut held = cell.hold(wait)?;
         let node = addressed(&mut held, to)?;
         node.tell_time(self.told_ms.load(Ordering::Relaxed));
-        Ok(node.get(key, promote, visit))
+        let read = node.get(key, promote, visit);
+        cell.node.end_read(held);
+        Ok(read)
     }
 
     fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
-        let mut held = self.hold(to, wait)?;
+        let mut held = self.cell(to)?.hold(wait)?;
         let node = addressed(&mut held, to)?;
         node.tell_time(self.told_ms.load(Ordering::Relaxed));
         look(node);
@@ -161,7 +179,7 @@ impl Runtime for Embedded {
         let mut fresh = Node::new(Peer { node, incarnation }, bytes_max, partitions);
         fresh.tell_time(self.told_ms.load(Ordering::Relaxed));
         fresh.lend(self.lent_bytes.load(Ordering::Relaxed));
-        let place = || Box::new(NodeCell { node: Mutex::new(None), waits: AtomicU64::new(0) });
+        let place = || Box::new(NodeCell { node: ReadMostly::new(None), waits: AtomicU64::new(0) });
         let place = self.places[usize::from(node)].get_or_init(place);
         // The old incarnation's memory is freed after the lock is let go: it may be large.
         let old = place.node.lock().replace(fresh);
@@ -179,7 +197,7 @@ impl Runtime for Embedded {
     }
 
     fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        self.places.iter().filter_map(OnceLock::get).for_each(|place| each(raw(&place.node)));
+        self.places.iter().filter_map(OnceLock::get).for_each(|place| place.node.locks(each));
     }
 
     fn waits(&self, node: NodeId) -> u64 {

@@ -37,14 +37,15 @@ impl Cache {
     /// (None, -1)
     #[pyo3(signature = (key, default=None, *, read_quorum=None, copy=None))]
     fn get<'py>(
-        &self,
-        py: Python<'py>,
+        slf: &Bound<'py, Self>,
         key: &Bound<'py, PyAny>,
         default: Option<&Bound<'py, PyAny>>,
         read_quorum: Option<&Bound<'py, PyAny>>,
         copy: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
-        let (options, reader) = (self.read_options(read_quorum, copy)?, Reader::new(py, self)?);
+        let cache = slf.get();
+        cache.foreign_calls.note(slf.as_any());
+        let (options, reader) = (cache.read_options(read_quorum, copy)?, Reader::new(slf.py(), cache)?);
         let options = Options { asks_servers: true, ..options };
         reader.get(
             convert::key(key)?,

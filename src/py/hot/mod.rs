@@ -5,12 +5,17 @@
 //!
 //! Invariant: an object is returned only for the stored value that it was decoded from, and a mutable one only to callers
 //! that asked for no copy. No Python code runs under the lock, so no object is dropped there.
+//!
+//! On free-threaded Python, the first contention splits the table: one for large values, and one for each core. A thread
+//! then has its own objects, so that threads do not contend for their reference counts either.
 
 mod calls;
 mod table;
 mod weigh;
 
+use std::num::NonZero;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::lock_api::MappedMutexGuard;
 use pyo3::prelude::*;
@@ -24,6 +29,7 @@ use crate::model::key::Key;
 use crate::model::value::Value;
 use crate::model::version::Version;
 use crate::system::lock::{Mutex, MutexGuard, RawLock, raw};
+use crate::system::stripes::{self, FREE_THREADED, Padded, STRIPES};
 use crate::values::{layout, tags};
 use table::{Content, Entry, Identity, Table};
 
@@ -42,6 +48,12 @@ const STEPS: usize = 64;
 
 /// The allocator's overhead for an entry's key, head and markers.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
+
+/// After the split, values with this many stored bytes stay in the common table, because a copy per core takes too much.
+const COMMON_FROM_BYTES: usize = 16 << 10;
+
+/// A read tries the common table this often, because decoding a large value costs far more.
+const COMMON_TRIES: usize = 64;
 
 /// The markers of a value's tags, or `None` if it has none.
 pub(super) type Markers = Option<Arc<[TagMarker]>>;
@@ -84,7 +96,14 @@ impl HotCall<'_> {
 
 /// The hot values of one cache.
 pub(super) struct HotValues {
-    table: Mutex<Table>,
+    common: Mutex<Table>,
+    /// The tables for small values after the split. Their number is a power of two, or 0 with a GIL.
+    per_core: Box<[Padded<Mutex<Table>>]>,
+    is_split: AtomicBool,
+    /// A large value was admitted, so a call must look in the common table too.
+    has_large: AtomicBool,
+    /// The bytes that the engine has set aside for all tables. It is locked after a table.
+    granted: Mutex<usize>,
     limit: usize,
 }
 
@@ -96,12 +115,55 @@ impl HotValues {
             }
             Engine::Servers(servers) => servers.near().map_or(0, |near| near.settings().bytes / NEAR_PART),
         };
-        Self { table: Mutex::default(), limit: usize::try_from(limit).unwrap_or(usize::MAX / 2) }
+        let cores = || std::thread::available_parallelism().map_or(1, NonZero::get).next_power_of_two().min(STRIPES);
+        Self {
+            common: Mutex::default(),
+            per_core: (0..if FREE_THREADED { cores() } else { 0 }).map(|_| Padded::default()).collect(),
+            is_split: AtomicBool::new(false),
+            has_large: AtomicBool::new(false),
+            granted: Mutex::new(0),
+            limit: usize::try_from(limit).unwrap_or(usize::MAX / 2),
+        }
     }
 
-    /// The most that one value may take.
-    const fn value_bytes_max(&self) -> usize {
-        self.limit / 2
+    /// The calling thread's table for a value with this many stored bytes, and the table's limit.
+    #[inline(always)]
+    fn table_for(&self, stored_bytes: usize) -> (&Mutex<Table>, usize) {
+        if !FREE_THREADED || !self.is_split.load(Ordering::Relaxed) {
+            return (&self.common, self.limit);
+        }
+        if stored_bytes >= COMMON_FROM_BYTES {
+            return (&self.common, self.limit / 2);
+        }
+        let tables = self.per_core.len();
+        (&self.per_core[stripes::stripe() & (tables - 1)].value, self.limit >> (1 + tables.trailing_zeros()))
+    }
+
+    /// Locks the table of [`Self::table_for`] without waiting.
+    #[inline(always)]
+    fn try_table(&self, stored_bytes: usize) -> Option<MutexGuard<'_, Table>> {
+        let contended = || if FREE_THREADED { self.contended(stored_bytes) } else { None };
+        self.table_for(stored_bytes).0.try_lock().or_else(contended)
+    }
+
+    /// Handles a table that another thread has locked.
+    #[cold]
+    fn contended(&self, stored_bytes: usize) -> Option<MutexGuard<'_, Table>> {
+        if stored_bytes >= COMMON_FROM_BYTES {
+            return (0..COMMON_TRIES).find_map(|_| {
+                std::hint::spin_loop();
+                self.common.try_lock()
+            });
+        }
+        match self.is_split.load(Ordering::Relaxed) {
+            true => stripes::move_on(),
+            false => self.is_split.store(true, Ordering::Relaxed),
+        }
+        None
+    }
+
+    fn tables(&self) -> impl Iterator<Item = &Mutex<Table>> {
+        std::iter::once(&self.common).chain(self.per_core.iter().map(|padded| &padded.value))
     }
 
     /// Looks for a stored value. It may be called under a node's lock, because it never waits.
@@ -109,7 +171,7 @@ impl HotValues {
     /// `shares`: the caller accepts a mutable object that others have too.
     #[inline]
     pub(super) fn find(&self, py: Python<'_>, key: Key<'_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
-        let Some(mut table) = self.table.try_lock() else { return Heat::Cold };
+        let Some(mut table) = self.try_table(stored.bytes().len()) else { return Heat::Cold };
         if let Some(entry) = table.find(key, version, stored) {
             match (&entry.content, shares) {
                 (Content::Immutable(object), _) | (Content::Mutable(object), true) => {
@@ -127,20 +189,28 @@ impl HotValues {
 
     /// [`Self::find`] for a call that has no entry for this stored value. Never [`Heat::Hot`].
     pub(super) fn note_call(&self, call: &Call<'_, '_>, version: Version, stored: Value<'_>, shares: bool) -> Heat {
-        self.table
-            .try_lock()
+        self.try_table(stored.bytes().len())
             .map_or(Heat::Cold, |mut table| self.note_read(&mut table, call.hash, version, stored, shares))
     }
 
     fn note_read(&self, table: &mut Table, place: u64, version: Version, stored: Value<'_>, shares: bool) -> Heat {
-        let fits = stored.bytes().len() <= self.value_bytes_max();
-        if fits && table.note_read(place, version, self.limit, shares) { Heat::Warm } else { Heat::Cold }
+        let (_, limit) = self.table_for(stored.bytes().len());
+        let fits = stored.bytes().len() <= value_bytes_max(limit);
+        if fits && table.note_read(place, version, limit, shares) { Heat::Warm } else { Heat::Cold }
     }
 
     /// Finds the entry of a call, and keeps the table locked while the caller reads its key from the engine without waiting.
     #[inline(always)]
     pub(super) fn find_call(&self, call: &Call<'_, '_>) -> Option<HotCall<'_>> {
-        MutexGuard::try_map(self.table.try_lock()?, |table| table.find_call(call)).ok().map(HotCall)
+        let own = MutexGuard::try_map(self.try_table(0)?, |table| table.find_call(call)).ok().map(HotCall);
+        if FREE_THREADED && own.is_none() { self.find_large_call(call) } else { own }
+    }
+
+    fn find_large_call(&self, call: &Call<'_, '_>) -> Option<HotCall<'_>> {
+        if !(self.has_large.load(Ordering::Relaxed) && self.is_split.load(Ordering::Relaxed)) {
+            return None;
+        }
+        MutexGuard::try_map(self.try_table(COMMON_FROM_BYTES)?, |table| table.find_call(call)).ok().map(HotCall)
     }
 
     /// Decodes a value as [`Format::decode`] does, and keeps the result if it can be shared and there is room.
@@ -155,11 +225,18 @@ impl HotValues {
     ) -> PyResult<Bound<'py, PyAny>> {
         let Some((stored, version)) = fetched.stored() else { return format.decode(py, unpacker, fetched, key) };
         let (identity, markers) = (Identity::of(key, call, version, stored), markers_of(stored));
+        let (table, limit) = self.table_for(stored.bytes().len());
+        if FREE_THREADED && stored.bytes().len() >= COMMON_FROM_BYTES {
+            self.has_large.store(true, Ordering::Relaxed);
+            // A call would find the entry of its earlier, smaller value first.
+            let outdated = self.table_for(0).0.lock().remove(&identity);
+            drop(outdated);
+        }
         let unpacked = fetched.unpacked(py, unpacker, key)?;
-        let encoded = unpacked.duplicate(py, self.value_bytes_max());
+        let encoded = unpacked.duplicate(py, value_bytes_max(limit));
         let value = format.decode_unpacked(py, unpacked, key)?;
         let content = match encoded.filter(|_| identity.has_call() == call.is_some()) {
-            Some(encoded) => self.content_of(format, &value, encoded, shares)?,
+            Some(encoded) => Self::content_of(format, &value, encoded, (shares, limit))?,
             None => None,
         };
         match content {
@@ -167,23 +244,22 @@ impl HotValues {
                 let marker_bytes = |marker: &TagMarker| size_of::<TagMarker>() + marker.key.len();
                 let tag_bytes: usize = markers.iter().flat_map(|all| all.iter().map(marker_bytes)).sum();
                 let bytes = bytes + identity.bytes() + tag_bytes + ENTRY_OVERHEAD_BYTES;
-                self.insert(engine, Entry { identity, content, markers, bytes, is_used: true });
+                self.insert(engine, (table, limit), Entry { identity, content, markers, bytes, is_used: true });
             }
-            None => self.table.lock().reject(&identity, shares),
+            None => table.lock().reject(&identity, shares),
         }
         Ok(value)
     }
 
     /// Chooses what to keep of a value, and returns that with its size.
     fn content_of(
-        &self,
         format: &Format,
         value: &Bound<'_, PyAny>,
         encoded: FetchedValue,
-        shares: bool,
+        (shares, limit): (bool, usize),
     ) -> PyResult<Option<(Content, usize)>> {
         let (py, encoded_bytes) = (value.py(), encoded.encoded_bytes(value.py()));
-        let Some(weight) = weigh::weigh(value, self.value_bytes_max(), shares)? else {
+        let Some(weight) = weigh::weigh(value, value_bytes_max(limit), shares)? else {
             return Ok(match encoded {
                 FetchedValue::Bytes(bytes) if !shares => Some((Content::Unpacked(bytes), encoded_bytes)),
                 _ => None,
@@ -199,12 +275,19 @@ impl HotValues {
         })
     }
 
-    fn insert(&self, engine: &Engine, entry: Entry) {
-        let mut table = self.table.lock();
-        let wanted = table.bytes_with(&entry).next_multiple_of(self.limit.div_ceil(STEPS)).min(self.limit);
+    fn insert(&self, engine: &Engine, (table, limit): (&Mutex<Table>, usize), entry: Entry) {
+        // Before the split, the common table may have taken the space that the others need.
+        if limit < self.limit && self.common.lock().granted > self.limit / 2 {
+            self.clear_table(engine, &self.common);
+        }
+        let mut table = table.lock();
+        let wanted = table.bytes_with(&entry).next_multiple_of(limit.div_ceil(STEPS)).min(limit);
         if wanted > table.granted {
             // `lend` only tries the nodes' locks, so it cannot deadlock with a read that holds one.
-            table.granted = table.granted.max(engine.lend(wanted));
+            let mut granted = self.granted.lock();
+            let to_others = *granted - table.granted;
+            *granted = engine.lend((to_others + wanted).min(self.limit)).max(*granted);
+            table.granted = *granted - to_others;
         }
         let removed = table.insert(entry);
         drop(table);
@@ -213,25 +296,38 @@ impl HotValues {
 
     /// Drops all objects, and returns their space to the engine.
     pub(super) fn clear(&self, engine: &Engine) {
-        let mut table = self.table.lock();
+        self.tables().for_each(|table| self.clear_table(engine, table));
+    }
+
+    fn clear_table(&self, engine: &Engine, table: &Mutex<Table>) {
+        let (mut table, mut granted) = (table.lock(), self.granted.lock());
         let old = std::mem::take(&mut *table);
-        engine.lend(0);
-        drop(table);
+        *granted -= old.granted;
+        engine.lend(*granted);
+        drop((granted, table));
         drop(old);
     }
 
     /// For the garbage collector: a mutable value may refer to its cache. Other contents cannot be part of a cycle.
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
-        self.table.lock().contents().try_for_each(|content| match content {
-            Content::Mutable(object) => visit.call(object),
-            Content::Immutable(_) | Content::Unpacked(_) => Ok(()),
+        self.tables().try_for_each(|table| {
+            table.lock().contents().try_for_each(|content| match content {
+                Content::Mutable(object) => visit.call(object),
+                Content::Immutable(_) | Content::Unpacked(_) => Ok(()),
+            })
         })
     }
 
-    /// The lock, for the fork handler.
-    pub(super) fn lock(&self) -> &RawLock {
-        raw(&self.table)
+    /// Visits its locks, for the fork handler.
+    pub(super) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
+        self.tables().for_each(|table| each(raw(table)));
+        each(raw(&self.granted));
     }
+}
+
+/// The most that one value may take of a table with this limit.
+const fn value_bytes_max(limit: usize) -> usize {
+    limit / 2
 }
 
 /// Parses the tags of a value whose tags were found valid.

@@ -198,16 +198,17 @@ impl Table {
         self.entry_bytes + entry.bytes + table + size_of_val(&*self.doorkeeper)
     }
 
+    /// Removes the entry of a key or call, whatever its version.
+    pub(super) fn remove(&mut self, identity: &Identity) -> Option<Entry> {
+        let is_same = |old: &Entry| old.identity.place == identity.place && old.identity.key == identity.key;
+        let (old, _) = self.entries.find_entry(identity.place, is_same).ok()?.remove();
+        self.entry_bytes -= old.bytes;
+        Some(old)
+    }
+
     /// Adds an entry if room can be made. Returns the entries that were replaced or evicted, and a rejected `entry`.
     pub(super) fn insert(&mut self, entry: Entry) -> Vec<Entry> {
-        let (place, mut removed) = (entry.identity.place, Vec::new());
-        if let Ok(old) =
-            self.entries.find_entry(place, |old| old.identity.place == place && old.identity.key == entry.identity.key)
-        {
-            let (old, _) = old.remove();
-            self.entry_bytes -= old.bytes;
-            removed.push(old);
-        }
+        let (place, mut removed) = (entry.identity.place, Vec::from_iter(self.remove(&entry.identity)));
         self.is_full = self.bytes_with(&entry) > self.granted;
         let mut second_chances = 0;
         while self.bytes_with(&entry) > self.granted {

@@ -22,7 +22,9 @@ use super::hot::Atoms;
 use super::key_text::KeyText;
 use super::lookup::Options;
 use super::read_through::{Freshness, NoHit, ReadThrough};
+use super::runtime::refcounts::ForeignCalls;
 use super::runtime::unwinding::Run;
+use crate::system::stripes::Striped;
 use plan::{Arguments, Plan};
 
 /// The number of the next memoized function. 0 stands for the `get` of a namespace.
@@ -41,7 +43,8 @@ pub(super) struct Memo {
     awaiting: Option<Py<PyAny>>,
     bound_class: Py<PyAny>,
     plan: OnceLock<Plan>,
-    hits: AtomicU64,
+    hits: Striped<AtomicU64>,
+    foreign_calls: ForeignCalls,
 }
 
 impl Memo {
@@ -54,6 +57,7 @@ impl Memo {
     #[inline(always)]
     fn call<'py>(slf: &Bound<'py, Self>, arguments: Arguments<'_, 'py>) -> PyResult<Bound<'py, PyAny>> {
         let (memo, mut atoms) = (slf.get(), Atoms::new());
+        memo.foreign_calls.note(slf.as_any());
         if let (Some(plan), None, None) = (memo.plan.get(), &memo.awaiting, arguments.instance)
             && atoms.add_all(arguments.args, arguments.kwargs).is_some()
         {
@@ -130,7 +134,8 @@ impl Memo {
             awaiting,
             bound_class,
             plan: OnceLock::new(),
-            hits: AtomicU64::new(0),
+            hits: Striped::default(),
+            foreign_calls: ForeignCalls::new(),
         })
     }
 
@@ -155,7 +160,7 @@ impl Memo {
     /// The number of calls that were served natively.
     #[getter]
     fn _hits(&self) -> u64 {
-        self.hits.load(Ordering::Relaxed)
+        self.hits.sum()
     }
 
     /// Return the cached result for these arguments, or call the function.

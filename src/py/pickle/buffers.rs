@@ -11,12 +11,15 @@
 //! What comes out has memory of its own, writable if it was; bytes that were not written here are an error.
 
 use crate::system::lock::Mutex;
+use crate::system::stripes::{FREE_THREADED, Padded, STRIPES, Striped};
 use pyo3::buffer::{PyBuffer, PyUntypedBuffer};
 use pyo3::exceptions::{PyBufferError, PyMemoryError, PyValueError};
 use pyo3::ffi;
 use pyo3::prelude::*;
+use pyo3::sync::critical_section::with_critical_section;
 use pyo3::types::{PyBytes, PyDict, PyList, PyMemoryView};
 
+use super::byte_arrays::ByteArrayCopies;
 use super::objects::LARGE_BYTES;
 use crate::model::error::Need;
 use crate::py::errors::raise;
@@ -53,6 +56,16 @@ pub(crate) enum Pickled<'py> {
     Joined(Vec<u8>),
 }
 
+impl Pickled<'_> {
+    #[inline]
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Pickle(bytes) => bytes.as_bytes(),
+            Self::Joined(bytes) => bytes,
+        }
+    }
+}
+
 /// Pickles a value, its large buffers beside the pickle.
 ///
 /// # Errors
@@ -64,10 +77,7 @@ pub(crate) fn pickle<'py>(value: &Bound<'py, PyAny>) -> PyResult<Pickled<'py>> {
     }
     let pickler = Pickler::take(value.py())?;
     let (pickled, met) = pickler.dump(value)?;
-    let pickle = match &pickled {
-        Pickled::Pickle(bytes) => bytes.as_bytes(),
-        Pickled::Joined(bytes) => bytes,
-    };
+    let pickle = pickled.bytes();
     pickler.keep(pickle.len());
     if met.lengths.is_empty() { Ok(pickled) } else { met.join(pickle).map(Pickled::Joined) }
 }
@@ -79,9 +89,12 @@ struct Pickler {
     /// What it wrote, in pieces.
     written: Py<PyList>,
     aside: Py<Aside>,
+    /// Only without a GIL.
+    copies: Option<Py<ByteArrayCopies>>,
 }
 
-static PICKLERS: Mutex<Vec<Pickler>> = Mutex::new(Vec::new());
+/// Idle picklers. The locks are only tried, so a fork need not take them.
+static PICKLERS: Striped<Mutex<Vec<Pickler>>> = Striped([const { Padded::new(Mutex::new(Vec::new())) }; STRIPES]);
 
 /// Buffers in the order in which the pickler met them, as they were then.
 #[derive(Default)]
@@ -132,7 +145,7 @@ impl Aside {
         if bytes.len_bytes() < LARGE_BYTES {
             return Ok(true);
         }
-        self.0.lock().push(Memory::of(&bytes))?;
+        with_owner_locked(&raw, || self.0.lock().push(Memory::of(&bytes)))?;
         Ok(false)
     }
 }
@@ -248,7 +261,12 @@ impl Pickler {
         options.set_item("write", write)?;
         let file = file.run_with((), Some(&options))?;
         let pickler = py.import("pickle")?.getattr("Pickler")?.run((file, 5, true, &aside))?;
+        let copies = FREE_THREADED.then(|| Py::new(py, ByteArrayCopies::default())).transpose()?;
+        if let Some(copies) = &copies {
+            pickler.setattr("persistent_id", copies.getattr(py, "persistent_id")?)?;
+        }
         Ok(Self {
+            copies,
             dump: pickler.getattr("dump")?.unbind(),
             clear_memo: pickler.getattr("clear_memo")?.unbind(),
             written: written.unbind(),
@@ -263,11 +281,17 @@ impl Pickler {
         call(self.dump.bind(py), &[value.as_ptr()])?;
         call(self.clear_memo.bind(py), &[])?;
         let written = self.written.bind(py);
-        let pickle = match written.len() {
+        let mut pickle = match written.len() {
             1 => Pickled::Pickle(written.get_item(0)?.cast_into()?),
             _ => Pickled::Joined(joined(written)?),
         };
         written.del_slice(0, usize::MAX)?;
+        if FREE_THREADED
+            && let Some(copies) = &self.copies
+            && let Some(ordinary) = copies.get().finish(pickle.bytes())?
+        {
+            pickle = Pickled::Joined(ordinary);
+        }
         Ok((pickle, std::mem::take(&mut *self.aside.get().0.lock())))
     }
 
@@ -299,12 +323,12 @@ impl Memory {
         self.len as u64 | if self.read_only { READ_ONLY } else { 0 }
     }
 
-    /// Copies it, with the GIL held where there is one, so that no Python code changes it meanwhile.
+    /// Copies it. The caller holds the GIL or the lock of its owner, so that no Python code changes it meanwhile.
     fn append_to(self, bytes: &mut Vec<u8>) -> PyResult<()> {
         reserve(bytes, self.len)?;
         // Safety: the buffer is contiguous and held, so that its memory stays; the room was reserved, and fresh memory overlaps
-        // nothing. If another thread writes into the buffer without the GIL, or where there is none, the copy has some of
-        // both, as every copy of a buffer.
+        // nothing. If another thread writes into the buffer with neither, as numpy does, the copy has some of both states, as
+        // every copy of a buffer.
         #[expect(unsafe_code, reason = "memory that others may write to is not a slice")]
         unsafe {
             std::ptr::copy_nonoverlapping(self.start, bytes.as_mut_ptr().add(bytes.len()), self.len);
@@ -312,6 +336,14 @@ impl Memory {
         }
         Ok(())
     }
+}
+
+/// Runs `copy` under the lock of the object that owns a buffer's memory. Without a GIL, a bytearray changes under that lock.
+fn with_owner_locked<T>(buffer: &Bound<'_, PyAny>, copy: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
+    if FREE_THREADED && buffer.is_exact_instance_of::<PyMemoryView>() {
+        return with_owner_locked(&buffer.getattr("obj")?, copy);
+    }
+    with_critical_section(buffer, copy)
 }
 
 fn reserve(bytes: &mut Vec<u8>, more: usize) -> PyResult<()> {
@@ -323,11 +355,13 @@ fn reserve(bytes: &mut Vec<u8>, more: usize) -> PyResult<()> {
 /// # Errors
 /// `BufferError` for one that has none or is not contiguous; `MemoryError`.
 pub(crate) fn append(bytes: &mut Vec<u8>, object: &Bound<'_, PyAny>) -> PyResult<()> {
-    let buffer = PyUntypedBuffer::get(object)?;
-    if !buffer.is_c_contiguous() {
-        return Err(PyBufferError::new_err("a buffer that is not contiguous"));
-    }
-    Memory::of(&buffer).append_to(bytes)
+    with_owner_locked(object, || {
+        let buffer = PyUntypedBuffer::get(object)?;
+        if !buffer.is_c_contiguous() {
+            return Err(PyBufferError::new_err("a buffer that is not contiguous"));
+        }
+        Memory::of(&buffer).append_to(bytes)
+    })
 }
 
 /// The tagged body of a view.
@@ -360,7 +394,7 @@ fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
         return Err(PyValueError::new_err("a memoryview of too many dimensions"));
     };
     if buffer.is_c_contiguous() {
-        return join_view(about.as_bytes(), Memory::of(&buffer)).map(Pickled::Joined);
+        return with_owner_locked(view, || join_view(about.as_bytes(), Memory::of(&buffer))).map(Pickled::Joined);
     }
     let copy = view.run_method("tobytes", ())?;
     let memory = Memory { read_only: buffer.readonly(), ..Memory::of(&PyUntypedBuffer::get(&copy)?) };

@@ -8,6 +8,7 @@
 //!
 //! Promise: what is stored is always a plain protocol 5 pickle, unless its first byte is a tag that says what else it is.
 
+use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
 
@@ -22,6 +23,7 @@ use crate::model::value::Value;
 use crate::py::errors::{raise, serialization};
 use crate::py::given::type_name;
 use crate::system::shortage;
+use crate::system::stripes::FREE_THREADED;
 
 /// From this length on pickle writes a string outside of its frames.
 const FRAME_BYTES_MAX: usize = 64 * 1024;
@@ -219,8 +221,11 @@ fn pickle<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
         Ok(Pickled::Pickle(bytes)) => Ok(Encoded::Pickle(bytes)),
         Ok(Pickled::Joined(bytes)) => Ok(Encoded::Long { bytes, framed: false }),
         Err(error) => {
-            let what = format!("a value of type {} cannot be pickled", type_name(value));
-            Err(serialization(value.py(), &what, error))
+            let py = value.py();
+            // The pickler itself raises this when another thread has shortened a list.
+            let has_shrunk = FREE_THREADED && error.is_instance_of::<PyIndexError>(py) && error.traceback(py).is_none();
+            let why = if has_shrunk { ", because a list in it changed size" } else { "" };
+            Err(serialization(py, &format!("a value of type {} cannot be pickled{why}", type_name(value)), error))
         }
     }
 }

@@ -4,9 +4,11 @@
 //! The short strings that dicts have for keys. Records of one kind have the same keys again and again: a `str` that is
 //! there already takes no memory, and knows its hash.
 //!
-//! Promise: at most 1,024 strings of at most 31 bytes are kept. Nobody waits: who finds the table in use goes without.
+//! Promise: at most 1,024 strings of at most 31 bytes are kept in each stripe. A thread that finds its table in use does
+//! without it.
 
 use crate::system::lock::{Mutex, MutexGuard};
+use crate::system::stripes::{Padded, STRIPES, Striped};
 use pyo3::prelude::*;
 
 use super::objects::text_object;
@@ -15,8 +17,10 @@ use super::objects::text_object;
 const PLACES: usize = 1024;
 const TEXT_BYTES_MAX: usize = 31;
 
-/// Held while a value is read, which may run a finalizer that reads another: that one goes without.
-static TABLE: Mutex<KeyStrings> = Mutex::new(KeyStrings([const { KeySlot::EMPTY }; PLACES]));
+/// Held while a value is read, which may run a finalizer that reads another: that one goes without. Python code may
+/// run under these locks, so a fork does not wait for them.
+static TABLES: Striped<Mutex<KeyStrings>> =
+    Striped([const { Padded::new(Mutex::new(KeyStrings([const { KeySlot::EMPTY }; PLACES]))) }; STRIPES]);
 
 pub(crate) struct KeyStrings([KeySlot; PLACES]);
 
@@ -30,10 +34,10 @@ impl KeySlot {
     const EMPTY: Self = Self { text: [0; TEXT_BYTES_MAX], len: 0, object: None };
 }
 
-/// The table, unless somebody uses it.
+/// The calling thread's table, unless it is in use.
 #[inline]
 pub(crate) fn table() -> Option<MutexGuard<'static, KeyStrings>> {
-    TABLE.try_lock()
+    TABLES.try_lock()
 }
 
 impl KeyStrings {

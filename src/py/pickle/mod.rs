@@ -7,6 +7,7 @@
 //! Python values as bytes, and back.
 
 pub(crate) mod buffers;
+mod byte_arrays;
 pub(crate) mod decode;
 pub(crate) mod encode;
 pub(crate) mod format;

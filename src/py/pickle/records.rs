@@ -36,12 +36,20 @@ struct Writer {
     body: Body,
     /// Where the objects that were memoized are. They are alive, since who holds the value holds them.
     memo: SmallVec<[usize; MEMO]>,
+    /// Without a GIL, another thread could take one of them out of the value, and a new object could get its address.
+    #[cfg(Py_GIL_DISABLED)]
+    kept_alive: SmallVec<[Py<PyAny>; MEMO]>,
 }
 
 /// The body of a one-frame pickle of a small value; `None` when it is to be written by pickle.
 #[inline]
 pub(crate) fn encode(value: &Bound<'_, PyAny>) -> Option<Body> {
-    let mut writer = Writer { body: SmallVec::new(), memo: SmallVec::new() };
+    let mut writer = Writer {
+        body: SmallVec::new(),
+        memo: SmallVec::new(),
+        #[cfg(Py_GIL_DISABLED)]
+        kept_alive: SmallVec::new(),
+    };
     writer.container(value, 0)?;
     writer.body.push(STOP);
     (writer.body.len() >= FRAMED_FROM_BYTES).then_some(writer.body)
@@ -198,6 +206,8 @@ impl Writer {
             return None;
         }
         self.memo.push(object.as_ptr() as usize);
+        #[cfg(Py_GIL_DISABLED)]
+        self.kept_alive.push(object.clone().unbind());
         self.body.push(MEMOIZE);
         Some(())
     }

@@ -4,4 +4,5 @@ pub(super) mod interpreter;
 pub(super) mod interrupts;
 pub(super) mod logging;
 pub(super) mod process;
+pub(super) mod refcounts;
 pub(super) mod unwinding;

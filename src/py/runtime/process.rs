@@ -215,7 +215,7 @@ impl Forked for Background {
         }
         self.codec.locks(each);
         self.listeners.locks(each);
-        each(self.hot.lock());
+        self.hot.locks(each);
         each(raw(&self.restored));
     }
 

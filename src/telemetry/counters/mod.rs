@@ -24,6 +24,7 @@ use hdrhistogram::Histogram;
 
 use crate::model::ids::{NODES_MAX, NodeId};
 use crate::system::lock::{Mutex, RawLock, raw};
+use crate::system::stripes::Striped;
 use crate::telemetry::stats::{Activity, Latency, NodeStats};
 
 use declared::each_counter;
@@ -67,7 +68,7 @@ struct Gossip {
 
 /// A countdown to the next call whose time is taken, and the times.
 struct Clocked {
-    left: AtomicU32,
+    left: Striped<AtomicU32>,
     times: Mutex<Histogram<u32>>,
 }
 
@@ -91,7 +92,8 @@ pub struct Counters {
 impl Counters {
     /// Nothing yet, for nodes of so many bytes together.
     pub fn new(bytes: u64) -> Self {
-        let clocked = || Clocked { left: AtomicU32::new(TIMED_EVERY / 2), times: Mutex::new(histogram()) };
+        let clocked =
+            || Clocked { left: Striped::from_fn(|| AtomicU32::new(TIMED_EVERY / 2)), times: Mutex::new(histogram()) };
         Self {
             nodes: (0..NODES_MAX).map(|_| OfNode::default()).collect(),
             gossip: Gossip::default(),
@@ -199,7 +201,7 @@ impl Counters {
         if !ON {
             return false;
         }
-        let left = &self.clocked[call as usize].left;
+        let left = self.clocked[call as usize].left.own();
         // Two threads at once may count one call: then it is one call in 65.
         let now = left.load(Ordering::Relaxed);
         left.store(now.wrapping_sub(1), Ordering::Relaxed);
@@ -225,7 +227,7 @@ impl Counters {
         times.saturating_record(nanoseconds.min(NANOSECONDS_MAX));
         // The lowest bits of a clock are as good as chance here.
         let chance = crate::model::hash::point(&[nanoseconds, times.len()]);
-        clocked.left.store(chance as u32 % (2 * TIMED_EVERY - 1), Ordering::Relaxed);
+        clocked.left.own().store(chance as u32 % (2 * TIMED_EVERY - 1), Ordering::Relaxed);
     }
 
     /// The times until now. A copy is made quickly: calls wait for nothing else.

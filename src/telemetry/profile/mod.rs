@@ -1,7 +1,8 @@
 //! A process's profile of a cache on servers: calls by function, namespace and key prefix, the hottest and largest keys, and
 //! traces that explain misses. `remote/summaries.rs` publishes it for `dccache report`.
 //!
-//! Invariant: a hit that is not sampled costs one comparison, and no hit waits for the lock.
+//! Invariant: a hit that is not sampled costs one comparison, and no hit waits for the lock. Each stripe of threads has its own
+//! samplers, so only samples write to shared memory.
 
 mod group;
 mod sampler;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use super::counters::Miss;
 use crate::model::key::Key;
 use crate::system::lock::{Mutex, RawLock, raw};
+use crate::system::stripes::{STRIPES, Striped, stripe};
 use group::{Group, Names};
 use sampler::Sampler;
 pub use tally::KeysSummary;
@@ -39,9 +41,9 @@ pub struct Profile {
     is_enabled: bool,
     /// Something was counted since the last summary.
     is_dirty: AtomicBool,
-    near_hits: Sampler,
-    other_reads: Sampler,
-    other_read_count: AtomicU64,
+    near_hits: Striped<Sampler>,
+    other_reads: Striped<Sampler>,
+    other_read_count: Striped<AtomicU64>,
     state: Mutex<State>,
 }
 
@@ -51,9 +53,9 @@ impl Profile {
         Self {
             is_enabled,
             is_dirty: AtomicBool::new(false),
-            near_hits: Sampler::new(is_enabled),
-            other_reads: Sampler::new(is_enabled),
-            other_read_count: AtomicU64::new(0),
+            near_hits: Striped::from_fn(|| Sampler::new(is_enabled)),
+            other_reads: Striped::from_fn(|| Sampler::new(is_enabled)),
+            other_read_count: Striped::default(),
             state: Mutex::default(),
         }
     }
@@ -81,22 +83,24 @@ impl Profile {
         }
     }
 
-    /// Records a near hit. `hits` is the number of near hits so far.
+    /// Records a near hit. `hits` gives the number of near hits of a stripe so far.
     #[inline]
-    pub fn near_hit(&self, key: Key<'_>, hits: u64) {
-        if self.near_hits.is_due(hits) {
-            self.sample(key, (&self.near_hits, hits), "near_hits", 0);
+    pub fn near_hit(&self, key: Key<'_>, hits: impl Fn(usize) -> u64) {
+        let stripe = stripe();
+        let (sampler, hits) = (self.near_hits.at(stripe), hits(stripe));
+        if sampler.is_due(hits) {
+            self.sample(key, (sampler, hits), "near_hits", 0);
         }
     }
 
     /// Records another read that is sampled.
     #[inline]
     pub fn read(&self, key: Key<'_>, result: Sampled) {
-        let reads = self.other_read_count.fetch_add(1, Relaxed) + 1;
-        if self.other_reads.is_due(reads) {
+        let (sampler, reads) = (self.other_reads.own(), self.other_read_count.increment() + 1);
+        if sampler.is_due(reads) {
             match result {
-                Sampled::ServerHit(bytes) => self.sample(key, (&self.other_reads, reads), "server_hits", bytes),
-                Sampled::NearMiss(why) => self.sample(key, (&self.other_reads, reads), why.name(), 0),
+                Sampled::ServerHit(bytes) => self.sample(key, (sampler, reads), "server_hits", bytes),
+                Sampled::NearMiss(why) => self.sample(key, (sampler, reads), why.name(), 0),
             }
         }
     }
@@ -158,17 +162,19 @@ impl Profile {
         self.is_dirty.store(true, Relaxed);
     }
 
-    /// The counts of this period so far. `near_hits` is the number of near hits so far.
-    pub fn summary(&self, shows_keys: bool, near_hits: u64, now_ms: u64) -> KeysSummary {
+    /// The counts of this period so far. `near_hits` gives the number of near hits of a stripe so far.
+    pub fn summary(&self, shows_keys: bool, near_hits: impl Fn(usize) -> u64, now_ms: u64) -> KeysSummary {
         let state = self.state.lock();
         self.restart(near_hits);
         state.tally.summary(shows_keys, now_ms)
     }
 
-    fn restart(&self, near_hits: u64) {
+    fn restart(&self, near_hits: impl Fn(usize) -> u64) {
         self.is_dirty.store(false, Relaxed);
-        self.near_hits.restart(near_hits);
-        self.other_reads.restart(self.other_read_count.load(Relaxed));
+        for stripe in 0..STRIPES {
+            self.near_hits.at(stripe).restart(near_hits(stripe));
+            self.other_reads.at(stripe).restart(self.other_read_count.at(stripe).load(Relaxed));
+        }
     }
 
     /// Starts a new period.
@@ -178,7 +184,7 @@ impl Profile {
     }
 
     /// Drops the parent's counts, in a forked child.
-    pub fn in_child(&self, near_hits: u64) {
+    pub fn in_child(&self, near_hits: impl Fn(usize) -> u64) {
         self.state.lock().tally = Tally::default();
         self.restart(near_hits);
     }

@@ -1,0 +1,62 @@
+//! Reads that leave the node unchanged, so that threads can make them in parallel. `system/read_mostly.rs` logs their hits
+//! and replays them here.
+//!
+//! Invariant: a shared read and the replay of its hit have the same effect as [`Node::get`].
+
+use super::slot::State;
+use super::{Node, Visit};
+use crate::model::key::Key;
+use crate::model::known::{Known, Read};
+use crate::system::read_mostly::{Hit, Replay};
+use crate::values::lent::BorrowedValue;
+
+/// A thread's log has an entry for every so many bytes of the node, so it takes less than a hundredth of them.
+const BYTES_PER_LOGGED_HIT: usize = 16 << 10;
+
+/// The bounds of a log's length. The upper one keeps a replay short, and a log within the processor's cache.
+const LOG_LEN_MIN: usize = 7;
+const LOG_LEN_MAX: usize = 3584;
+
+impl Node {
+    /// Reads as [`Node::get`] does. With `promote`, a hit is returned for the caller to replay.
+    #[inline(always)]
+    pub fn get_shared(&self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> (Read, Option<Hit>) {
+        let Some(place) = self.place(self.partition_of(key)) else {
+            return (Read { known: Known::Nothing, synced: false }, None);
+        };
+        let partition = &self.held[place].1;
+        let synced = partition.has_authority();
+        let Some(at) = self.memory.find(&partition.table, key) else {
+            return (Read { known: Known::Nothing, synced }, None);
+        };
+        let slot = self.memory.slot(at);
+        let (version, skipped) = slot.version_and_value_offset();
+        if slot.state() != State::Live {
+            return (Read { known: Known::Marker(version), synced }, None);
+        }
+        let read = Read { known: Known::Live(version), synced };
+        match slot.share(skipped) {
+            Some(share) => visit(read, BorrowedValue::Shared(share)),
+            None => visit(read, BorrowedValue::Now(slot.value(skipped))),
+        }
+        (read, promote.then_some(Hit { slot: at, hash: key.hash() }))
+    }
+}
+
+impl Replay for Node {
+    #[inline]
+    fn log_len_max(&self) -> usize {
+        (self.bytes_max / BYTES_PER_LOGGED_HIT).clamp(LOG_LEN_MIN, LOG_LEN_MAX)
+    }
+
+    fn replay(&mut self, hits: impl Iterator<Item = Hit>, count: u64) {
+        self.stats.hits += count;
+        for Hit { slot, hash } in hits {
+            if self.memory.promote(slot)
+                && let Some(place) = self.place(hash.partition(self.partitions_in_all()))
+            {
+                self.held[place].1.recency.push(hash);
+            }
+        }
+    }
+}

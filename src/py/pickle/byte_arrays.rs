@@ -1,0 +1,87 @@
+//! Pickles bytearrays safely on free-threaded Python. CPython's pickler reads one without its lock, so a thread that resizes it
+//! meanwhile makes the pickle truncated or wrong. Used by `buffers.rs`.
+//!
+//! The pickler's `persistent_id` hook replaces each bytearray with a copy that was taken under the lock. The pickler writes
+//! that copy and then a `BINPERSID` opcode, which is removed afterwards. The result is an ordinary pickle.
+
+use std::collections::HashMap;
+
+use pyo3::prelude::*;
+use pyo3::types::PyByteArray;
+
+use super::objects::{BINBYTES, BINUNICODE, BYTEARRAY8, LONG1, SHORT_BINBYTES, SHORT_BINUNICODE};
+use crate::model::error::Need;
+use crate::py::errors::raise;
+use crate::py::runtime::unwinding::Run;
+use crate::system::lock::Mutex;
+use crate::system::shortage;
+
+const BINPERSID: u8 = b'Q';
+const FRAME: u8 = 0x95;
+
+/// The bytearrays of the value that is being pickled, by address: each original, which keeps its address taken, and its copy.
+#[pyclass(frozen)]
+#[derive(Default)]
+pub(super) struct ByteArrayCopies(Mutex<HashMap<usize, [Py<PyAny>; 2]>>);
+
+#[pymethods]
+impl ByteArrayCopies {
+    /// Returns the copy of a bytearray, and None for any other object. A bytearray that occurs twice has one copy.
+    #[pyo3(signature = (object, /))]
+    fn persistent_id(&self, object: &Bound<'_, PyAny>) -> PyResult<Option<Py<PyAny>>> {
+        if !object.is_exact_instance_of::<PyByteArray>() {
+            return Ok(None);
+        }
+        let (py, address) = (object.py(), object.as_ptr() as usize);
+        if let Some([_, copy]) = self.0.lock().get(&address) {
+            return Ok(Some(copy.clone_ref(py)));
+        }
+        let copy = object.run_method("copy", ())?.unbind();
+        self.0.lock().insert(address, [object.clone().unbind(), copy.clone_ref(py)]);
+        Ok(Some(copy))
+    }
+}
+
+impl ByteArrayCopies {
+    /// Drops the copies. If there were any, returns the pickle without its `BINPERSID` opcodes.
+    pub(super) fn finish(&self, pickle: &[u8]) -> PyResult<Option<Vec<u8>>> {
+        let copies = std::mem::take(&mut *self.0.lock());
+        if copies.is_empty() {
+            return Ok(None);
+        }
+        drop(copies);
+        let (mut kept, mut rest) = (shortage::vector(Need::Value, pickle.len()).map_err(raise)?, pickle);
+        while let Some(len) = opcode_len(rest) {
+            let (opcode, others) = rest.split_at(len);
+            // Frames are optional, and their lengths would now be wrong.
+            if !matches!(opcode[0], BINPERSID | FRAME) {
+                kept.extend_from_slice(opcode);
+            }
+            rest = others;
+        }
+        Ok(Some(kept))
+    }
+}
+
+/// The length of the first opcode with its argument, for the opcodes that protocol 5 writes. `None` at the end.
+fn opcode_len(pickle: &[u8]) -> Option<usize> {
+    let (opcode, rest) = pickle.split_first()?;
+    let counted = |width: usize| width + rest[..width].iter().rfold(0, |len, &byte| len << 8 | usize::from(byte));
+    let argument_len = match *opcode {
+        // BININT1, BINGET, PROTO, EXT1
+        b'K' | b'h' | 0x80 | 0x82 => 1,
+        // BININT2, EXT2
+        b'M' | 0x83 => 2,
+        // BININT, LONG_BINGET, EXT4
+        b'J' | b'j' | 0x84 => 4,
+        // BINFLOAT
+        b'G' | FRAME => 8,
+        SHORT_BINBYTES | SHORT_BINUNICODE | LONG1 => counted(1),
+        // LONG4
+        BINBYTES | BINUNICODE | 0x8b => counted(4),
+        // BINUNICODE8, BINBYTES8
+        BYTEARRAY8 | 0x8d | 0x8e => counted(8),
+        _ => 0,
+    };
+    Some(1 + argument_len)
+}
