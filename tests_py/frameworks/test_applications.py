@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 import pytest
 
-from frameworks.sources import PLACES, beside, released
+import outside
+from frameworks.sources import beside, released
 
 pytestmark = pytest.mark.slow
 
@@ -23,9 +24,11 @@ class Application(NamedTuple):
     passed: int
     # Tests that ask which cache it is, and not what it does.
     of_others: frozenset[str] = frozenset()
+    # Tests that fail if the process pauses for a moment. They count in a run of their own, on an idle machine.
+    timed: tuple[str, ...] = ()
 
 
-APPLICATIONS = [
+CACHALOT, AXES, REST_FRAMEWORK = [
     Application(
         "django_cachalot",
         (
@@ -34,9 +37,15 @@ APPLICATIONS = [
         ),
         "settings",
         "runtests.py",
-        175,
+        171,
         # It warns of each cache that is not on its list.
         frozenset({"test_database_compatibility"}),
+        (
+            "cachalot.tests.api.APITestCase.test_get_last_invalidation",
+            "cachalot.tests.api.APITestCase.test_get_last_invalidation_jinja2",
+            "cachalot.tests.api.APITestCase.test_get_last_invalidation_template_tag",
+            "cachalot.tests.settings.SettingsTestCase.test_cache_timeout",
+        ),
     ),
     Application(
         "django_axes",
@@ -57,18 +66,16 @@ APPLICATIONS = [
 ]
 
 
-@PLACES
-@pytest.mark.parametrize("application", APPLICATIONS, ids=lambda application: application.name)
-def test_an_application_passes_its_own_tests(
-    application: Application, place: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def run(
+    application: Application, command: str, place: str, monkeypatch: pytest.MonkeyPatch
+) -> subprocess.CompletedProcess[str]:
     packages = beside(application.name, *application.packages)
     monkeypatch.syspath_prepend(packages)
     theirs = released(application.name)
     path = [theirs, packages, Path(__file__).parents[1], os.environ.get("PYTHONPATH", "")]
     settings = {"DJANGO_SETTINGS_MODULE": "frameworks.applications_cases"} if application.settings else {}
-    run = subprocess.run(
-        [sys.executable, *application.command.split()],
+    return subprocess.run(
+        [sys.executable, *command.split()],
         env={
             **os.environ,
             **settings,
@@ -83,10 +90,35 @@ def test_an_application_passes_its_own_tests(
         timeout=170,
         check=False,
     )
-    failed = set(re.findall(r"^(?:FAIL|ERROR): (\w+)", run.stdout, re.MULTILINE))
-    ran, left_out = (sum(map(int, re.findall(what, run.stdout))) for what in (r"Ran (\d+) tests", r"skipped=(\d+)"))
-    ran = ran or sum(map(int, re.findall(r"(\d+) passed", run.stdout)))
-    hits = re.findall(r"(\d+) hits", run.stdout)
-    assert failed == application.of_others, run.stdout[-5000:]
-    assert ran - left_out - len(failed) >= application.passed
+
+
+# They use only Django's cache API, which Django's own tests check on both engines. So the long suites run on one each.
+@pytest.mark.parametrize(
+    ("application", "place"),
+    [
+        pytest.param(CACHALOT, "local:", marks=outside.needs("server")),
+        (AXES, ""),
+        (REST_FRAMEWORK, ""),
+        pytest.param(REST_FRAMEWORK, "local:", marks=outside.needs("server")),
+    ],
+    ids=lambda value: getattr(value, "name", None),
+)
+def test_an_application_passes_its_own_tests(
+    application: Application, place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    output = run(application, application.command, place, monkeypatch).stdout
+    timed = {test.rpartition(".")[2] for test in application.timed}
+    failed = set(re.findall(r"^(?:FAIL|ERROR): (\w+)", output, re.MULTILINE)) - timed
+    ran, left_out = (sum(map(int, re.findall(what, output))) for what in (r"Ran (\d+) tests", r"skipped=(\d+)"))
+    ran = ran or sum(map(int, re.findall(r"(\d+) passed", output)))
+    hits = re.findall(r"(\d+) hits", output)
+    assert failed == application.of_others, output[-5000:]
+    assert ran - left_out - len(failed) - len(timed) >= application.passed
     assert int(hits[-1]) > 0
+
+
+@pytest.mark.timing
+def test_cachalot_passes_its_own_timed_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    done = run(CACHALOT, f"-m django test {' '.join(CACHALOT.timed)}", "", monkeypatch)
+    assert done.returncode == 0, done.stdout[-5000:]
+    assert re.search(rf"^Ran {len(CACHALOT.timed)} tests .*\n\nOK$", done.stdout, re.MULTILINE)
