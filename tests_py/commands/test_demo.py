@@ -145,7 +145,7 @@ def test_ctrl_c_ends_the_demo_with_one_line_and_all_that_it_started(at: str) -> 
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler);"
         # Parsing all modules takes most of a run, and this test is about its end.
         "from distributed_consistent_cache._cli import demo;"
-        "modules = demo.standard_library()[::10]; demo.standard_library = lambda: modules;"
+        "modules = demo.standard_library()[::30]; demo.standard_library = lambda: modules;"
         "from distributed_consistent_cache.__main__ import main; sys.exit(main(['demo']))"
     )
     command = [sys.executable, "-c", listening]

@@ -34,8 +34,11 @@ def fetch(command: list[str], what: str) -> None:
         pytest.skip(f"{outside.LEFT_OUT} {what} cannot be had: {why}")
 
 
-def released(name: str) -> Path:
-    """Where the sources of the installed version are unpacked. The test is left out where they cannot be had."""
+def released(name: str, part: str = "") -> Path:
+    """Where the sources of the installed version are unpacked, or only the folder `part` of them.
+
+    The test is left out where they cannot be had.
+    """
     version = importlib.metadata.version(name)
     folder = PLACE / f"{name}-{version}"
     if not folder.is_dir():
@@ -44,8 +47,9 @@ def released(name: str) -> Path:
         download += ["--no-binary", name, "--dest", str(PLACE), f"{name}=={version}"]
         fetch(download, f"the sources of {name} {version}")
         with tarfile.open(PLACE / f"{name}-{version}.tar.gz") as archive:
+            members = (member for member in archive if member.name.startswith(f"{folder.name}/{part}"))
             # Older Pythons know no filters.
-            archive.extractall(PLACE, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+            archive.extractall(PLACE, members, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
     return folder
 
 

@@ -105,7 +105,7 @@ def test_a_chord_outlives_a_server(tmp_path: Path, run_program: RunProgram, monk
     urls = [server.url for server in fleet]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("URLS", ",".join(urls))
-    results = Cache.connect(urls, prefix="celery:")
+    results = Cache.connect(urls, prefix="celery:", timeout=20)
 
     def kill_one() -> None:
         wait_until(lambda: len(results) > 10, seconds=60)

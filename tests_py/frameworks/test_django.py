@@ -43,7 +43,8 @@ def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
 @pytest.mark.slow
 @pytest.mark.parametrize("location", ["", pytest.param("local:django-{}", marks=outside.needs("server"))])
 def test_djangos_own_tests_pass(location: str) -> None:
-    paths = [str(released("django") / "tests"), str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
+    theirs = released("django", "tests/cache/")
+    paths = [str(theirs / "tests"), str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
     cases = "frameworks.django_cases"
     run = subprocess.run(
         [sys.executable, "-W", "error", "-m", "django", "test", f"--settings={cases}", cases],

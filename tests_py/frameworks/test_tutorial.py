@@ -105,6 +105,8 @@ def prepared(folder: Path, port: int) -> tuple[str, dict[str, str]]:
     if HAS_WHEEL:
         environment.pop("PYTHONPATH", None)
         environment["PIP_CONSTRAINT"] = (ROOT / "constraints.txt").as_uri()
+        # Most installed modules are never imported.
+        environment["PIP_COMPILE"] = "false"
     else:
         # The package is taken as it is installed.
         page = re.sub(r"^\$ (python3 -m venv|\. |pip install).*\n", "", page, flags=re.MULTILINE)
