@@ -5,6 +5,7 @@ Tests of signals, terminals and closed streams need a real process.
 
 import contextlib
 import io
+import logging
 import os
 import subprocess
 from unittest import mock
@@ -15,7 +16,10 @@ from distributed_consistent_cache.__main__ import main
 def dccache(*arguments, **variables):
     """The exit code and output of a command. Its only `DCCACHE_` environment variables are the given ones."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("DCCACHE_")}
+    logger = logging.getLogger("distributed_consistent_cache")
     with (
+        # Some commands add a log handler.
+        mock.patch.object(logger, "handlers", logger.handlers.copy()),
         # A process that writes to a pipe formats its help for 80 columns.
         mock.patch.dict(os.environ, environment | {"COLUMNS": "80"} | variables, clear=True),
         contextlib.redirect_stdout(io.StringIO()) as stdout,
