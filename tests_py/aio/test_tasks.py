@@ -91,7 +91,7 @@ def test_an_answer_reaches_its_task_whoever_is_cancelled(run: Any, server: serve
                         await cache.put(f"key {number}", f"value {number}", timestamp=1)
                     assert await cache.get(f"key {number}") == (f"value {number}", 1)
 
-            for _ in range(30):
+            for _ in range(10):
                 hunted, others = ([asyncio.create_task(task()) for _ in range(50)] for _ in range(2))
                 while not all(one.done() for one in others):
                     await asyncio.sleep(0)

@@ -58,7 +58,7 @@ def _outlast_staleness(load):
     load.wait_for_calls(len(QUIET_KEYS), lambda call: call.key in QUIET_KEYS)
 
 
-def resharding(**options):
+def resharding(*, steps=8, **options):
     """Moves every used slot of the first primary: half to another primary, and half to a new, empty node."""
     with Cluster() as cluster:
         source, targets = cluster.primaries[0], (cluster.primaries[1], cluster.add_primary())
@@ -66,8 +66,8 @@ def resharding(**options):
         with Load(cluster.url, **options) as load:
             # All names on the server, so that the clients' metadata key migrates too.
             slots = sorted({source.ask("CLUSTER", "KEYSLOT", name) for name in source.ask("KEYS", "*")})
-            for step in range(8):
-                _migrate(cluster, load, slots[step::8], source, targets[step % 2], moving)
+            for step in range(steps):
+                _migrate(cluster, load, slots[step::steps], source, targets[step % 2], moving)
             _outlast_staleness(load)
             assert all(source.ask("CLUSTER", "COUNTKEYSINSLOT", slot) == 0 for slot in slots)
             redirects = {code: sum(node.errors(code) for node in cluster.nodes) for code in ("ASK", "MOVED")}

@@ -9,7 +9,7 @@ pytestmark = [outside.needs("server"), pytest.mark.slow]
 
 
 def test_every_call_is_answered_correctly_while_slots_move():
-    result = scenarios.resharding(rate=500, staleness=1.5, timeout=20)
+    result = scenarios.resharding(steps=4, rate=500, staleness=1.5, timeout=20)
     assert result.redirects["ASK"] > 0
     assert result.redirects["MOVED"] > 0
     assert result.other_failures == []

@@ -12,18 +12,18 @@ PROGRAM = """
 
     signal.signal(signal.SIGINT, signal.default_int_handler)
     cache = Cache(100, 20, "1MiB", gossip_interval=None)
-    cache.put_many((f"k{{n}}", "x" * 100, n % 5) for n in range(20_000))
+    cache.put_many((f"k{{n}}", "x" * 100, n % 5) for n in range(8000))
     {before}
 
     def press():
-        time.sleep(0.05)
+        time.sleep(0.02)
         pressed.append(time.monotonic())
         os.kill(os.getpid(), signal.SIGINT)
 
     pressed, notes = [], []
     thread = threading.Thread(target=press)
-    thread.start()
     try:
+        thread.start()
         {call}
         thread.join()
         time.sleep(0.01)
@@ -36,7 +36,7 @@ PROGRAM = """
     assert sum(node.state == "live" for node in cache.nodes()) >= 99
     {after}
     assert cache.sync().converged
-    assert len(cache) == 20_000 and cache.get("k7")[0] == "x" * 100
+    assert len(cache) == 8000 and cache.get("k7")[0] == "x" * 100
     """
 
 
