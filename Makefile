@@ -11,7 +11,7 @@ INSTALL := $(PIP) install --constraint constraints.txt --no-compile
 STAGE := tools/stage
 
 # What the wheel is made of. A stamp newer than all of it means that there is nothing to build.
-SOURCES := Cargo.toml $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
+SOURCES := Cargo.toml build.rs $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
   $(shell find src python -type f -not -path '*/__pycache__/*' -not -name '*.so')
 
 # cargo asks this interpreter what to link against when the Python side is on.
@@ -26,16 +26,19 @@ ifndef PARALLEL
 endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 IN_ORDER := --no-print-directory
-.PHONY: help demo check test bench bench-nodes beside simulate faults collide mutants fuzz docs wheel release-check constraints clean tools \
-  lint lint-python lint-rust clippy check-python test-rust test-timing test-python test-simulators build-rust-tests
+.PHONY: help demo check test bench bench-nodes bench-threads beside simulate faults collide mutants fuzz docs wheel release-check constraints clean tools \
+  lint lint-python lint-rust clippy check-python test-rust test-timing test-python test-simulators build-rust-tests \
+  build-free-threaded test-free-threaded
 
 help:
 	@echo "make demo      build the package, install it into .venv and run it on real input"
 	@echo "make check     for everyday work: lints, types, Rust tests, fast Python tests and $(SEEDS_CHECKED) seeds, on a quick build"
 	@echo "make test      what CI runs: every lint, every test and $(SEEDS_TESTED) seeds, on the release build"
+	@echo "make test-free-threaded  the part of make test that runs without the GIL; needs python3.14t"
 	@echo "make lint      formatting, lints and types only"
 	@echo "make bench     compare the speed with the fastest Python peers; BENCH=--quick for a short run"
 	@echo "make bench-nodes  measure in-process nodes: threads, compression, snapshots, whole-cache calls"
+	@echo "make bench-threads  measure how reads scale with threads on free-threaded Python"
 	@echo "make beside    compare with lru_cache, cachetools, diskcache and Redis clients, also under load"
 	@echo "make simulate  run the seeded fault simulation; SEEDS=1000000 for a long run"
 	@echo "make faults    inject faults into real servers (kill, pause, flush, network partition); MINUTES=30"
@@ -78,10 +81,10 @@ test: export CARGO_PROFILE_DEV_DEBUG := false
 # The timing tests mostly wait, and the simulators use that time.
 test: | tools
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) dist/.built lint-python lint-rust build-rust-tests
+	@$(MAKE) $(IN_PARALLEL) dist/.built lint-python lint-rust build-rust-tests build-free-threaded
 	@$(MAKE) $(IN_ORDER) $(VENV)/installed test-rust
 	@$(MAKE) $(if $(IDLE),$(IN_PARALLEL) --output-sync=target,$(IN_ORDER)) test-simulators test-timing
-	@$(MAKE) $(IN_ORDER) test-python
+	@$(MAKE) $(IN_ORDER) test-python test-free-threaded
 	@$(STAGE) --report
 	@cat $(VENV)/left-out
 	@echo "== all checks and tests passed"
@@ -227,6 +230,38 @@ test-timing: $(VENV)/installed $(VENV)/dev-tools
 test-python: $(VENV)/installed $(VENV)/dev-tools
 	$(call other-tests)
 
+# Free-threaded Python has another ABI, so it needs its own build and environment.
+PYTHON_FREE_THREADED ?= python3.14t
+FREE := target/free-threaded
+HAS_FREE := $(shell $(PYTHON_FREE_THREADED) --version 2>/dev/null)
+FREE_PIP := $(FREE)/venv/bin/python -m pip --quiet --disable-pip-version-check
+FREE_MATURIN := env PYO3_PYTHON=$(abspath $(FREE))/venv/bin/python $(BIN)/maturin build --quiet --target-dir $(FREE) \
+  --interpreter $(FREE)/venv/bin/python
+# The threaded stress tests, and the contract on in-process nodes and a single server. The rest would take too long.
+FREE_CONTRACT := threads closing everyday_calls get_or_compute hot_values memoize newest_wins stats values_that_change
+FREE_TESTS ?= -m "not timing" -k "not fleet and not cluster and not awaited" tests_py/face/test_parallel_reads.py \
+  $(FREE_CONTRACT:%=tests_py/contract/test_%.py)
+
+ifdef HAS_FREE
+build-free-threaded: $(FREE)/installed
+
+test-free-threaded: $(FREE)/installed
+	@$(STAGE) "pytest: without the GIL, $(WORKERS) workers" env PYTHONDONTWRITEBYTECODE= LEFT_OUT=$(VENV)/left-out \
+	  PYTHONPATH=$(abspath $(FREE))/site $(FREE)/venv/bin/python -m pytest --durations=10 --numprocesses $(WORKERS) $(FREE_TESTS)
+else
+build-free-threaded:
+
+test-free-threaded: $(VENV)/made
+	@echo "== left out: the tests without the GIL: there is no $(PYTHON_FREE_THREADED) (conda-forge: python-freethreading;" \
+	  "or set PYTHON_FREE_THREADED)" | tee -a $(VENV)/left-out
+endif
+
+bench-threads: $(FREE)/made $(VENV)/build-tools
+	@rm -rf $(FREE)/dist
+	@$(FREE_MATURIN) --release --out $(FREE)/dist
+	@$(FREE_PIP) install --force-reinstall $(FREE)/dist/*.whl cachebox moka-py
+	@$(FREE)/venv/bin/python benches/threads.py $(BENCH)
+
 release-check: $(VENV)/build-tools
 	@$(INSTALL) --group release && $(BIN)/python tools/release_check.py
 
@@ -301,6 +336,20 @@ $(BESIDE)/made: pyproject.toml | tools
 	@$(PYTHON) -m venv $(BESIDE)
 	@$(BESIDE)/bin/python -m pip --quiet --disable-pip-version-check install --upgrade 'pip>=25.1'
 	@$(BESIDE)/bin/python -m pip --quiet --disable-pip-version-check install --group beside
+	@touch $@
+
+$(FREE)/made: constraints.txt | tools
+	@test -n "$(HAS_FREE)" || { \
+	  echo "There is no $(PYTHON_FREE_THREADED). Install it, or set PYTHON_FREE_THREADED=/path/to/python" >&2; exit 1; }
+	@echo "== $(FREE): a virtual environment with free-threaded $(HAS_FREE)"
+	@$(PYTHON_FREE_THREADED) -m venv --clear $(FREE)/venv
+	@$(FREE_PIP) install --constraint constraints.txt --no-compile hypothesis pytest pytest-xdist
+	@touch $@
+
+$(FREE)/installed: $(FREE)/made $(VENV)/build-tools $(SOURCES)
+	@rm -rf $(FREE)/wheel $(FREE)/site
+	@$(STAGE) "maturin: the free-threaded build" $(FREE_MATURIN) --profile unoptimised --out $(FREE)/wheel
+	@$(BIN)/python -m zipfile --extract $(FREE)/wheel/*.whl $(FREE)/site
 	@touch $@
 
 dist/.built: $(VENV)/build-tools $(SOURCES)

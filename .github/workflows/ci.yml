@@ -22,7 +22,10 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
         with:
-          python-version: ${{ matrix.python }}
+          # The last one is `python`.
+          python-version: |
+            3.14t
+            ${{ matrix.python }}
       # Tests whose programs are missing are left out, and the run says so at its end.
       - if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install --yes redis-server prometheus
