@@ -5,6 +5,7 @@ which is safe only if that thread has no Rust frames on its stack.
 """
 
 import _thread
+import contextvars
 import logging
 import signal
 import sys
@@ -25,7 +26,8 @@ if TYPE_CHECKING:
 def start_thread(name: str, target: Callable[..., object], *args: Any) -> None:
     """Start a daemon thread. It is a real thread even after monkey-patching, so it may block in native code."""
     if (start := unpatched("_thread", "start_new_thread")) is _thread.start_new_thread:
-        threading.Thread(target=target, args=args, name=name, daemon=True).start()
+        # On free-threaded Python it would inherit the caller's context variables, and keep their values alive.
+        contextvars.Context().run(threading.Thread(target=target, args=args, name=name, daemon=True).start)
     else:
         start(target, args)
 

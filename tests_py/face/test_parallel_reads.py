@@ -1,5 +1,6 @@
 """Reads in parallel threads. The tests run on every Python, but only a free-threaded one reads a node in parallel."""
 
+import asyncio
 import gc
 import os
 import random
@@ -16,6 +17,7 @@ import pytest
 import outside
 import servers
 from distributed_consistent_cache import Cache, CacheError
+from distributed_consistent_cache._context import context_variable
 from distributed_consistent_cache.contrib._shared import Shared
 
 
@@ -170,6 +172,19 @@ def test_a_cache_that_threads_have_read_is_freed_by_the_next_collection(run_thre
     reference = weakref.ref(held.pop())
     gc.collect()
     assert reference() is None
+
+
+def test_a_new_thread_is_outside_the_transaction_or_computation_that_started_it():
+    variable = context_variable("test", default="outside")
+    token = variable.set("inside")
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(variable.get).result() == "outside"
+            assert pool.submit(lambda: (variable.set("own"), variable.get())[1]).result() == "own"
+        assert asyncio.run(asyncio.to_thread(variable.get)) == "inside"
+        assert variable.get() == "inside"
+    finally:
+        variable.reset(token)
 
 
 def test_failures_of_a_framework_backend_are_all_counted(run_threads):

@@ -11,11 +11,11 @@ Invariant: a computed value is returned even if the cache cannot store it. A cal
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import math
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from .._context import context_variable
 from .._core import CacheError, QuorumError, SerializationError
 from .._text import quoted
 from .._threads import log_raised
@@ -25,6 +25,7 @@ from .fills import Fills
 from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
 
 if TYPE_CHECKING:
+    import contextvars
     from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from .._core import _Fill
@@ -46,7 +47,7 @@ _BEFORE_ALL: Final = -1
 ABSENT: Final = object()
 
 # The computations that the current one is nested in, for deadlock detection.
-_ancestors: contextvars.ContextVar[tuple[Waiter, ...]] = contextvars.ContextVar("dcc_ancestors", default=())
+_ancestors: contextvars.ContextVar[tuple[Waiter, ...]] = context_variable("dcc_ancestors", default=())
 
 
 class Raised(NamedTuple):

@@ -7,7 +7,6 @@ began. A difference that such an invalidation explains is not reported.
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import functools
 import logging
 import math
@@ -16,6 +15,7 @@ import weakref
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from .._context import context_variable
 from .._core import CacheError
 from .._text import quoted, shown
 from .._threads import log_raised
@@ -36,7 +36,7 @@ _GRACE_SECONDS: Final = 0.25
 _REPEATED_GRACE_SECONDS: Final = 0.02
 
 # Nested calls are not verified: a recursive function would take exponential time.
-_is_verifying: Final = contextvars.ContextVar("dcc_verifying", default=False)
+_is_verifying: Final = context_variable("dcc_verifying", default=False)
 
 # For each cache, the functions that were logged, and why.
 _logged: Final[weakref.WeakKeyDictionary[Cache[Any], dict[tuple[str, str], object]]] = weakref.WeakKeyDictionary()

@@ -7,15 +7,16 @@ if one of them has uncommitted writes.
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import time
 import weakref
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from .._context import context_variable
 from .._core import CacheError
 from .changes import Changes, Step
 
 if TYPE_CHECKING:
+    import contextvars
     from collections.abc import Callable, Iterator
 
     from .._core import Cache
@@ -24,11 +25,9 @@ if TYPE_CHECKING:
 Lags: TypeAlias = "weakref.WeakKeyDictionary[Cache[Any], int]"
 
 # It may still hold transactions that have ended, because they can end in another context.
-_transactions: Final[contextvars.ContextVar[tuple[Transaction, ...]]] = contextvars.ContextVar(
-    "dcc_transactions", default=()
-)
+_transactions: Final[contextvars.ContextVar[tuple[Transaction, ...]]] = context_variable("dcc_transactions", default=())
 # One for each computation that is running in this context.
-_reads: Final[contextvars.ContextVar[tuple[Reads, ...]]] = contextvars.ContextVar("dcc_reads", default=())
+_reads: Final[contextvars.ContextVar[tuple[Reads, ...]]] = context_variable("dcc_reads", default=())
 
 
 class Transaction:
