@@ -237,17 +237,17 @@ HAS_FREE := $(shell $(PYTHON_FREE_THREADED) --version 2>/dev/null)
 FREE_PIP := $(FREE)/venv/bin/python -m pip --quiet --disable-pip-version-check
 FREE_MATURIN := env PYO3_PYTHON=$(abspath $(FREE))/venv/bin/python $(BIN)/maturin build --quiet --target-dir $(FREE) \
   --interpreter $(FREE)/venv/bin/python
-# The threaded stress tests, and the contract on in-process nodes and a single server. The rest would take too long.
-FREE_CONTRACT := threads closing everyday_calls get_or_compute hot_values memoize newest_wins stats values_that_change
-FREE_TESTS ?= -m "not timing" -k "not fleet and not cluster and not awaited" tests_py/face/test_parallel_reads.py \
+# The stress tests, and the contract tests that use threads most, on in-process nodes. The rest would take too long.
+FREE_CONTRACT := threads batches everyday_calls get_or_compute hot_values stats values_that_change
+FREE_TESTS := -m "not timing" -k "not (fleet or database or cluster or awaited)" tests_py/face/test_parallel_reads.py \
   $(FREE_CONTRACT:%=tests_py/contract/test_%.py)
 
 ifdef HAS_FREE
 build-free-threaded: $(FREE)/installed
 
 test-free-threaded: $(FREE)/installed
-	@$(STAGE) "pytest: without the GIL, $(WORKERS) workers" env PYTHONDONTWRITEBYTECODE= LEFT_OUT=$(VENV)/left-out \
-	  PYTHONPATH=$(abspath $(FREE))/site $(FREE)/venv/bin/python -m pytest --durations=10 --numprocesses $(WORKERS) $(FREE_TESTS)
+	@$(STAGE) "pytest: without the GIL" env PYTHONDONTWRITEBYTECODE= LEFT_OUT=$(VENV)/left-out \
+	  PYTHONPATH=$(abspath $(FREE))/site $(FREE)/venv/bin/python -m pytest --durations=10 --numprocesses 2 $(FREE_TESTS)
 else
 build-free-threaded:
 
@@ -348,7 +348,8 @@ $(FREE)/made: constraints.txt | tools
 
 $(FREE)/installed: $(FREE)/made $(VENV)/build-tools $(SOURCES)
 	@rm -rf $(FREE)/wheel $(FREE)/site
-	@$(STAGE) "maturin: the free-threaded build" $(FREE_MATURIN) --profile unoptimised --out $(FREE)/wheel
+	@$(STAGE) "maturin: the free-threaded build" $(FREE_MATURIN) --profile unoptimised --out $(FREE)/wheel \
+	  --compression-method stored
 	@$(BIN)/python -m zipfile --extract $(FREE)/wheel/*.whl $(FREE)/site
 	@touch $@
 
