@@ -88,6 +88,16 @@ fn put_that_fails_during_the_first_heartbeat_of_a_slow_clock_invalidates() {
 }
 
 #[test]
+fn writes_and_clears_with_equal_timestamps_after_a_clock_went_back_are_not_lost() {
+    passes(&[11_064_510, 11_084_915]);
+}
+
+#[test]
+fn retry_allows_for_the_error_of_its_own_clock_estimate() {
+    passes(&[11_097_061]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed);

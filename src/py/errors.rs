@@ -61,9 +61,12 @@ static VALUE_TOO_LARGE: Kind = kind(
 );
 static KEY_TOO_LARGE: Kind =
     kind("KeyTooLargeError", "The key has more than 64 KiB in UTF-8. Nothing was written.", true);
-static NO_LIVE_NODE: Kind =
-    kind("NoLiveNodeError", "No node or server that could store the key is usable. Nothing was written.\n\
-     On servers, the key is invalidated as soon as they are back.", false);
+static NO_LIVE_NODE: Kind = kind(
+    "NoLiveNodeError",
+    "No node or server that could store the key is usable. Nothing was written.\n\
+     On servers, the key is invalidated as soon as they are back.",
+    false,
+);
 static NODE_DOWN: Kind = kind("NodeDownError", "The node that was addressed is down. Nothing was done.", false);
 static QUORUM: Kind = kind(
     "QuorumError",

@@ -29,6 +29,8 @@ pub(in crate::remote) struct Clock {
     /// `ahead_us` without jitter, for TTLs.
     steady_ahead_us: AtomicI64,
     spread: Spread,
+    /// How far the estimate may be behind.
+    error_us: AtomicU64,
     last_us: AtomicU64,
     /// The lowest timestamp that can have been made after a server told its time. 0 until one has.
     set_from_us: AtomicU64,
@@ -51,6 +53,8 @@ impl Clock {
     pub(in crate::remote) fn update(&self, offsets: impl Iterator<Item = ClockOffset> + Clone, now_us: u64) {
         if offsets.clone().any(|offset| offset.ahead_us.is_some()) {
             self.set(common_offset_us(offsets.clone()));
+            let error_us = offsets.clone().map(|offset| offset.error_us).max().unwrap_or(0);
+            self.error_us.store(error_us.min(AHEAD_MAX_MS * 1000), Ordering::Relaxed);
             self.spread.update(offsets, self.ahead_us(), now_us);
         }
     }
@@ -68,6 +72,11 @@ impl Clock {
     /// shards or members, or the primaries before and after a failover.
     pub(in crate::remote) fn spread_us(&self) -> u64 {
         self.spread.us()
+    }
+
+    /// How far an earlier write can be dated ahead of a timestamp from this clock.
+    pub(in crate::remote) fn uncertainty_us(&self) -> u64 {
+        self.spread_us() + self.error_us.load(Ordering::Relaxed)
     }
 
     /// Whether a timestamp from this clock is likely to be server time: it is not from before a server told its time, and not far ahead.
@@ -131,7 +140,7 @@ mod tests {
         let clock = Clock::default();
         clock.update([ClockOffset::default()].into_iter(), NOW);
         assert!(!clock.is_plausible(clock.stamp(NOW), NOW));
-        clock.update([ClockOffset { ahead_us: Some(7_000_000) }].into_iter(), NOW);
+        clock.update([ClockOffset { ahead_us: Some(7_000_000), error_us: 0 }].into_iter(), NOW);
         clock.update([ClockOffset::default()].into_iter(), NOW);
         assert_eq!(clock.time_us(NOW), NOW + 7_000_000);
     }

@@ -28,8 +28,8 @@ const ENTRY_BYTES: usize = 120;
 /// Which records of a key a call has made stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invalidation {
-    /// A put: those with an older timestamp.
-    Put(Timestamp),
+    /// A put with this digest: those with an older timestamp, or with the same one and a value that loses the tie.
+    Put(Timestamp, u64),
     /// A failed put with the clock's timestamp: those with an older timestamp, and earlier ones from a faster clock.
     PutCurrent {
         /// The put's timestamp.
@@ -70,14 +70,19 @@ impl Invalidation {
         let is_ahead =
             |own: Timestamp, of: Timestamp| own.get().checked_sub(of.get()).is_some_and(|us| us <= spread_us);
         match self {
-            Self::Put(timestamp) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
+            Self::Put(timestamp, digest)
+                if held.is_some_and(|held| held.version.timestamp == timestamp && held.version.digest < digest) =>
+            {
+                Some(timestamp)
+            }
+            Self::Put(timestamp, _) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
             Self::PutCurrent { timestamp, digest } => match record.map(|held| held.version) {
                 Some(own)
                     if is_ahead(own.timestamp, timestamp) && (own.timestamp, own.digest) != (timestamp, digest) =>
                 {
                     Some(own.timestamp)
                 }
-                _ => Self::Put(timestamp).tombstone(held, spread_us),
+                _ => Self::Put(timestamp, digest).tombstone(held, spread_us),
             },
             Self::Remove(timestamp) => up_to(timestamp),
             Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
@@ -97,7 +102,7 @@ impl Invalidation {
     fn replaces(self, failed: Self) -> bool {
         match (self, failed) {
             (
-                Self::Put(own) | Self::Remove(own),
+                Self::Put(own, _) | Self::Remove(own),
                 Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. },
             ) => own >= timestamp || !was_of_clock(own),
             _ => false,
@@ -337,12 +342,13 @@ mod tests {
 
     #[test]
     fn repeated_put_removes_only_older_records_and_cancels_a_fill() {
-        let put = Invalidation::Put(at(8));
+        let put = Invalidation::Put(at(8), 1);
         assert_eq!(
             [value(7, 0), value(8, 0), value(9, 0), None].map(|held| put.tombstone(held, 0)),
             [Some(at(7)), None, None, None]
         );
         assert_eq!(put.tombstone(Some(Header::placeholder(5, 0)), 0), Some(at(7)));
+        assert_eq!(Invalidation::Put(at(8), 2).tombstone(value(8, 0), 0), Some(at(8)), "it had won the tie");
     }
 
     #[test]
@@ -397,9 +403,9 @@ mod tests {
     fn failed_remove_stays_pending_when_an_earlier_fill_is_acknowledged() {
         let journal = Journal::default();
         journal.failed(b"key", Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 }, 1);
-        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK - 1)), 0, 2);
+        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK - 1), 1), 0, 2);
         assert!(journal.has_work());
-        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK + 1)), 0, 3);
+        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK + 1), 1), 0, 3);
         assert!(!journal.has_work());
     }
 
@@ -407,7 +413,7 @@ mod tests {
     fn journal_stays_within_its_limit_and_knows_what_it_dropped() {
         let journal = Journal::default();
         for number in 1..=100_000_u64 {
-            journal.acknowledged(&number.to_be_bytes(), Invalidation::Put(at(number)), 0, number);
+            journal.acknowledged(&number.to_be_bytes(), Invalidation::Put(at(number), 1), 0, number);
         }
         let report = journal.report();
         assert!(report.bytes <= JOURNAL_BYTES_MAX as u64 && report.entries + report.overflows == 100_000);

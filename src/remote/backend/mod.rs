@@ -194,7 +194,12 @@ pub trait Backend {
         // Dated ahead, so that it also covers earlier writes of clients whose clocks run fast. Those may be dated after an earlier
         // clear from a faster server, whose marker a failover has lost.
         let written_ms = ((self.time_us() + self.shared().clock.spread_us()) / 1000 + AHEAD_MAX_MS).max(self.now_ms());
-        Header::clear(self.stamp(), written_ms.max(self.last_clear().map_or(0, |known| known.written_ms + 1)))
+        let mut at = self.stamp();
+        if at.get() > self.time_us() + 1_000 {
+            // The clock has gone back, so all clients count up from the same timestamp. Two clears must not get one marker.
+            at = Timestamp::new(at.get() + self.transport().ticket() % 1_000).unwrap_or(at);
+        }
+        Header::clear(at, written_ms.max(self.last_clear().map_or(0, |known| known.written_ms + 1)))
     }
 
     /// Flushes the near cache and advances the clock if the latest clear is no longer `before`.

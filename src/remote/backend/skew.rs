@@ -13,6 +13,8 @@ const PERIOD_US: u64 = 2 * AHEAD_MAX_MS * 1000;
 pub struct ClockOffset {
     /// How far the server's clock is ahead. `None` before its first heartbeat.
     pub ahead_us: Option<i64>,
+    /// How much further ahead it may be, given the time that the replies took.
+    pub error_us: u64,
 }
 
 impl ClockOffset {
@@ -25,7 +27,9 @@ impl ClockOffset {
         let [least_us, most_us] =
             [received_us, sent_us].map(|own_us| time_us.cast_signed().wrapping_sub(own_us.cast_signed()));
         let first_us = if most_us < 0 { least_us } else { 0 };
-        self.ahead_us = Some(self.ahead_us.unwrap_or(first_us).max(least_us).min(most_us));
+        let ahead_us = self.ahead_us.unwrap_or(first_us).max(least_us).min(most_us);
+        let limit_us = self.ahead_us.map_or(most_us, |us| us.saturating_add_unsigned(self.error_us).min(most_us));
+        *self = Self { ahead_us: Some(ahead_us), error_us: limit_us.max(ahead_us).abs_diff(ahead_us) };
     }
 
     /// How far the server's clock is ahead of the common offset of all servers. 0 if unknown.
@@ -90,7 +94,11 @@ mod tests {
     fn spread_remembers_a_replaced_clock_through_an_outage_and_then_forgets_it() {
         let spread = Spread::default();
         let after = |second: u64, offsets: &[i64]| {
-            spread.update(offsets.iter().map(|&us| ClockOffset { ahead_us: Some(us) }), offsets[0], second * 1_000_000);
+            spread.update(
+                offsets.iter().map(|&us| ClockOffset { ahead_us: Some(us), error_us: 0 }),
+                offsets[0],
+                second * 1_000_000,
+            );
             spread.us()
         };
         assert_eq!(after(1, &[7_000, 7_500, 3_600_000_000]), 500);
@@ -113,7 +121,7 @@ mod tests {
         for true_us in [-300_000_i64, 300_000] {
             let mut offset = ClockOffset::default();
             offset.update(1_100_000_u64.saturating_add_signed(true_us), 1_000_000, 1_101_000);
-            assert_eq!(offset.ahead_us, Some(true_us - 1_000));
+            assert_eq!(offset, ClockOffset { ahead_us: Some(true_us - 1_000), error_us: 101_000 });
         }
     }
 }

@@ -38,8 +38,9 @@ impl<B: Backend> Client<B> {
             return;
         }
         let timestamp = result.as_ref().map_or(write.version, |outcome| outcome.version).timestamp;
+        let digest = write.value.map(|_| write.version.digest);
         let invalidation =
-            if write.value.is_some() { Invalidation::Put(timestamp) } else { Invalidation::Remove(timestamp) };
+            digest.map_or(Invalidation::Remove(timestamp), |digest| Invalidation::Put(timestamp, digest));
         let is_acknowledged = match result {
             Ok(outcome) => outcome.newest && (!is_fill || outcome.was_live),
             Err(Error::Quorum { reached, .. }) if *reached > 0 => true,
@@ -49,7 +50,7 @@ impl<B: Backend> Client<B> {
             {
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
-                    None => self.invalidation_for(timestamp, write.by_clock, write.value.map(|_| write.version.digest)),
+                    None => self.invalidation_for(timestamp, write.by_clock, digest),
                 };
                 return self.retry_later(write.key, invalidation);
             }
@@ -68,7 +69,7 @@ impl<B: Backend> Client<B> {
                 Invalidation::RemoveOther { written_ms: u64::MAX, known: None }
             }
             (true, Some(digest)) => Invalidation::PutCurrent { timestamp, digest },
-            (false, Some(_)) => Invalidation::Put(timestamp),
+            (false, Some(digest)) => Invalidation::Put(timestamp, digest),
             // Without a reply, it is unknown which unit the key's timestamps have.
             (true, None) => Invalidation::RemoveCurrent { timestamp, written_ms: self.written_ms() },
             (false, None) => Invalidation::Remove(timestamp),
@@ -126,7 +127,7 @@ impl<B: Backend> Client<B> {
 
     /// Whether one of a key's pending invalidations covers its record.
     fn is_covered(&self, pending: &[(Box<[u8]>, Pending)], header: Header) -> bool {
-        let spread_us = self.backend.shared().clock.spread_us();
+        let spread_us = self.backend.shared().clock.uncertainty_us();
         pending.iter().any(|(_, pending)| pending.invalidation.tombstone(Some(header), spread_us).is_some())
     }
 
@@ -196,7 +197,7 @@ impl<B: Backend> Client<B> {
             }
             let (epoch, mut removes, mut waiting) = (journal.epoch(), Vec::new(), Vec::new());
             for ((&key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
-                match tombstone_for(pending.invalidation, &replicas, backend.shared().clock.spread_us()) {
+                match tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us()) {
                     None => drop(failing.insert(backend.first_owner(key))),
                     Some(None) => journal.repeated(key.bytes(), pending, None, epoch, backend.now_us()),
                     Some(Some(timestamp)) => {

@@ -213,10 +213,10 @@ impl Oracle {
             Found::Quarantined if (self.recovered_us..self.recovered_us + QUARANTINE_US).contains(&read.began_us) => {
                 None
             }
-            // A client that was frozen cannot tell a planned failover from an outage.
+            // A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
             Found::Quarantined
                 if self.failed_over != 0
-                    && self.clients[read.client].frozen_until_us > 0
+                    && (self.clients[read.client].frozen_until_us > 0 || self.disturbed != 0)
                     && read.began_us < self.recovered_us =>
             {
                 None

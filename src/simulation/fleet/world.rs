@@ -356,12 +356,25 @@ impl World {
             }
             Fault::Die(client) => {
                 drop((network, oracle));
+                self.update_list();
                 self.tasks.cancel(client);
                 self.clients.borrow_mut().remove(&client);
                 self.network.borrow_mut().forget_client(client);
                 self.connect(client, 0);
             }
             Fault::Freeze(client, us) => self.tasks.freeze(client, now_us + us),
+        }
+    }
+
+    /// A client whose URLs name no member is refused. So once all listed servers have left, new clients get the members' URLs.
+    fn update_list(&mut self) {
+        let views: Vec<_> = self.clients.borrow().values().map(|client| client.backend.view()).collect();
+        let Some(view) = views.iter().max_by_key(|view| view.topology.rank()) else { return };
+        let addresses: Vec<_> = view.topology.members.iter().map(|member| member.address.clone()).collect();
+        if self.list.members.iter().all(|listed| !addresses.contains(&listed.address))
+            && let Ok(list) = Topology::first(&addresses, 1, self.list.remember_ms)
+        {
+            self.list = Topology { partitions: self.list.partitions, ..list };
         }
     }
 
