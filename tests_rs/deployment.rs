@@ -53,6 +53,11 @@ fn slow_first_heartbeat_dates_no_record_ahead_of_a_later_invalidation() {
 }
 
 #[test]
+fn write_before_the_first_heartbeat_dates_no_later_record_ahead() {
+    passes(&[12_062_664]);
+}
+
+#[test]
 fn new_primary_does_not_inherit_the_quarantine_of_its_server_number() {
     passes(&[6_045_083]);
 }

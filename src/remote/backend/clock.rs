@@ -2,8 +2,8 @@
 //! server time, which is this process's clock plus the measured offset, so clients with different clocks agree. A test
 //! can measure TTLs with a manual clock instead.
 //!
-//! Invariant: each timestamp is unique and above all that this process has seen, except those further ahead than a
-//! correct clock can be.
+//! Invariant: each timestamp is unique and above all that this process has seen, except those from before the first
+//! heartbeat and those further ahead than a correct clock can be.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -62,7 +62,10 @@ impl Clock {
     fn set(&self, ahead_us: i64) {
         self.ahead_us.store(ahead_us, Ordering::Relaxed);
         let from_us = if ahead_us > 0 { self.last_us.load(Ordering::Relaxed) + 1 } else { 1 };
-        let _ = self.set_from_us.compare_exchange(0, from_us, Ordering::Relaxed, Ordering::Relaxed);
+        if self.set_from_us.compare_exchange(0, from_us, Ordering::Relaxed, Ordering::Relaxed).is_ok() && ahead_us < 0 {
+            // Timestamps from this process's fast clock must not keep the next ones ahead.
+            self.last_us.store(0, Ordering::Relaxed);
+        }
         if self.steady_ahead_us.load(Ordering::Relaxed).abs_diff(ahead_us) > OFFSET_JITTER_US {
             self.steady_ahead_us.store(ahead_us, Ordering::Relaxed);
         }
@@ -133,6 +136,14 @@ mod tests {
             assert!(!clock.is_plausible(early, NOW));
             assert!(clock.is_plausible(clock.stamp(NOW), NOW));
         }
+    }
+
+    #[test]
+    fn first_heartbeat_takes_back_a_fast_clock() {
+        let clock = Clock::default();
+        clock.stamp(NOW + 300_000);
+        clock.set(-300_000);
+        assert_eq!(clock.stamp(NOW + 300_001).get(), NOW + 1);
     }
 
     #[test]

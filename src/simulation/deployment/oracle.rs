@@ -383,10 +383,12 @@ impl Oracle {
     }
 
     pub(super) fn check_duration(&mut self, call: Span, keys: &[&[u8]]) {
-        // A call follows its primary's clear marker to the node that imports it.
+        // A call follows its primary's clear marker to the node that imports it, or has just done so.
         let own = keys.iter().fold(0, |shards, key| shards | self.range(key).shards);
         let may_follow = self.ranges.iter().any(|range| {
-            range.migrated_us >= Some(call.began_us) && range.shards & own != 0 && range.shards & self.disturbed != 0
+            range.migrated_us >= Some(call.began_us.saturating_sub(RECOVERY_US))
+                && range.shards & own != 0
+                && range.shards & self.disturbed != 0
         });
         if call.ended_us - call.began_us >= TIMEOUT_US
             && !may_follow
