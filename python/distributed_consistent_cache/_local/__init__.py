@@ -210,11 +210,12 @@ def _python() -> str:
 def _run(command: list[str]) -> bool:
     """Run a program, and return whether it is known to have succeeded.
 
-    It gets its own session, so that signals such as Ctrl-C do not reach the processes that it leaves. This does not use
-    `subprocess`, which works only on the main thread under gevent.
+    Ctrl-C is blocked in it, and it must start its own session: `posix_spawn` cannot do that on conda's Python. This
+    does not use `subprocess`, which works only on the main thread under gevent.
     """
     devnull = [(os.POSIX_SPAWN_OPEN, descriptor, os.devnull, os.O_RDWR, 0) for descriptor in range(3)]
-    pid = unpatched("os", "posix_spawn")(command[0], command, os.environ, file_actions=devnull, setsid=True)
+    spawn = unpatched("os", "posix_spawn")
+    pid = spawn(command[0], command, os.environ, file_actions=devnull, setsigmask=[signal.SIGINT])
     wait, until, ended = unpatched("os", "waitpid"), time.monotonic() + TIMEOUT_SECONDS, (0, 0)
     try:
         while (ended := wait(pid, os.WNOHANG))[0] == 0:

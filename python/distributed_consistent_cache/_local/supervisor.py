@@ -269,6 +269,9 @@ def main(folder: Path, program: str) -> int:
 
 
 if __name__ == "__main__":
+    # Leave the caller's session, so that signals such as Ctrl-C do not reach the server. A group leader cannot.
+    if os.getpgrp() != os.getpid():
+        os.setsid()
     # Keep neither the caller's files nor its working directory in use.
     os.closerange(3, min(os.sysconf("SC_OPEN_MAX"), 1 << 20))
     arguments = Path(sys.argv[1]).absolute(), str(Path(sys.argv[2]).absolute())
