@@ -67,6 +67,13 @@ class Node(servers.Server):
 
     def pipeline(self, commands):
         """The replies to these commands. An error reply is raised."""
+        try:
+            return self._send(commands)
+        except ConnectionError:
+            # A Sentinel closes a server's client connections when it changes its role.
+            return self._send(commands)
+
+    def _send(self, commands):
         login = [("AUTH", self.password)] if self.password else []
         with socket.create_connection((HOST, self.port), timeout=30) as connection:
             connection.sendall(b"".join(map(servers.encode, [*login, *commands])))

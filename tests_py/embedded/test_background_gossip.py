@@ -1,6 +1,5 @@
 """Gossip in the background makes the nodes agree by itself; without it they agree when they are told to."""
 
-import gc
 import sys
 import time
 from collections.abc import Callable
@@ -91,22 +90,21 @@ def test_a_round_of_gossip_tells_what_it_moved() -> None:
 @pytest.mark.timing
 @pytest.mark.skipif(sys.platform != "linux", reason="threads of the process are counted in /proc")
 def test_closing_or_dropping_a_cache_ends_its_thread() -> None:
-    def threads() -> int:
-        return len(list(Path("/proc/self/task").iterdir()))
+    def threads() -> set[Path]:
+        return set(Path("/proc/self/task").iterdir())
 
     warm_up = Cache(gossip_interval=0.01)
     warm_up.put_many((key, 1) for key in [*KEYS, *map(str, range(1000))])
     warm_up.sync()
     warm_up.close()
     del warm_up
-    # Caches of other tests that are garbage are gone before threads are counted.
-    gc.collect()
+    # Threads of closed caches may still be ending, so only new ones are counted.
     before = threads()
     caches = [Cache(gossip_interval=interval) for interval in (0.001, 0.1, 3600) for _ in range(5)]
-    assert threads() == before + 15
+    assert len(threads() - before) == 15
     for cache in caches[::2]:
         cache.close()
     del cache
-    assert wait_for(lambda: threads() == before + 7)
+    assert wait_for(lambda: len(threads() - before) == 7)
     caches.clear()
-    assert wait_for(lambda: threads() == before)
+    assert wait_for(lambda: threads() <= before)
