@@ -103,6 +103,11 @@ fn retry_allows_for_the_error_of_its_own_clock_estimate() {
 }
 
 #[test]
+fn overtaken_heartbeat_still_shows_the_servers_clock() {
+    passes(&[15_069_827]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed);

@@ -210,9 +210,13 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     }
     layout.listed_members = layout.listed_members.max(report.listed_members);
     let (generation, is_cluster) = (layout.next_generation(), layout.is_cluster);
-    // The primary may have been replaced meanwhile, or a later heartbeat may have overtaken this one.
-    let primary = layout.primaries.iter_mut().find(|primary| primary.address == report.address);
-    let Some(primary) = primary.filter(|primary| primary.asked_us <= sent_us) else { return };
+    // The primary may have been replaced meanwhile.
+    let Some(primary) = layout.primaries.iter_mut().find(|primary| primary.address == report.address) else { return };
+    report.time_us.inspect(|&time_us| primary.clock.update(time_us, sent_us, received_us));
+    if primary.asked_us > sent_us {
+        // A later heartbeat has overtaken this one.
+        return;
+    }
     primary.asked_us = sent_us;
     let Some(hello) = report.hello else {
         primary.state = State::Down;
@@ -227,7 +231,6 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     if is_new_link {
         (primary.link, primary.run, primary.member_id.since) = (report.link, hello.run, generation);
     }
-    report.time_us.inspect(|&time_us| primary.clock.update(time_us, sent_us, received_us));
     primary.memory = report.memory.clone().or(primary.memory.take());
     primary.clear_state = report.clear_state;
     primary.problem = report.unavailable.clone().or_else(|| report.time_us.is_none().then_some(Problem::NoTime));
