@@ -538,9 +538,9 @@ fn a_quorum_is_asked_for_by_every_verb_and_all_are_those_that_can_be_reached() {
 /// another after a clear that neither its client nor the server had heard of, and a read just after the client had heard of
 /// servers that knew of a clear; what was known from before a clear took away what was written since;
 /// the word of a server that keys were only being handed to; what was near of one that owned it no more.
-const ONCE_BROKEN: [u64; 19] = [
+const ONCE_BROKEN: [u64; 20] = [
     46_528, 2_691, 3_026, 91_727, 147_396, 30_109_038, 20_060_612, 30_026_680, 9_107, 15_065, 22_009, 516_302,
-    1_005_824, 1_059_738, 3_450_970, 3_702_761, 3_209_794, 6_018_010, 7_004_381,
+    1_005_824, 1_059_738, 3_450_970, 3_702_761, 3_209_794, 6_018_010, 7_004_381, 15_042_874,
 ];
 
 #[test]

@@ -105,6 +105,11 @@ fn put_that_reaches_no_server_says_that_nothing_was_written() {
 }
 
 #[test]
+fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
+    assert_eq!(distributed_consistent_cache::simulation::fleet::run(15_063_929).err(), None);
+}
+
+#[test]
 fn a_minority_of_servers_does_not_change_the_ring() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);

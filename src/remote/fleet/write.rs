@@ -110,6 +110,10 @@ impl<'a> PendingWrite<'a> {
             return;
         }
         let owners: SmallVec<[NodeId; 8]> = view.owners(self.write.key.hash()).collect();
+        // The key has moved since the fill began. A repair can then restore a guard from a former owner, which missed later writes.
+        if self.stage == Stage::Decide && self.guard.iter().flatten().any(|(server, _)| !owners.contains(server)) {
+            return self.refuse(false);
+        }
         let is_up = |id: &NodeId| view.state(*id) > State::Down;
         let targets: SmallVec<[NodeId; 8]> = match self.stage {
             Stage::Decide if self.guard.is_some() => {

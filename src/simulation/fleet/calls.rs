@@ -122,6 +122,9 @@ pub(super) async fn run_write(
             oracle.borrow_mut().acknowledge(&network.borrow(), (name, value.as_deref()), outcome.version, began_us);
         }
         Ok(_) => {}
-        Err(_) => counts.borrow_mut().refused += 1,
+        Err(_) => {
+            oracle.borrow_mut().note_failure(name, write.version);
+            counts.borrow_mut().refused += 1;
+        }
     }
 }

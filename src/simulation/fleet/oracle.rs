@@ -44,6 +44,8 @@ pub struct Oracle {
     /// When a value was last acknowledged, or when its computation began.
     ended_us: BTreeMap<Vec<u8>, u64>,
     acknowledged: BTreeMap<Vec<u8>, Vec<Acknowledged>>,
+    /// The newest write of each key that failed. Its retry removes older values.
+    failed: BTreeMap<Vec<u8>, Option<Version>>,
     /// Every value that was ever put, and under which keys.
     put: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
     /// When a server last lost anything of what it had before.
@@ -146,6 +148,12 @@ impl Oracle {
             at_us,
             takers,
         });
+    }
+
+    /// A write failed.
+    pub fn note_failure(&mut self, key: &[u8], version: Version) {
+        let newest = self.failed.entry(key.to_vec()).or_default();
+        *newest = Some(version).max(*newest);
     }
 
     /// A server lost something of what it had before this time.
@@ -287,7 +295,8 @@ impl Oracle {
         let acknowledged = last.filter(survives).filter(is_there).map(|known| known.version).filter(has_not_ended);
         // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
         let may_be_dropped = last.is_some_and(|last| self.is_crowded_out(last));
-        if newest_held < acknowledged && !is_forgotten && !may_be_dropped {
+        let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
+        if newest_held < acknowledged && !is_forgotten && !may_be_dropped && !is_invalidated {
             self.fail("F5", at_us, format!("{} was acknowledged as {acknowledged:?}, and is {all:?}", name(key)));
         }
     }
