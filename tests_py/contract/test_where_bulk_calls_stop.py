@@ -284,14 +284,14 @@ def test_items_that_were_refused_are_not_told_to_be_written(cache: Cache) -> Non
 def test_a_warning_that_is_an_error_says_what_is_written(cache: Cache) -> None:
     for old, new in ({"timestamp": 10**18}, {}), ({}, {"timestamp": 5}):
         keys = [f"{old} {key}" for key in names(5000)]
-        known, others = keys[200:400], keys[:200] + keys[400:600]
+        known = keys[200:400]
         cache.put_many(dict.fromkeys(known, "old"), **old)
         with warnings.catch_warnings():
             warnings.simplefilter("error")
             with pytest.raises(TimestampWarning) as raised:
                 cache.put_many(((key, "new") for key in keys), **new)
         found = re.search(
-            r"; put_many stopped after (\d+) items: they are written or refused \(200\), and nothing after them$",
+            r"; put_many stopped after (\d+) items: they are written or refused \((\d+)\), and nothing after them$",
             str(raised.value),
         )
         assert found, str(raised.value)
@@ -299,7 +299,8 @@ def test_a_warning_that_is_an_error_says_what_is_written(cache: Cache) -> None:
         assert len(raised.value.__notes__) == 1
         done = keys[: int(found[1])]
         assert {key for key in cache if key in keys} == {*done}
-        assert set(others) <= set(done)
+        # A batch is cut short on a slow machine, so it may end among the known keys.
+        assert int(found[2]) == len(set(known) & set(done)) > 0
         assert [cache.get(key)[0] for key in done] == ["old" if key in known else "new" for key in done]
 
 

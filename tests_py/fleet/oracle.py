@@ -229,7 +229,10 @@ class _History:
         writes.sort(key=lambda write: write.ended)
         self.writes, self.ends = writes, [write.ended for write in writes]
         self.newest = list(accumulate(writes, lambda one, other: max(one, other, key=_newness)))
-        removes = sorted((write for write in writes if write.rank % RANKS), key=lambda write: write.began)
+        # A put that failed is retried as a remove.
+        acknowledged = {(write.client, write.began) for write in writes if write.has}
+        removes = [write for write in writes if write.rank % RANKS or (write.client, write.began) not in acknowledged]
+        removes.sort(key=lambda write: write.began)
         self.removes, self.highest = [write.began for write in removes], list(accumulate(map(_highest, removes), max))
 
     def before(self, time: int) -> Iterable[Write]:

@@ -51,6 +51,10 @@ def test_the_oracle_catches_a_history_that_is_wrong() -> None:
     perhaps = Write(client=1, key="key", began=5, ended=6, rank=5, timed=0, has=0)
     assert broken(stale._replace(rank=0), perhaps) == set(), "it may have been removed"
     assert broken(stale._replace(rank=0), perhaps._replace(has=2), before=5, after=(5, 5)) == set()
+    tried = Write(client=1, key="key", began=LATE - 2, ended=LATE - 2, rank=6, timed=0, has=0)
+    assert broken(stale._replace(rank=0), tried) == set(), "a put that failed invalidates its key"
+    stored = tried._replace(ended=LATE - 1, has=2)
+    assert broken(stale._replace(rank=0), tried, stored, before=6, after=(6, 6)) == {"nothing is lost"}
     assert broken(OLD._replace(began=LATE, ended=LATE + 1, rank=3)) == {"newest wins"}
     assert broken(after=(4, 2)) == {"F3"}
     assert broken(after=(2, 2)) == {"F4", "F5"}
