@@ -146,7 +146,7 @@ class KeyTooLargeError(CacheError, ValueError):
 
 class NoLiveNodeError(CacheError):
     """No node or server that could store the key is usable. Nothing was written.
-    On servers, the key is invalidated as soon as they are back.
+    On servers, an unconditional write is retried as an invalidation.
     """
 
 class NodeDownError(CacheError):
