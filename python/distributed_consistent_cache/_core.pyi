@@ -986,6 +986,13 @@ class Cache(Generic[_Value]):
         met. An unreadable value is its SerializationError. After a
         successful add, the timestamp is the new one.
         """
+    def _last_writes(self, keys: list[str], executor: _Conversations | None = None) -> Any:
+        """Returns a list and the timestamp of the last clear, or -1. For each key,
+        the list has the timestamp of its last write, or -1, and whether that
+        was a remove. Expired values count.
+        """
+    def _ttl_clock_ms(self) -> int:
+        """The time by which TTLs are measured, in milliseconds since 1970."""
     def _get_or_begin_fill(self, key: str, markers: list[str], executor: _Conversations | None = None) -> Any:
         """Reads a key from its server. Returns what `get` does, and a fill if it
         missed and got the lease. `markers` are read into the near cache.

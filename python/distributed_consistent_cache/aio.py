@@ -17,8 +17,8 @@ from ._compute.policy import NEVER_FRESH, Policy
 from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
-from ._transactions import view
-from ._transactions.state import open_for
+from ._transactions import view, writes
+from ._transactions.state import is_tracking, open_for
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -176,9 +176,11 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> bool:
         """See `Cache.put`."""
-        # In a tracked transaction, a put is deferred and does not block.
-        if self._drivers is None or open_for(self.cache):
+        if self._drivers is None:
             return self.cache.put(key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
+        if writes.is_in_transaction(self.cache):
+            again = functools.partial(AsyncCache.put, self, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
+            return await writes.put(self._driver(), writes.PutCall(key, value, timestamp, ttl, write_quorum), again)
         driver = self._drivers.current()
         return await driver.wait(driver.native.put(self.cache, key, value, timestamp, ttl, write_quorum))
 
@@ -186,8 +188,11 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.remove`."""
         if self._drivers is None:
             return self.cache.remove(key, timestamp, write_quorum=write_quorum)
-        driver, had_put = self._drivers.current(), view.note_remove(self.cache, key)
-        return await driver.wait(driver.native.remove(self.cache, key, timestamp, write_quorum)) or had_put
+        if is_tracking(self.cache):
+            again = functools.partial(AsyncCache.remove, self, key, timestamp, write_quorum=write_quorum)
+            return any(await writes.remove(self._driver(), [key], timestamp, again))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.remove(self.cache, key, timestamp, write_quorum))
 
     async def get_or_compute(
         self,
@@ -316,15 +321,20 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> bool:
         """See `Cache.compare_and_put`."""
-        if self._drivers is None or view.note_swap(self.cache, key):
+        if self._drivers is None:
             return self.cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=write_quorum)
+        if writes.is_in_transaction(self.cache):
+            call = writes.PutCall(key, value, None, ttl, write_quorum)
+            return await writes.compare_and_put(self._driver(), call, expected)
         driver = self._drivers.current()
         return await driver.wait(driver.native.compare_and_put(self.cache, key, value, expected, ttl, write_quorum))
 
     async def compare_and_remove(self, key: str, expected: _Int, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.compare_and_remove`."""
-        if self._drivers is None or view.note_swap(self.cache, key):
+        if self._drivers is None:
             return self.cache.compare_and_remove(key, expected, write_quorum=write_quorum)
+        if is_tracking(self.cache):
+            return await writes.compare_and_remove(self._driver(), key, expected, write_quorum)
         driver = self._drivers.current()
         return await driver.wait(driver.native.compare_and_remove(self.cache, key, expected, write_quorum))
 
@@ -408,8 +418,11 @@ class AsyncCache(Generic[_Value]):
         write_quorum: _Quorum | None = None,
     ) -> list[str]:
         """See `Cache.put_many`."""
-        if self._drivers is None or open_for(self.cache):
+        if self._drivers is None:
             return self.cache.put_many(items, timestamp, ttl=ttl, write_quorum=write_quorum)
+        if writes.is_in_transaction(self.cache) and not isinstance(items, (str, bytes)):
+            put_one = functools.partial(self.put, ttl=ttl, write_quorum=write_quorum)
+            return await writes.put_many(items, timestamp, put_one, self.put_many)
         driver = self._drivers.current()
         return await driver.wait(driver.native.put_many(self.cache, items, timestamp, ttl, write_quorum))
 
@@ -419,16 +432,20 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.remove_many`."""
         if self._drivers is None:
             return self.cache.remove_many(keys, timestamp, write_quorum=write_quorum)
-        driver = self._drivers.current()
-        had_puts = 0
-        if open_for(self.cache) and not isinstance(keys, (str, bytes)):
+        if is_tracking(self.cache) and not isinstance(keys, (str, bytes)):
             keys = list(keys)
-            had_puts = sum(view.note_remove(self.cache, key) for key in keys)
-        return max(had_puts, await driver.wait(driver.native.remove_many(self.cache, keys, timestamp, write_quorum)))
+            again = functools.partial(AsyncCache.remove_many, self, keys, timestamp, write_quorum=write_quorum)
+            return max(await writes.remove(self._driver(), keys, timestamp, again))
+        driver = self._drivers.current()
+        return await driver.wait(driver.native.remove_many(self.cache, keys, timestamp, write_quorum))
 
     async def clear(self, timestamp: _Int | None = None) -> int | None:
         """See `Cache.clear`."""
-        return await _in_thread(self.cache.clear, timestamp)
+        try:
+            return await _in_thread(self.cache.clear, timestamp)
+        finally:
+            # The thread has recorded it only in its copy of the context.
+            view.note_deleted(self.cache, [""], are_prefixes=True)
 
     async def count(self) -> int:
         """Return the number of live keys, as `len` of a `Cache` does."""

@@ -21,6 +21,7 @@ use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::known::{Known, Read};
 use crate::model::value::Value;
+use crate::model::version::{Kind, Timestamp, Version};
 use crate::remote::edits::{Met, Verb};
 use crate::remote::engine::Servers;
 use crate::remote::protocol::record::Record;
@@ -120,6 +121,23 @@ impl Caller<'_, '_> {
         })
     }
 
+    fn last_writes(&self, keys: &[Bound<'_, PyAny>]) -> PyResult<Py<PyAny>> {
+        let (py, keys) = (self.cache.py(), keys_of(keys)?);
+        match self.cache.get().engine()? {
+            Engine::Servers(servers) => {
+                let newest = Arc::clone(servers).newest_versions(keys);
+                self.run(None, async { newest.await.map(Some) }, |cache, (versions, cleared)| {
+                    last_writes(&versions, cleared).into_py_any(cache.py())
+                })
+            }
+            Engine::Nodes(cluster) => {
+                let newest = |key: &Vec<u8>| Key::new(key).map(|key| cluster.newest_known(key));
+                let versions = py.detach(|| keys.iter().map(newest).collect::<Result<Vec<_>, _>>()).map_err(raise)?;
+                last_writes(&versions, cluster.last_clear()).into_py_any(py)
+            }
+        }
+    }
+
     fn get_or_begin_fill(&self, key: &Bound<'_, PyAny>, markers: &[Bound<'_, PyAny>]) -> PyResult<Py<PyAny>> {
         let Some(servers) = self.deployment()? else { return self.not_applicable() };
         let (key, timed) = (convert::key(key)?.bytes().to_vec(), Timed::begin(&servers, Call::Get));
@@ -130,6 +148,13 @@ impl Caller<'_, '_> {
             ((value, timestamp), fill.map(Fill::on_servers)).into_py_any(cache.py())
         })
     }
+}
+
+/// The result of `Cache._last_writes`.
+fn last_writes(versions: &[Option<Version>], cleared: Option<Timestamp>) -> (Vec<(i64, bool)>, i64) {
+    let signed = |timestamp: Timestamp| timestamp.get().cast_signed();
+    let last = |of: &Option<Version>| of.map_or((-1, false), |of| (signed(of.timestamp), of.kind() == Kind::Remove));
+    (versions.iter().map(last).collect(), cleared.map_or(-1, signed))
 }
 
 fn value_of<'py>(cache: &Bound<'py, Cache>, key: &[u8], record: &Record<'_>) -> PyResult<Bound<'py, PyAny>> {
@@ -179,6 +204,18 @@ impl Cache {
         executor: Option<&LoopExecutor>,
     ) -> PyResult<Py<PyAny>> {
         Caller { cache: slf, executor }.read_and_apply(&keys, verb, (value, ttl), decodes)
+    }
+
+    /// Returns a list and the timestamp of the last clear, or -1. For each key,
+    /// the list has the timestamp of its last write, or -1, and whether that
+    /// was a remove. Expired values count.
+    #[pyo3(signature = (keys, executor=None))]
+    fn _last_writes(
+        slf: &Bound<'_, Self>,
+        keys: Vec<Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> PyResult<Py<PyAny>> {
+        Caller { cache: slf, executor }.last_writes(&keys)
     }
 
     /// Reads a key from its server. Returns what `get` does, and a fill if it

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyList};
@@ -20,6 +21,7 @@ use crate::embedded::cluster::fills::NodeFill;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::error::{Error, Need};
 use crate::model::key::Key;
+use crate::model::lifetime::Ttl;
 use crate::model::version::Timestamp;
 use crate::remote::fill::ServerFill;
 use crate::store::fill::{Computed, FillStart};
@@ -196,6 +198,11 @@ impl Cache {
     #[getter]
     fn _is_fleet(&self) -> PyResult<bool> {
         Ok(matches!(self.engine()?, Engine::Servers(servers) if servers.is_fleet()))
+    }
+
+    /// The time by which TTLs are measured, in milliseconds since 1970.
+    fn _ttl_clock_ms(&self) -> PyResult<u64> {
+        Ok(self.engine()?.store().lifetime(Ttl::For(Duration::from_millis(1))).expires_at_ms() - 1)
     }
 
     /// The default TTL in seconds, or None.

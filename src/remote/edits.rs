@@ -15,7 +15,7 @@ use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
 use crate::model::value::{Form, Value};
-use crate::model::version::Timestamp;
+use crate::model::version::{Timestamp, Version};
 use crate::model::write::{Condition, Write};
 use crate::values::{Packed, ValueCodec, counter};
 
@@ -156,6 +156,18 @@ impl Servers {
             }
         }
         Ok(None)
+    }
+
+    /// The newest version of each key, and the timestamp of the last clear. It also applies to a fleet.
+    ///
+    /// # Errors
+    /// [`Error::Closed`], and [`Error::NoLiveNode`] if no replica of one of the keys answers.
+    pub async fn newest_versions(
+        self: Arc<Self>,
+        keys: Vec<Vec<u8>>,
+    ) -> Result<(Vec<Option<Version>>, Option<Timestamp>), Error> {
+        let keys = keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?;
+        self.client.newest_versions(&keys).await
     }
 
     /// The number in a stored value that is correctly signed and has no tags, if it is an integer of 64 bits.

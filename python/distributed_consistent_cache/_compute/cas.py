@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._core import CacheError
 from .._text import quoted
-from .._transactions.view import note_remove
+from .._transactions import view, writes
+from .._transactions.state import is_tracking
 from . import single_trip
 from .singleflight import singleflight_of
 
@@ -62,6 +63,12 @@ def _is_any_quorum(quorum: Any) -> bool:
 
 async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
     """See `Cache.add`."""
+    if is_added := await _add(driver, key, value, ttl, quorum):
+        await writes.note_added(driver, key)
+    return is_added
+
+
+async def _add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
     met = await single_trip.add(driver, key, value, ttl, decodes=False) if _is_any_quorum(quorum) else None
     if met is not None and met[2] != _MISS:
         return met[0]
@@ -120,7 +127,8 @@ async def pop(driver: Driver, key: str, default: Any, quorum: Any) -> tuple[Any,
             return found
         return (default, -1) if found[1] < 0 and not await driver.contains(key) else None
 
-    try:
+    if not is_tracking(driver.cache):
         return await _retry_on_conflict(driver, key, attempt)
-    finally:
-        note_remove(driver.cache, key)
+    own = view.own_entry(driver.cache, key, default) if view.is_hidden(driver.cache, key) else None
+    found, _ = await writes.remove(driver, [key], None, lambda: _retry_on_conflict(driver, key, attempt))
+    return own or found

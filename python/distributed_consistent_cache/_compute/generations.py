@@ -13,12 +13,13 @@ from __future__ import annotations
 import contextlib
 import enum
 import functools
+import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from uuid import uuid4
 
 from .._core import CacheError, ClosedError, NoLiveNodeError, QuorumError, SerializationError
-from .._transactions.state import open_for, repeat_at_end
-from .._transactions.view import note_clear, note_namespace
+from .._transactions.state import open_for
+from .._transactions.view import clear_at_end, note_clear, note_deleted, note_namespace
 from . import markers
 from .singleflight import singleflight_of
 
@@ -114,8 +115,8 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
             cleared = found[1]
         if is_tracked:
             note_namespace(driver.cache, prefix, cleared)
-            step = functools.partial(_clear_if_changed, key, found[0])
-            repeat_at_end(driver.cache, (key, found[0]), step, only_if_written=True)
+            clear_again = functools.partial(_clear_again, key, prefix, unless=found[0])
+            clear_at_end(driver.cache, prefix, clear_again, replaces=False)
     return Path(prefix, tuple(keys), cleared=cleared)
 
 
@@ -154,12 +155,20 @@ class Guess(NamedTuple):
         return entry if is_current and not isinstance(entry[0], SerializationError) else None
 
 
-async def _clear_if_changed(key: str, generation: str, driver: Driver) -> None:
-    """Clear a namespace whose generation has changed during a transaction, whose invalidations went to the old one."""
+async def _clear_again(key: str, prefix: str, driver: Driver, unless: str | None = None) -> str | None:
+    """Clear a namespace after a transaction that has used it under `prefix`. Returns its new prefix.
+
+    unless: the generation that the transaction's invalidations went to. If it is still current, nothing is done.
+    """
+    ttl: float | None = markers.NEW_SECONDS
     with contextlib.suppress(CacheError):
-        if (await driver.get(key, "one"))[0] == generation:
-            return
-    await markers.overwrite(driver, key, new_generation())
+        if unless is not None and (await driver.get(key, "one"))[0] == unless:
+            return None
+        # The marker must outlive the transaction's own values, which are carried over.
+        ttl = await driver.ttl(key)
+    generation = new_generation()
+    await markers.overwrite(driver, key, generation, math.inf if ttl is None else max(ttl, markers.NEW_SECONDS))
+    return f"{prefix.rsplit(':', 2)[0]}:{generation}:"
 
 
 async def _read(driver: Driver, key: str, purpose: Purpose, found: tuple[Any, int] | None) -> tuple[Any, int]:
@@ -188,6 +197,11 @@ async def clear(driver: Driver, names: tuple[str, ...]) -> None:
     """Give a namespace a new generation."""
     outer = await find_path(driver, names[:-1], Purpose.INVALIDATE)
     key = marker_key(outer.prefix, names[-1])
-    note_clear(driver.cache, f"{outer.prefix}{names[-1]}:")
-    repeat_at_end(driver.cache, key, lambda driver: markers.overwrite(driver, key, new_generation()))
-    await markers.overwrite(driver, key, new_generation())
+    start, generation = f"{outer.prefix}{names[-1]}:", new_generation()
+    prefix = f"{start}{generation}:"
+    note_clear(driver.cache, start)
+    clear_at_end(driver.cache, prefix, functools.partial(_clear_again, key, prefix))
+    try:
+        await markers.overwrite(driver, key, generation)
+    finally:
+        note_deleted(driver.cache, [start], are_prefixes=True)

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from .._core import Cache
-from .._transactions.state import has_written, open_for
-from .._transactions.view import is_hidden, note_remove, note_swap
+from .._core import Cache, _Conversations
+from .._transactions import writes
+from .._transactions.state import has_written, is_tracking
+from .._transactions.view import is_hidden, note_applied, note_swap
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -29,8 +30,7 @@ _PACKAGE: Final = __name__.partition(".")[0]
 
 
 def _may_swap(driver: Driver, key: str) -> bool:
-    cache = driver.cache
-    return not open_for(cache) or (note_swap(cache, key) is None and not is_hidden(cache, key))
+    return note_swap(driver.cache, key) is None
 
 
 async def incr(
@@ -40,6 +40,8 @@ async def incr(
     if type(by) is not int or not _may_swap(driver, key):
         return None
     total: tuple[int | None] | None = await driver.on_server(driver.cache._increment, key, by, ttl, creates, quorum)
+    if total is not None and total[0] is not None:
+        note_applied(driver.cache, key)
     return total
 
 
@@ -48,6 +50,8 @@ async def add(driver: Driver, key: str, value: Any, ttl: Any, *, decodes: bool) 
     if not _may_swap(driver, key):
         return None
     met = await driver.on_server(driver.cache._read_and_apply, [key], "add", value, ttl, decodes)
+    if met is not None and met[0][0]:
+        note_applied(driver.cache, key)
     return None if met is None else met[0]
 
 
@@ -70,13 +74,12 @@ async def remove(driver: Driver, keys: Collection[str]) -> list[Met] | None:
     cache = driver.cache
     if len(keys) > _KEYS_MAX:
         return None
-    if open_for(cache):
-        if any(is_hidden(cache, key) for key in keys):
-            return None
-        for key in keys:
-            note_remove(cache, key)
-    met: list[Met] | None = await driver.on_server(cache._read_and_apply, list(keys), "remove", None, None, True)
-    return met
+    if not is_tracking(cache):
+        met: list[Met] | None = await driver.on_server(cache._read_and_apply, list(keys), "remove", None, None, True)
+        return met
+    if not _Conversations.are_for(cache) or cache._is_fleet or any(is_hidden(cache, key) for key in keys):
+        return None
+    return (await writes.remove(driver, keys, None, lambda: remove(driver, keys)))[0]
 
 
 def may_begin_fill(cache: Cache[Any], key: str) -> bool:

@@ -7,27 +7,40 @@ if one of them has uncommitted writes.
 from __future__ import annotations
 
 import contextlib
+import enum
 import time
 import weakref
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from .._context import context_variable
-from .._core import CacheError
+from .._core import Cache, CacheError
 from .changes import Changes, Step
+from .own_calls import note_query
 
 if TYPE_CHECKING:
     import contextvars
-    from collections.abc import Callable, Iterator
-
-    from .._core import Cache
+    from collections.abc import Callable, Iterable, Iterator
 
 # The caches that track one database, each with its lag in microseconds.
 Lags: TypeAlias = "weakref.WeakKeyDictionary[Cache[Any], int]"
+
+# Every tracked cache, with its longest lag.
+tracked: Final[Lags] = weakref.WeakKeyDictionary()
 
 # It may still hold transactions that have ended, because they can end in another context.
 _transactions: Final[contextvars.ContextVar[tuple[Transaction, ...]]] = context_variable("dcc_transactions", default=())
 # One for each computation that is running in this context.
 _reads: Final[contextvars.ContextVar[tuple[Reads, ...]]] = context_variable("dcc_reads", default=())
+_is_suspended: Final[contextvars.ContextVar[bool]] = context_variable("dcc_is_suspended", default=False)
+
+
+class Outcome(enum.Enum):
+    """How a transaction has ended."""
+
+    COMMITTED = enum.auto()
+    ROLLED_BACK = enum.auto()
+    UNKNOWN = enum.auto()
+    """A commit raised an error, or followed one. It may still have happened."""
 
 
 class Transaction:
@@ -40,18 +53,18 @@ class Transaction:
         self.has_failed = False
         # Returns whether an ORM holds changes that it has not sent to the database yet.
         self.has_unflushed: Callable[[], bool] | None = None
+        # Returns whether an ORM still serves rows that it has loaded in this transaction.
+        self.has_rows: Callable[[], bool] | None = None
+        # It was open before tracking began, so its snapshot may be of any age.
+        self.has_unknown_snapshot = False
         self.changes: dict[Cache[Any], Changes] = {}
         self._owner = weakref.ref(owner)
         self._savepoints: dict[str, dict[Cache[Any], int]] = {}
         self._began_us = time.time_ns() // 1000
         self._began: dict[Cache[Any], int] = {}
-        self._read_clocks()
-
-    def _read_clocks(self) -> None:
-        for cache in list(self.lags):
-            # The cache may be closed.
-            with contextlib.suppress(CacheError):
-                self._began.setdefault(cache, cache.now())
+        # For each cache, the timestamp just before the commit.
+        self.committing: dict[Cache[Any], int] = {}
+        _read_clocks(self.lags, self._began)
 
     def join(self, lags: Lags) -> None:
         """Extend the transaction to another database."""
@@ -59,7 +72,7 @@ class Transaction:
             merged = weakref.WeakKeyDictionary(self.lags)
             merged.update({cache: max(lag, merged.get(cache, 0)) for cache, lag in list(lags.items())})
             self.lags = merged
-            self._read_clocks()
+            _read_clocks(merged, self._began)
 
     def as_of(self, cache: Cache[Any]) -> int:
         """Return the timestamp up to which its reads include every commit."""
@@ -68,6 +81,14 @@ class Transaction:
     def is_running(self) -> bool:
         """Return whether it can still read and commit."""
         return self.is_open and self._owner() is not None
+
+    def is_readable(self) -> bool:
+        """Return whether the caller can still get rows from it."""
+        if self.is_running():
+            return True
+        if (has_rows := self.has_rows) is not None and not has_rows():
+            self.has_rows = None
+        return self.has_rows is not None
 
     def is_dirty(self) -> bool:
         """Return whether its reads may include changes that are not committed."""
@@ -79,7 +100,7 @@ class Transaction:
         """Record that the current thread or task uses this transaction."""
         known = _transactions.get()
         if self not in known:
-            _transactions.set((*(other for other in known if other.is_running()), self))
+            _transactions.set((*(other for other in known if other.is_readable()), self))
         for reads in _reads.get():
             reads.transactions.add(self)
 
@@ -97,14 +118,22 @@ class Transaction:
         for cache, changes in self.changes.items():
             changes.discard_puts(since=counts.get(cache, 0))
 
-    def end(self, *, is_committed: bool) -> dict[Cache[Any], list[Step]]:
-        """Mark the transaction as ended, and return the steps that the caller must `replay` on each cache."""
-        self.is_open, self.is_committed = False, is_committed and not self.has_failed
-        ended, self.changes = self.changes, {}
-        return {
-            cache: changes.steps(is_committed=self.is_committed, has_written=self.has_written)
-            for cache, changes in ended.items()
-        }
+    def prepare(self) -> None:
+        """Date the deferred puts. Call it just before the commit: the row locks then order them among transactions."""
+        self.committing = {}
+        _read_clocks(self.changes, self.committing)
+
+
+def _read_clocks(caches: Iterable[Cache[Any]], timestamps: dict[Cache[Any], int]) -> None:
+    for cache in list(caches):
+        # The cache may be closed.
+        with contextlib.suppress(CacheError):
+            timestamps.setdefault(cache, cache.now())
+
+
+def is_tracking(cache: Cache[Any]) -> bool:
+    """Return whether the caller's writes must go through `writes.py`."""
+    return type(cache) is not Cache and cache in tracked and not _is_suspended.get()
 
 
 def open_for(cache: Cache[Any]) -> list[Transaction]:
@@ -129,18 +158,20 @@ def repeat_at_end(cache: Cache[Any], name: object, step: Step, *, only_if_writte
 
 @contextlib.contextmanager
 def suspended() -> Iterator[None]:
-    """Make cache calls as if no transaction were open."""
-    token = _transactions.set(())
+    """Make cache calls as if no cache were tracked."""
+    token, flag_token = _transactions.set(()), _is_suspended.set(True)
     try:
         yield
     finally:
         # A task whose event loop is gone is finalized in another context.
         with contextlib.suppress(ValueError):
             _transactions.reset(token)
+            _is_suspended.reset(flag_token)
 
 
 def note_autocommit(lags: Lags) -> None:
     """Record a statement outside any transaction. On a replica, even that reads old data."""
+    note_query()
     for reads in _reads.get():
         reads.lag_us = max(reads.lag_us, lags.get(reads.cache, 0))
 
@@ -155,7 +186,7 @@ class Reads:
         self.transactions: set[Transaction] = set()
 
     def __enter__(self) -> None:
-        self.transactions.update(open_for(self.cache))
+        self.transactions.update(one for one in _transactions.get() if self.cache in one.lags and one.is_readable())
         self._token = _reads.set((*_reads.get(), self))
 
     def __exit__(self, *_: object) -> None:
@@ -168,5 +199,6 @@ class Reads:
 
     def as_of(self, started: int) -> int:
         """Return the timestamp up to which the result includes every commit. started: when the computation began."""
-        begins = [one.as_of(self.cache) for one in list(self.transactions) if self.cache in one.lags]
+        read = [one for one in list(self.transactions) if self.cache in one.lags]
+        begins = [0 if one.has_unknown_snapshot else one.as_of(self.cache) for one in read]
         return min([max(0, started - self.lag_us), *begins])

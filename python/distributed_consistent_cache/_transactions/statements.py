@@ -2,37 +2,98 @@
 
 from __future__ import annotations
 
+import enum
+import functools
 import re
 from typing import TYPE_CHECKING, Final
+
+from .own_calls import note_query
+from .sql_words import READ_ONLY_CALLS, READ_ONLY_PREFIXES
 
 if TYPE_CHECKING:
     from .state import Transaction
 
-# The first word after comments and parentheses.
-_FIRST_WORD: Final = re.compile(r"(?:[\s(]|--[^\n]*+|/\*.*?\*/)*+(\w*)", re.DOTALL)
-_READS: Final = frozenset(
-    ("select", "with", "values", "table", "show", "explain", "declare", "fetch", "close", "set", "pragma", "begin")
+
+class Kind(enum.Enum):
+    """What a statement does to its transaction."""
+
+    READ = enum.auto()
+    WRITE = enum.auto()
+    BEGIN = enum.auto()
+    COMMIT = enum.auto()
+    ROLLBACK = enum.auto()
+    SAVEPOINT = enum.auto()
+    ROLLBACK_TO = enum.auto()
+
+
+# Comments, string literals and quoted names. Databases disagree on where a literal with a backslash ends, and MySQL
+# runs a comment that starts with "/*!". Those are not matched, and what they leave behind counts as a write.
+_QUOTED: Final = re.compile(
+    r"""--[^\n]*+|/\*(?!!).*?\*/|'[^'\\]*+'|"[^"]*+"|`[^`]*+`|(?<=escape )'\\{1,2}'""", re.DOTALL
+)
+_FIRST_WORDS: Final = re.compile(r"[\s(]*+(\w*+)\s*+(\w*+)")
+_KINDS: Final = {
+    **dict.fromkeys(("select", "with", "values", "table", "show", "explain", "describe"), Kind.READ),
+    **dict.fromkeys(("declare", "fetch", "move", "close", "set", "reset", "pragma", "release"), Kind.READ),
+    **dict.fromkeys(("commit", "end"), Kind.COMMIT),
+    **dict.fromkeys(("rollback", "abort"), Kind.ROLLBACK),
+    "savepoint": Kind.SAVEPOINT,
+}
+_BEGIN: Final = re.compile(
+    r"\s*(?:begin|start\s+transaction)(?:\s*$|\s*;|\s+(?:transaction|work|deferred|immediate|exclusive|isolation|read)\b)"
 )
 # These find a write in a WITH clause or a second statement, and FOR UPDATE, whose caller wants the current rows.
-_WRITE_WORDS: Final = ("update", "delete", "into", "truncate")
-_WRITE: Final = re.compile(rf"\b(?:{'|'.join(_WRITE_WORDS)})\b")
+_WRITE: Final = re.compile(r"\b(?:insert|update|delete|merge|into|truncate|create|execute|nextval)\b|;\s*[^\s;]|'|/\*!")
+# A name before a parenthesis, with the word before it. "as" and "with" introduce a list of columns, not a call.
+_CALL: Final = re.compile(r"(?:\b(as|with|recursive)\s++|(::)\s*+)?\b(\w++)\s*+\(")
+# Longer statements are rarely repeated, and would take much memory.
+_CACHED_LENGTH_MAX: Final = 10_000
 
 
-def note_statement(transaction: Transaction, sql: object) -> None:
+def kind_of(sql: object) -> Kind:
+    """Return what a statement does. One that is not text counts as a write."""
+    if not isinstance(sql, str):
+        return Kind.WRITE
+    return _cached_kind(sql) if len(sql) <= _CACHED_LENGTH_MAX else _kind(sql)
+
+
+def _kind(sql: str) -> Kind:
+    # A quoted name stays a name, so that a call of it is seen.
+    text = _QUOTED.sub(lambda found: " quoted " if found[0][0] in '"`' else " ", sql.lower())
+    first = _FIRST_WORDS.match(text)
+    kind = Kind.BEGIN if _BEGIN.match(text) else _KINDS.get(first[1] if first else "", Kind.WRITE)
+    if kind is Kind.WRITE or _WRITE.search(text):
+        return Kind.WRITE
+    if kind is Kind.ROLLBACK and "to" in text.split():
+        return Kind.ROLLBACK_TO
+    names = (name for keyword, cast, name in _CALL.findall(text) if not (keyword or cast))
+    is_known = all(name in READ_ONLY_CALLS or name.startswith(READ_ONLY_PREFIXES) or name.isdigit() for name in names)
+    return kind if is_known or (first and first[1] == "pragma") else Kind.WRITE
+
+
+_cached_kind: Final = functools.lru_cache(maxsize=1024)(_kind)
+
+
+def note_statement(transaction: Transaction, sql: object, kind: Kind) -> None:
     """Record a statement that the current thread or task is about to run."""
     transaction.enter()
-    text = sql.lower() if isinstance(sql, str) else ""
-    match = _FIRST_WORD.match(text)
-    word = match[1] if match else ""
-    if word == "savepoint":
-        transaction.set_savepoint(_last_name(text))
-    elif word == "rollback":
-        transaction.roll_back_to(_last_name(text))
-    elif word != "release" and not transaction.has_written:
-        # Substring tests are much faster than the regular expression.
-        may_write = any(word in text for word in _WRITE_WORDS) and _WRITE.search(text) is not None
-        transaction.has_written = may_write or word not in _READS
+    note_query()
+    if kind is Kind.WRITE:
+        transaction.has_written = True
+    elif kind is Kind.COMMIT:
+        transaction.prepare()
+    elif kind is Kind.SAVEPOINT:
+        transaction.set_savepoint(_last_name(str(sql)))
+    elif kind is Kind.ROLLBACK_TO:
+        transaction.roll_back_to(_last_name(str(sql)))
 
 
-def _last_name(text: str) -> str:
-    return text.rstrip("; \n").split()[-1].strip('"`')
+def note_failure(transaction: Transaction, vendor: str, error: BaseException) -> None:
+    """Record that a statement has raised. Depending on the database, a commit then rolls back without an error."""
+    is_constraint = any(base.__name__ == "IntegrityError" for base in type(error).__mro__)
+    if vendor != "sqlite" and not (is_constraint and vendor in ("mysql", "mariadb", "oracle", "mssql")):
+        transaction.has_failed = True
+
+
+def _last_name(sql: str) -> str:
+    return sql.lower().rstrip("; \n").split()[-1].strip('"`')

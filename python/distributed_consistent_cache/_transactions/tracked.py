@@ -1,38 +1,27 @@
 """The methods that a tracked cache overrides.
 
-The native methods have no hook, so `track` changes the class of the cache. Other caches pay nothing. Outside a
-transaction each method calls the native one.
+The native methods have no hook, so `track` changes the class of the cache. Other caches pay nothing.
 """
 
 from __future__ import annotations
 
 import functools
 import math
-import pickle
 from typing import TYPE_CHECKING, Any, Final
 
 from .._compute.sync_driver import SyncDriver, run_sync
 from .._core import Cache, _seconds
 from ..aio import AsyncCache
-from .changes import replay
-from .state import open_for, repeat_at_end, suspended
-from .view import (
-    MISS,
-    defer_put,
-    is_hidden,
-    is_key,
-    note_clear,
-    note_remove,
-    note_swap,
-    own_entry,
-    own_put,
-    with_own_changes,
-)
+from . import view, writes
+from .own_calls import note_miss
+from .state import is_tracking, open_for, repeat_at_end, tracked
+from .view import MISS, is_hidden, own_entry, own_put
+from .writes import PutCall
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
-    from .changes import Step
+    from .._compute.driver import Driver
     from .state import Lags
 
     _Base = Any
@@ -55,6 +44,7 @@ def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
     if not isinstance(cache, Tracked):
         base: type = type(cache)
         cache.__class__ = _tracked_class(base)
+    tracked[cache] = max(lag_us, tracked.get(cache, 0))
     lags[cache] = lag_us
 
 
@@ -68,24 +58,22 @@ def parse_lag(lag: Any) -> int:
     return math.ceil(seconds * 1e6)
 
 
-def replay_now(steps: dict[Cache[Any], list[Step]]) -> None:
-    """Run the result of `Transaction.end` in this thread."""
-    for cache, of_cache in steps.items():
-        with suspended():
-            run_sync(replay(SyncDriver(cache), of_cache))
-
-
 @functools.cache
 def _tracked_class(base: type) -> Any:
     return type(base.__name__, (Tracked, base), {"__slots__": (), "__module__": base.__module__})
 
 
-def _is_timestamp(given: Any) -> bool:
-    return given is None or (hasattr(given, "__index__") and 0 <= given < 2**63)
+def _awaitable(call: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
+    """Give a blocking function the form that `writes.py` takes."""
+
+    async def blocking(*args: Any) -> Any:
+        return call(*args)
+
+    return blocking
 
 
 class Tracked(_Base):  # type: ignore[misc]
-    """See `Cache` for each method. Invalid arguments are passed on, so that the native method reports them."""
+    """See `Cache` for each method, and `writes.py` for what a transaction changes."""
 
     __slots__ = ()
 
@@ -94,18 +82,24 @@ class Tracked(_Base):  # type: ignore[misc]
     def get(self, key: str, default: Any = None, *, read_quorum: Any = None, **kwargs: Any) -> Any:
         if is_hidden(self, key):
             return own_entry(self, key, default)
-        return super().get(key, default, read_quorum=read_quorum, **kwargs)
+        found = super().get(key, default, read_quorum=read_quorum, **kwargs)
+        if found[1] == MISS:
+            note_miss(key)
+        return found
 
     def _get_here(self, key: str, default: Any, read_quorum: Any, copy: Any = None) -> Any:
         if is_hidden(self, key):
             return own_entry(self, key, default)
-        return super()._get_here(key, default, read_quorum, copy)
+        found = super()._get_here(key, default, read_quorum, copy)
+        if found is None or found[1] == MISS:
+            note_miss(key)
+        return found
 
     def get_many(self, keys: Iterable[str], **kwargs: Any) -> Any:
         if not open_for(self) or isinstance(keys, (str, bytes)):
             return super().get_many(keys, **kwargs)
         keys = list(keys)
-        return with_own_changes(self, keys, super().get_many(keys, **kwargs))
+        return view.with_own_changes(self, keys, super().get_many(keys, **kwargs))
 
     def __contains__(self, key: str) -> bool:
         return own_put(self, key) is not None if is_hidden(self, key) else super().__contains__(key)
@@ -113,75 +107,71 @@ class Tracked(_Base):  # type: ignore[misc]
     def ttl(self, key: str) -> Any:
         if not is_hidden(self, key):
             return super().ttl(key)
-        put = own_put(self, key)
-        ttl = MISS if put is None else put.ttl or self._default_ttl
-        return None if ttl == math.inf else ttl
+        if (put := own_put(self, key)) is None:
+            return float(MISS)
+        return None if put.expires_ms == math.inf else max(0.0, put.expires_ms - self._ttl_clock_ms()) / 1000
 
     def touch(self, key: str, ttl: Any) -> Any:
         if not is_hidden(self, key):
             return super().touch(key, ttl)
         if (put := own_put(self, key)) is not None:
-            put.ttl = None if ttl is None else _seconds("ttl", ttl)
+            put.expires_ms = view.expiry_ms(self, None if ttl is None else _seconds("ttl", ttl))
         return put is not None
 
-    # ---- puts are deferred
+    # ---- writes
 
     def put(self, key: str, value: Any, timestamp: Any = None, *, ttl: Any = None, write_quorum: Any = None) -> Any:
-        if not (open_for(self) and is_key(key) and _is_timestamp(timestamp)):
-            return super().put(key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
-        defer_put(self, key, self._freeze(key, value), timestamp, None if ttl is None else _seconds("ttl", ttl))
-        return True
-
-    def _freeze(self, key: str, value: Any) -> Callable[[], Any]:
-        """Return a function that returns the value as it is now. Raises as `put` does if it cannot be serialized."""
-        try:
-            return functools.partial(pickle.loads, pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
-        except Exception:  # noqa: BLE001 - the cache may have another serializer, and has the better message
-            pass
-        (fill,) = self._begin_fills([key])
-        try:
-            fill.set(self, value, fill.timestamp, None, [])
-        finally:
-            fill.abandon()
-        return lambda: value
+        native = functools.partial(super().put, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
+        if not writes.is_in_transaction(self):
+            return native()
+        call = PutCall(key, value, timestamp, ttl, write_quorum)
+        return run_sync(writes.put(SyncDriver(self), call, _awaitable(native)))
 
     def put_many(self, items: Any, timestamp: Any = None, **kwargs: Any) -> Any:
-        if not open_for(self) or isinstance(items, (str, bytes)):
-            return super().put_many(items, timestamp, **kwargs)
-        for item in items.items() if hasattr(items, "items") else items:
-            if isinstance(item, (tuple, list)) and len(item) in (2, 3):
-                self.put(item[0], item[1], item[2] if len(item) == 3 else timestamp, **kwargs)
-            else:
-                super().put_many([item], timestamp, **kwargs)
-        return []
-
-    # ---- invalidations are repeated
+        native = functools.partial(super().put_many, timestamp=timestamp, **kwargs)
+        if not writes.is_in_transaction(self) or isinstance(items, (str, bytes)):
+            return native(items)
+        put_one = _awaitable(functools.partial(self.put, **kwargs))
+        return run_sync(writes.put_many(items, timestamp, put_one, _awaitable(native)))
 
     def remove(self, key: str, timestamp: Any = None, *, write_quorum: Any = None) -> Any:
-        had_put = note_remove(self, key)
-        return super().remove(key, timestamp, write_quorum=write_quorum) or had_put
+        native = functools.partial(super().remove, key, timestamp, write_quorum=write_quorum)
+        if not is_tracking(self):
+            return native()
+        return any(run_sync(writes.remove(SyncDriver(self), [key], timestamp, _awaitable(native))))
 
     def remove_many(self, keys: Iterable[str], timestamp: Any = None, **kwargs: Any) -> Any:
-        if not open_for(self) or isinstance(keys, (str, bytes)):
+        if not is_tracking(self) or isinstance(keys, (str, bytes)):
             return super().remove_many(keys, timestamp, **kwargs)
         keys = list(keys)
-        had_puts = sum(note_remove(self, key) for key in keys)
-        return max(had_puts, super().remove_many(keys, timestamp, **kwargs))
+        native = functools.partial(super().remove_many, keys, timestamp, **kwargs)
+        return max(run_sync(writes.remove(SyncDriver(self), keys, timestamp, _awaitable(native))))
 
     def clear(self, timestamp: Any = None) -> Any:
-        if _is_timestamp(timestamp):
-            note_clear(self, "")
-            repeat_at_end(self, ("clear", timestamp), lambda driver: driver.in_thread(lambda: self.clear(timestamp)))
-        return super().clear(timestamp)
+        if not writes.is_timestamp(timestamp):
+            return super().clear(timestamp)
 
-    # ---- counters and locks act at once, unless the key has a deferred put
+        async def clear_again(driver: Driver) -> str:
+            await driver.in_thread(lambda: self.clear(timestamp))
+            return ""
 
-    def compare_and_put(self, key: str, value: Any, expected: Any, **kwargs: Any) -> Any:
-        if (put := note_swap(self, key)) is None:
-            return super().compare_and_put(key, value, expected, **kwargs)
-        return expected == put.timestamp and self.put(key, value, **kwargs)
+        view.note_clear(self, "")
+        if timestamp is None:
+            view.clear_at_end(self, "", clear_again)
+        else:
+            repeat_at_end(self, ("clear", timestamp), clear_again, only_if_written=True)
+        try:
+            return super().clear(timestamp)
+        finally:
+            view.note_deleted(self, [""], are_prefixes=True)
 
-    def compare_and_remove(self, key: str, expected: Any, **kwargs: Any) -> Any:
-        if (put := note_swap(self, key)) is None:
-            return super().compare_and_remove(key, expected, **kwargs)
-        return expected == put.timestamp and note_remove(self, key)
+    def compare_and_put(self, key: str, value: Any, expected: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
+        if not writes.is_in_transaction(self):
+            return super().compare_and_put(key, value, expected, ttl=ttl, write_quorum=write_quorum)
+        call = PutCall(key, value, None, ttl, write_quorum)
+        return run_sync(writes.compare_and_put(SyncDriver(self), call, expected))
+
+    def compare_and_remove(self, key: str, expected: Any, *, write_quorum: Any = None) -> Any:
+        if not is_tracking(self):
+            return super().compare_and_remove(key, expected, write_quorum=write_quorum)
+        return run_sync(writes.compare_and_remove(SyncDriver(self), key, expected, write_quorum))

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 from typing import TYPE_CHECKING, Any, Final
 
-from .changes import Put
-from .state import _transactions, open_for
+from .._core import CacheError
+from . import own_calls
+from .changes import Applied, Clear, Put
+from .state import _transactions, is_tracking, open_for, tracked
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from .._core import Cache
 
@@ -18,29 +22,34 @@ _KEY_BYTES_MAX: Final = 65_535
 
 def is_key(key: object) -> bool:
     """Return whether the cache accepts this key."""
-    return isinstance(key, str) and len(key.encode()) <= _KEY_BYTES_MAX
+    try:
+        return isinstance(key, str) and len(key.encode()) <= _KEY_BYTES_MAX
+    except UnicodeEncodeError:
+        return False
 
 
 def is_hidden(cache: Cache[Any], key: object) -> bool:
-    """Return whether the caller has changed a key, so that it must see `own_put` instead of the cache's value."""
+    """Return whether the commit will change a key, so that the caller sees `own_put` instead of the cache's value."""
     for one in _transactions.get():
         changes = one.changes.get(cache)
-        if changes is not None and isinstance(key, str) and changes.hides(key) and one.is_running():
+        if changes is None or not isinstance(key, str) or not one.is_running():
+            continue
+        if isinstance(changes.last(key), Put) or (changes.invalidates(key) and one.is_dirty()):
             return True
     return False
 
 
 def own_put(cache: Cache[Any], key: str) -> Put | None:
-    """Return the caller's deferred put of a key, unless it has removed the key since."""
+    """Return the caller's deferred put of a key, unless it has removed the key since or the value has expired."""
     for one in open_for(cache):
-        if cache in one.changes and key in one.changes[cache].keys:
-            return one.changes[cache].keys[key]
+        if cache in one.changes and isinstance(put := one.changes[cache].last(key), Put):
+            return put if put.expires_ms > cache._ttl_clock_ms() else None
     return None
 
 
-def changed_keys(cache: Cache[Any]) -> set[str]:
-    """Return the keys that the caller has put or removed."""
-    return {key for one in open_for(cache) if cache in one.changes for key in one.changes[cache].keys}
+def deferred_keys(cache: Cache[Any]) -> set[str]:
+    """Return the keys for which the caller has deferred a put."""
+    return {put.key for one in open_for(cache) if cache in one.changes for put in one.changes[cache].puts}
 
 
 def own_entry(cache: Cache[Any], key: str, default: Any) -> tuple[Any, int]:
@@ -55,55 +64,77 @@ def with_own_changes(cache: Cache[Any], keys: list[str], found: dict[str, Any]) 
     return {key: entry for key, entry in entries if entry is not None and entry[1] != MISS}
 
 
+def expiry_ms(cache: Cache[Any], ttl: float | None) -> float:
+    """Return when a value expires that gets this TTL now. None is the cache's default."""
+    return cache._ttl_clock_ms() + 1000 * (ttl or cache._default_ttl or math.inf)
+
+
 def defer_put(cache: Cache[Any], key: str, load: Callable[[], Any], timestamp: int | None, ttl: float | None) -> None:
-    """Record a put. Like a fill, it loses to every invalidation since the oldest open transaction began."""
-    transactions, now, earlier = open_for(cache), cache.now(), own_put(cache, key)
-    all_changes = [one.changes_of(cache) for one in transactions]
-    as_of = min((one.as_of(cache) for one in transactions), default=now)
-    if any(key in changes.swapped for changes in all_changes):
-        # It must not lose to the caller's own `add`.
-        as_of = now
-    elif earlier is not None and not earlier.has_own_timestamp:
-        as_of = max(as_of, earlier.timestamp)
-    if timestamp is not None:
-        as_of = min(as_of, timestamp) if timestamp <= now else timestamp
-    put = Put(key, load, ttl, as_of, timestamp is not None, len(transactions))
-    put.is_discarded = any(key.startswith(changes.outdated) for changes in all_changes)
-    for changes in all_changes:
-        changes.change(key, put)
-
-
-def note_remove(cache: Cache[Any], key: str) -> bool:
-    """Record a remove, to be repeated. Returns whether it discards a deferred put."""
+    """Record a put that waits for the commit of every open transaction that has written."""
     transactions = open_for(cache)
-    if not transactions or not is_key(key):
-        return False
-    had_put = own_put(cache, key) is not None
+    uncommitted = {one.changes_of(cache) for one in transactions if one.is_dirty()}
+    shown = cache.now() if timestamp is None else timestamp
+    put = Put(key, load, expiry_ms(cache, ttl), shown, timestamp is not None, uncommitted)
     for one in transactions:
-        one.changes_of(cache).change(key, None)
-    return had_put
+        one.changes_of(cache).defer(put)
+
+
+def note_applied(cache: Cache[Any], key: str, change: Applied = Applied.FINAL) -> None:
+    """Record a change that acts at once."""
+    for one in open_for(cache):
+        one.changes_of(cache).apply(key, change, has_written=one.has_written)
 
 
 def note_swap(cache: Cache[Any], key: str) -> Put | None:
     """Record a compare-and-swap. Returns the deferred put that it applies to, or None if it applies to the cache."""
-    transactions = open_for(cache)
-    if not transactions or not is_key(key):
+    if not is_hidden(cache, key):
         return None
     if (put := own_put(cache, key)) is None:
-        for one in transactions:
-            one.changes_of(cache).swapped.add(key)
+        for one in open_for(cache):
+            changes = one.changes_of(cache)
+            if isinstance(changes.last(key), Put):
+                # The put has expired.
+                changes.apply(key, Applied.INVALIDATION, has_written=True)
+            changes.swapped.add(key)
     return put
 
 
 def note_clear(cache: Cache[Any], prefix: str) -> None:
-    """Record that the caller has invalidated all keys with this prefix."""
+    """Record that the caller invalidates all keys with this prefix."""
     for one in open_for(cache):
         one.changes_of(cache).clear(prefix)
+
+
+def clear_at_end(cache: Cache[Any], prefix: str, clear: Clear, *, replaces: bool = True) -> None:
+    """Clear a prefix again after each open transaction, if that changes the database."""
+    for one in open_for(cache):
+        clears = one.changes_of(cache).clears
+        if replaces or prefix not in clears:
+            clears[prefix] = clear
 
 
 def note_namespace(cache: Cache[Any], prefix: str, cleared: int) -> None:
     """Record when a namespace was last cleared, so that no put from an older snapshot gets into it."""
     for one in open_for(cache):
         if cleared >= one.as_of(cache):
-            changes = one.changes_of(cache)
-            changes.outdated = tuple({*changes.outdated, prefix})
+            one.changes_of(cache).outdated[prefix] = cleared
+
+
+def note_deleted(cache: Cache[Any], names: Iterable[str], *, are_prefixes: bool = False) -> None:
+    """Record deletes that the caller has just made, so that its puts do not lose to them."""
+    if not is_tracking(cache):
+        return
+    transactions, lag_us = open_for(cache), tracked[cache]
+    # The cache may be closed.
+    with contextlib.suppress(CacheError):
+        if transactions or lag_us:
+            oldest = min([cache.now() - lag_us, *(one.as_of(cache) for one in transactions)])
+            own_calls.note_deletes(cache, names, oldest, are_prefixes=are_prefixes)
+
+
+def deletes_after(cache: Cache[Any], key: str) -> int | None:
+    """Return the timestamp after which a delete beats the caller's put, or None if a namespace's clear has done so."""
+    transactions = open_for(cache)
+    since = max(min(one.as_of(cache) for one in transactions), own_calls.last_delete(cache, key))
+    clears = (item for one in transactions if cache in one.changes for item in one.changes[cache].outdated.items())
+    return None if any(cleared > since and key.startswith(prefix) for prefix, cleared in clears) else since

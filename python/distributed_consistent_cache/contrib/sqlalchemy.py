@@ -3,6 +3,8 @@
 # A session's transaction begins before it has a connection, and has changes that no statement shows yet. So it is
 # followed through session events, and its connections join it. Other connections are followed through engine events.
 # The "commit" event comes before the commit, so the dialect's `do_commit` is wrapped.
+#
+# On a connection in autocommit mode, only an explicit BEGIN opens a transaction, and a session's flush is its commit.
 
 from __future__ import annotations
 
@@ -18,10 +20,11 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
-from .._transactions.changes import replay
-from .._transactions.state import Transaction, note_autocommit
-from .._transactions.statements import note_statement
-from .._transactions.tracked import replay_now, track
+from .._transactions import ending
+from .._transactions.state import Outcome, Transaction, note_autocommit
+from .._transactions.statements import Kind, kind_of, note_failure, note_statement
+from .._transactions.thread_pool import follow_anyio_threads
+from .._transactions.tracked import track
 from ..aio import AsyncCache
 
 if TYPE_CHECKING:
@@ -32,7 +35,6 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import SessionTransaction
 
     from .._core import Cache
-    from .._transactions.changes import Step
     from .._transactions.state import Lags
 
 __all__ = ["track_transactions"]
@@ -43,11 +45,17 @@ _LAGS: Final[weakref.WeakKeyDictionary[Any, Lags]] = weakref.WeakKeyDictionary()
 _ANY_ENGINE: Final[Lags] = weakref.WeakKeyDictionary()
 # By session or connection.
 _OPEN: Final[weakref.WeakKeyDictionary[Any, Transaction]] = weakref.WeakKeyDictionary()
-# The connections that have joined a session's transaction, which ends it.
-_JOINED: Final[weakref.WeakKeyDictionary[Connection, Transaction]] = weakref.WeakKeyDictionary()
+# The session that last used each connection.
+_SESSIONS: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[Session]]] = weakref.WeakKeyDictionary()
+# The connections that have joined their session's transaction, which ends it.
+_JOINED: Final[weakref.WeakSet[Connection]] = weakref.WeakSet()
+# The oldest transaction of each session whose rows may still be in its identity map.
+_OLDEST: Final[weakref.WeakKeyDictionary[Session, Transaction]] = weakref.WeakKeyDictionary()
 # Keys in `Connection.info` and `Session.info`.
 _COMMITTING: Final = "distributed_consistent_cache.committing"
-_OUTCOME: Final = "distributed_consistent_cache.is_committed"
+_OUTCOME: Final = "distributed_consistent_cache.outcome"
+_HAS_AUTOCOMMITTED: Final = "distributed_consistent_cache.has_autocommitted"
+_HAS_JOINED: Final = "distributed_consistent_cache.has_joined"
 # An event loop holds only weak references to its tasks.
 _REPLAYS: Final[set[asyncio.Task[None]]] = set()
 _install_lock: Final = threading.Lock()
@@ -72,26 +80,47 @@ def track_transactions(
         lags = _LAGS.get(engine.dialect, weakref.WeakKeyDictionary())
         track(cache, lags, lag)
         track(cache, _ANY_ENGINE, 0)
-        _listen_to_sessions()
         if engine.dialect not in _LAGS:
             _LAGS[engine.dialect] = lags
             _wrap_commits(engine.dialect)
-        if not event.contains(engine, "begin", _on_begin):
-            _listen_to_engine(engine)
+        _listen()
 
 
-def _end(owner: Session | Connection, *, is_committed: bool) -> None:
+@functools.cache
+def _listen() -> None:
+    # On the class, because an engine does not pass events on to the one that it was copied from.
+    for name in ("begin", "begin_twophase"):
+        event.listen(Engine, name, _on_begin)
+    for name in ("commit", "commit_twophase"):
+        event.listen(Engine, name, _on_commit)
+    for name in ("rollback", "rollback_twophase"):
+        event.listen(Engine, name, _on_rollback)
+    event.listen(Engine, "before_cursor_execute", _on_statement)
+    event.listen(Engine, "after_cursor_execute", _after_statement)
+    event.listen(Engine, "handle_error", _on_error)
+    event.listen(Session, "after_transaction_create", _on_session_begin)
+    event.listen(Session, "after_begin", _on_session_connect)
+    event.listen(Session, "transient_to_pending", _on_session_add)
+    event.listen(Session, "after_commit", _on_session_commit)
+    event.listen(Session, "after_rollback", _on_session_rollback)
+    event.listen(Session, "after_transaction_end", _on_session_end)
+    follow_anyio_threads()
+
+
+def _end(owner: Session | Connection, outcome: Outcome) -> None:
     if (transaction := _OPEN.pop(owner, None)) is None:
         return
-    steps = {cache: steps for cache, steps in transaction.end(is_committed=is_committed).items() if steps}
-    if not steps or not _is_in_async_call():
-        replay_now(steps)
+    endings = ending.end(transaction, outcome)
+    if not endings or not _is_in_async_call():
+        ending.run_now(endings)
         return
     # The task is outside every transaction, and finishes even if the caller is cancelled.
-    task = asyncio.get_running_loop().create_task(_replay(steps), context=contextvars.Context())
+    task = asyncio.get_running_loop().create_task(_run_async(endings), context=contextvars.Context())
     _REPLAYS.add(task)
     task.add_done_callback(_REPLAYS.discard)
     concurrency.await_only(asyncio.shield(task))
+    for one in endings:
+        one.note_deletes()
 
 
 def _is_in_async_call() -> bool:
@@ -103,119 +132,172 @@ def _has_greenlet() -> bool:
     return importlib.util.find_spec("greenlet") is not None
 
 
-async def _replay(steps: dict[Cache[Any], list[Step]]) -> None:
-    for cache, of_cache in steps.items():
-        await replay(AsyncCache(cache)._driver(), of_cache)
-
-
-def _has_only_read(owner: Session | Connection) -> bool:
-    """Return whether a transaction has nothing to roll back. Closing it is its usual end, and keeps its puts."""
-    return owner in _OPEN and not _OPEN[owner].is_dirty()
+async def _run_async(endings: list[ending.Ending]) -> None:
+    for one in endings:
+        await one.run(AsyncCache(one.cache)._driver())
 
 
 # ---- connections
 
 
-def _listen_to_engine(engine: Engine) -> None:
-    for name in ("begin", "begin_twophase"):
-        event.listen(engine, name, _on_begin)
-    for name in ("rollback", "rollback_twophase"):
-        event.listen(engine, name, _on_rollback)
-    event.listen(engine, "commit", _on_commit)
-    event.listen(engine, "before_cursor_execute", _on_statement)
-    event.listen(engine, "handle_error", _on_error)
-
-
 def _is_autocommit(connection: Connection) -> bool:
     # No public method tells this without a query if the level was given to `create_engine`.
-    return connection._is_autocommit_isolation()
+    if connection._is_autocommit_isolation():
+        return True
+    # The driver may have been set up directly. Python's sqlite3 has the same switch under another name.
+    driver = None if connection.invalidated else connection.connection.dbapi_connection
+    is_sqlite_autocommit = connection.dialect.name == "sqlite" and getattr(driver, "isolation_level", "") is None
+    autocommit = getattr(driver, "autocommit", None)
+    return autocommit is True or (is_sqlite_autocommit and autocommit is not False)
+
+
+def _session_of(connection: Connection) -> Session | None:
+    reference = _SESSIONS.get(connection)
+    return None if reference is None else reference()
+
+
+def _transactions_of(connection: Connection) -> list[Transaction]:
+    """Return the transactions that a statement on this connection is part of. In autocommit mode there are none."""
+    own, session = _OPEN.get(connection), _session_of(connection)
+    of_session = _OPEN.get(session) if session is not None and (own or connection in _JOINED) else None
+    return [one for one in (own, of_session) if one is not None]
+
+
+def _begin(connection: Connection) -> Transaction:
+    transaction = _OPEN[connection] = Transaction(_LAGS[connection.dialect], connection)
+    transaction.enter()
+    return transaction
 
 
 def _on_begin(connection: Connection, *_: Any) -> None:
-    _JOINED.pop(connection, None)
-    if not _is_autocommit(connection):
-        _OPEN[connection] = Transaction(_LAGS[connection.dialect], connection)
-        _OPEN[connection].enter()
+    _JOINED.discard(connection)
+    if connection.dialect in _LAGS and not _is_autocommit(connection):
+        _begin(connection)
 
 
 def _on_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
-    transaction = _JOINED.get(connection) or _OPEN.get(connection)
-    if transaction is None and connection.in_transaction() and not _is_autocommit(connection):
-        # It began before the engine was tracked, so its earlier statements are unknown.
+    if (lags := _LAGS.get(connection.dialect)) is None:
+        return
+    kind = kind_of(sql)
+    if not _transactions_of(connection):
+        if kind is Kind.BEGIN:
+            _begin(connection)
+        elif connection.in_transaction() and not _is_autocommit(connection):
+            # It began before the engine was tracked, so its earlier statements are unknown.
+            _begin(connection).has_written = True
+        else:
+            note_autocommit(lags)
+    for transaction in _transactions_of(connection):
+        note_statement(transaction, sql, kind)
+
+
+def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
+    if connection.dialect not in _LAGS or (kind := kind_of(sql)) is Kind.READ:
+        return
+    session, is_open = _session_of(connection), bool(_transactions_of(connection))
+    if is_open and kind in (Kind.COMMIT, Kind.ROLLBACK):
+        outcome = Outcome.COMMITTED if kind is Kind.COMMIT else Outcome.ROLLED_BACK
+        _JOINED.discard(connection)
+        _end(connection, outcome)
+        if session is not None:
+            _restart(session, outcome)
         _on_begin(connection)
-        transaction = _OPEN[connection]
-        transaction.has_written = True
-    if transaction is None:
-        note_autocommit(_LAGS[connection.dialect])
-    else:
-        note_statement(transaction, sql)
+    elif not is_open and kind is Kind.WRITE and session is not None and _HAS_AUTOCOMMITTED not in session.info:
+        session.info[_HAS_AUTOCOMMITTED] = True
+        _restart_after_autocommit(session)
 
 
 def _on_error(context: Any) -> None:
-    connection = context.connection
-    if connection is not None and (transaction := _JOINED.get(connection) or _OPEN.get(connection)):
-        transaction.has_failed = True
+    if (connection := context.connection) is not None:
+        for transaction in _transactions_of(connection):
+            note_failure(transaction, connection.dialect.name, context.original_exception)
 
 
 def _on_rollback(connection: Connection, *_: Any) -> None:
     # The event comes first, but what a rollback leaves in the database is already visible to others.
-    _end(connection, is_committed=_has_only_read(connection))
+    _end(connection, Outcome.ROLLED_BACK)
 
 
-def _on_commit(connection: Connection) -> None:
+def _on_commit(connection: Connection, *_: Any) -> None:
+    for transaction in _transactions_of(connection):
+        transaction.prepare()
+        if connection in _JOINED and (session := _session_of(connection)) is not None:
+            # It stays so if the commit raises.
+            session.info[_OUTCOME] = Outcome.UNKNOWN
     if connection in _OPEN and not connection.invalidated:
         connection.info[_COMMITTING] = connection
 
 
 def _wrap_commits(dialect: Any) -> None:
-    def wrap(commit: Callable[..., None], connection_of: Callable[[Any], Connection | None]) -> Callable[..., None]:
+    def wrap(commit: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(commit)
         def wrapped(target: Any, *args: Any, **kwargs: Any) -> None:
-            connection, is_committed = connection_of(target), False
+            connection, outcome = _committing(target), Outcome.UNKNOWN
             try:
                 commit(target, *args, **kwargs)
-                is_committed = True
+                outcome = Outcome.COMMITTED
             finally:
                 if connection is not None:
-                    _end(connection, is_committed=is_committed)
+                    _end(connection, outcome)
 
         return wrapped
 
-    dialect.do_commit = wrap(dialect.do_commit, _committing)
-    dialect.do_commit_twophase = wrap(dialect.do_commit_twophase, lambda connection: connection)
+    dialect.do_commit = wrap(dialect.do_commit)
+    dialect.do_commit_twophase = wrap(dialect.do_commit_twophase)
 
 
-def _committing(pooled: Any) -> Connection | None:
-    info = getattr(pooled, "info", None)
-    connection: Connection | None = info.pop(_COMMITTING, None) if isinstance(info, dict) else None
-    return connection
+def _committing(connection: Any) -> Connection | None:
+    """Return the connection whose commit has begun, given itself or its pooled connection."""
+    info = getattr(connection, "info", None)
+    committing: Connection | None = info.pop(_COMMITTING, None) if isinstance(info, dict) else None
+    return committing
 
 
 # ---- sessions
 
 
-@functools.cache
-def _listen_to_sessions() -> None:
-    event.listen(Session, "after_transaction_create", _on_session_begin)
-    event.listen(Session, "after_begin", _on_session_connect)
-    event.listen(Session, "transient_to_pending", _on_session_add)
-    event.listen(Session, "after_commit", functools.partial(_on_session_outcome, True))
-    event.listen(Session, "after_rollback", functools.partial(_on_session_outcome, False))
-    event.listen(Session, "after_transaction_end", _on_session_end)
+def _has_unflushed(session: Session) -> bool:
+    return session.identity_map.check_modified() or bool(session.deleted)
+
+
+def _has_rows(session: Session) -> bool:
+    """Return whether a session can serve a row without a query. A commit with `expire_on_commit` ends that."""
+    return any(not state.expired for state in session.identity_map.all_states())
 
 
 def _begin_session(session: Session, lags: Lags) -> Transaction:
     transaction, reference = Transaction(lags, session), weakref.ref(session)
 
-    def has_unflushed() -> bool:
+    def ask(question: Callable[[Session], bool]) -> bool:
         session = reference()
-        return session is not None and (session.identity_map.check_modified() or bool(session.deleted))
+        return session is not None and question(session)
 
-    transaction.has_unflushed = has_unflushed
+    transaction.has_unflushed = functools.partial(ask, _has_unflushed)
+    if (oldest := _OLDEST.get(session)) is not None and oldest.is_readable():
+        oldest.enter()
+    else:
+        transaction.has_rows, _OLDEST[session] = functools.partial(ask, _has_rows), transaction
     transaction.enter()
-    session.info.pop(_OUTCOME, None)
+    for name in (_OUTCOME, _HAS_JOINED):
+        session.info.pop(name, None)
     _OPEN[session] = transaction
     return transaction
+
+
+def _restart(session: Session, outcome: Outcome) -> None:
+    """End a session's transaction and begin the next, after a commit or rollback that the session does not know of."""
+    if (transaction := _OPEN.get(session)) is not None:
+        _end(session, outcome)
+        _begin_session(session, transaction.lags)
+
+
+def _restart_after_autocommit(session: Session) -> None:
+    """Count a session's writes in autocommit mode as a commit, once all of its changes have reached the database."""
+    # It may also use a connection that is not in autocommit mode.
+    if session in _OPEN and not (session.new or session.dirty or session.deleted or _HAS_JOINED in session.info):
+        del session.info[_HAS_AUTOCOMMITTED]
+        _OPEN[session].has_written = True
+        _restart(session, Outcome.COMMITTED)
 
 
 def _on_session_begin(session: Session, begun: SessionTransaction) -> None:
@@ -228,16 +310,17 @@ def _on_session_begin(session: Session, begun: SessionTransaction) -> None:
 
 
 def _on_session_connect(session: Session, _: SessionTransaction, connection: Connection) -> None:
-    lags = _LAGS.get(connection.dialect)
-    # A connection that the session was given may have a transaction that outlives the session's.
-    if lags is None or connection is session.bind:
+    if (lags := _LAGS.get(connection.dialect)) is None:
         return
-    transaction = _OPEN.get(session) or _begin_session(session, lags)
-    transaction.join(lags)
+    (_OPEN.get(session) or _begin_session(session, lags)).join(lags)
+    _OLDEST[session].join(lags)
+    _SESSIONS[connection] = weakref.ref(session)
     own = _OPEN.get(connection)
-    if own is not None and not own.has_written and not own.changes:
-        _OPEN.pop(connection).end(is_committed=True)
-        _JOINED[connection] = transaction
+    # A connection that the session was given may have a transaction that outlives the session's.
+    if own is not None and connection is not session.bind and not own.has_written and not own.changes:
+        _end(connection, Outcome.COMMITTED)
+        _JOINED.add(connection)
+        session.info[_HAS_JOINED] = True
 
 
 def _on_session_add(session: Session, _: object) -> None:
@@ -246,15 +329,24 @@ def _on_session_add(session: Session, _: object) -> None:
         transaction.enter()
 
 
-def _on_session_outcome(is_committed: bool, session: Session) -> None:
-    if session not in _OPEN:
-        return
-    if (nested := session.get_nested_transaction()) is None:
-        session.info[_OUTCOME] = is_committed
-    elif not is_committed:
+def _on_session_commit(session: Session) -> None:
+    if session in _OPEN and session.get_nested_transaction() is None:
+        session.info[_OUTCOME] = Outcome.COMMITTED
+
+
+def _on_session_rollback(session: Session) -> None:
+    if session in _OPEN and (nested := session.get_nested_transaction()) is not None:
         _OPEN[session].roll_back_to(str(id(nested)))
 
 
 def _on_session_end(session: Session, ended: SessionTransaction) -> None:
-    if ended.parent is None and session in _OPEN:
-        _end(session, is_committed=session.info.pop(_OUTCOME, _has_only_read(session)))
+    if session not in _OPEN:
+        return
+    if ended.parent is not None:
+        # A flush has ended.
+        if _HAS_AUTOCOMMITTED in session.info:
+            _restart_after_autocommit(session)
+        return
+    has_autocommitted = session.info.pop(_HAS_AUTOCOMMITTED, False)
+    _OPEN[session].has_written |= has_autocommitted
+    _end(session, session.info.pop(_OUTCOME, Outcome.UNKNOWN if has_autocommitted else Outcome.ROLLED_BACK))

@@ -200,7 +200,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// When everything was cleared last.
-    pub(super) fn last_clear(&self) -> Option<Timestamp> {
+    pub(crate) fn last_clear(&self) -> Option<Timestamp> {
         Timestamp::new(self.cleared_us.load(Ordering::Relaxed)).filter(|at| at.get() > 0)
     }
 

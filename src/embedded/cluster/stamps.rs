@@ -92,7 +92,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// The newest version of a key that is known, also of one that is removed, evicted or has ended. While partitions move,
     /// who serves on knows what owners have yet to pull.
-    pub(super) fn newest_known(&self, key: Key<'_>) -> Option<Version> {
+    pub(crate) fn newest_known(&self, key: Key<'_>) -> Option<Version> {
         let (mut restarts, mut no_changes) = (0, None);
         loop {
             let epoch = self.routes.epoch();

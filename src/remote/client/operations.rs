@@ -127,6 +127,20 @@ impl<B: Backend> Client<B> {
         newest_version(&self.inspect(key).await.ok()?).map(|version| version.timestamp)
     }
 
+    /// The newest version that any replica has for each key, and the timestamp of the last clear.
+    ///
+    /// # Errors
+    /// [`Error::Closed`], and [`Error::NoLiveNode`] if no replica of one of the keys answers.
+    pub async fn newest_versions(&self, keys: &[Key<'_>]) -> Result<(Vec<Option<Version>>, Option<Timestamp>), Error> {
+        self.backend.ready().await?;
+        let all = self.backend.inspect(keys).await;
+        if all.iter().any(|replicas| replicas.iter().all(|replica| replica.held.is_none())) {
+            return Err(Error::NoLiveNode);
+        }
+        let cleared = self.backend.last_clear().map(|cleared| cleared.version.timestamp);
+        Ok((all.iter().map(|replicas| newest_version(replicas)).collect(), cleared))
+    }
+
     /// Why a write with the timestamp `tried` was rejected. `by_clock` says that the cache's clock made the timestamp.
     pub async fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason {
         let backend = &self.backend;

@@ -23,8 +23,9 @@ from django.utils.module_loading import import_string
 
 from ..._compute.sync_driver import run_sync
 from ..._core import CacheError, SerializationError
+from ..._transactions.changes import Applied
 from ..._transactions.state import has_written, open_for, repeat_at_end
-from ..._transactions.view import changed_keys
+from ..._transactions.view import deferred_keys
 from . import _operations as operations
 from ._patterns import compile_pattern, escape
 from ._settings import TrackedShared, shared_cache
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 
     from ... import AsyncCache, _core
+    from ..._compute.driver import Driver
     from .lock import Lock
 
 # How many matching keys are read or deleted in one round trip.
@@ -272,24 +274,27 @@ class Cache(BaseCache):
         return _Call(operations.rename, keys), old + delta
 
     def get_or_set(self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
-        """Like Django's, with stampede protection: concurrent misses of one key call `default` once."""
+        """Like Django's. A callable `default` has stampede protection: concurrent misses of one key call it once."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
-        factory = default if callable(default) else lambda: default
+        if not callable(default):
+            return self._run(_Call(operations.get_or_add, (full_key, default, ttl), default))
         try:
             cache = self._shared.cache()
         except CacheError as error:
             self._shared.record_failure(error)
-            return factory()
+            return default()
         if ttl <= 0:
             found = self.get(key, self._missing_key, version=version)
-            return factory() if found is self._missing_key else found
-        return cache.get_or_compute(full_key, factory, ttl=ttl)
+            return default() if found is self._missing_key else found
+        return cache.get_or_compute(full_key, default, ttl=ttl)
 
     async def aget_or_set(
         self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
         """See `get_or_set`. `default` may also be a coroutine function."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
+        if not (callable(default) or inspect.isawaitable(default)):
+            return await self._run_async(_Call(operations.get_or_add, (full_key, default, ttl), default))
         found = await self.aget(key, self._missing_key, version=version)
         cache = self._shared.async_cache()
         if found is not self._missing_key and (cache is None or not has_written(cache.cache)):
@@ -356,13 +361,15 @@ class Cache(BaseCache):
     def _repeat_after_transaction(self, matches: Callable[[str], object]) -> None:
         """Scan again when a tracked transaction ends: until then, other workers store values from the old rows."""
         cache = self._shared.cache()
-        # The transaction deletes or overwrites these keys itself, including those that it sets later.
-        changed = [transaction.changes_of(cache).keys for transaction in open_for(cache)]
+        all_changes = [transaction.changes_of(cache) for transaction in open_for(cache)]
 
-        def delete() -> int:
-            return self._delete_matching(lambda key: matches(key) and not any(key in keys for keys in changed))
+        def is_outdated(key: str) -> bool:
+            return bool(matches(key)) and not any(changes.last(key) is Applied.FINAL for changes in all_changes)
 
-        repeat_at_end(cache, matches, lambda driver: driver.in_thread(delete))
+        async def delete(driver: Driver) -> None:
+            await driver.in_thread(lambda: self._delete_matching(is_outdated))
+
+        repeat_at_end(cache, matches, delete, only_if_written=True)
 
     def _delete_matching(self, matches: Callable[[str], object]) -> int:
         return sum(self._run(_Call(operations.delete_many, (batch,), 0)) for batch in self._scan(matches))
@@ -377,7 +384,7 @@ class Cache(BaseCache):
         try:
             cache = self._shared.cache()
             # A deferred put is not in the cache yet.
-            own = changed_keys(cache)
+            own = deferred_keys(cache)
             keys = filter(matches, chain(own, (key for key in cache if key not in own)) if own else cache)
             while batch := list(islice(keys, _BATCH_KEYS)):
                 yield batch

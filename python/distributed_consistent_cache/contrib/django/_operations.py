@@ -8,6 +8,7 @@ Invariant: a value that cannot be verified or unpickled counts as absent.
 
 from __future__ import annotations
 
+import contextlib
 import math
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -16,6 +17,8 @@ from ..._compute.async_driver import AsyncDriver
 from ..._compute.cas import _retry_on_conflict
 from ..._compute.sync_driver import SyncDriver
 from ..._core import SerializationError, ValueTooLargeError
+from ..._transactions import view, writes
+from ..._transactions.state import suspended
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -120,6 +123,22 @@ async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str
 
 
 async def add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
+    if (is_added := await _add(cache, key, value, ttl)) and ttl > 0:
+        await writes.note_added(_driver(cache), key)
+    return is_added
+
+
+async def get_or_add(cache: AnyCache, key: str, value: Any, ttl: float) -> Any:
+    """Return a key's value, after adding this one if it had none."""
+    if (entry := await read(cache, key, None)).is_present:
+        return entry.value
+    if await add(cache, key, value, ttl):
+        return value
+    entry = await read(cache, key)
+    return entry.value if entry.is_present else value
+
+
+async def _add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl > 0:
         met = await single_trip.add(_driver(cache), key, value, ttl, decodes=True)
         if met is not None and (met[0] or _is_present(met)):
@@ -180,7 +199,11 @@ async def rename(cache: AnyCache, key: str, new_key: str) -> bool:
     """Move a value and its TTL to another key, not atomically. Returns whether it was present."""
     entry, ttl = await read(cache, key), await cache.ttl(key)
     if entry.is_present and new_key != key:
-        await put(cache, new_key, entry.value, math.inf if ttl is None else ttl)
+        # The remove acts at once. So must the put, or a rollback would lose the value.
+        with contextlib.nullcontext() if (is_deferred := view.is_hidden(cache.cache, key)) else suspended():
+            await put(cache, new_key, entry.value, math.inf if ttl is None else ttl)
+        if not is_deferred:
+            view.note_applied(cache.cache, new_key)
         await cache.remove(key)
     return entry.is_present
 

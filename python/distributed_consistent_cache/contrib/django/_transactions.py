@@ -1,23 +1,28 @@
 """Reports the transactions of Django's database connections to the caches that track them.
 
 Statements are seen through an execute wrapper. Django has no hook for a begin or a rollback, and `on_commit` callbacks
-are skipped when an earlier one raises. So four public methods of the connection class are wrapped.
+are skipped when an earlier one raises. So four public methods of the connection class are wrapped, and the methods of a
+cursor that run SQL without `execute`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
+from django.core.signals import request_started
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
+from django.db.backends.utils import CursorWrapper
 
-from ..._transactions.state import Transaction, note_autocommit
-from ..._transactions.statements import note_statement
-from ..._transactions.tracked import replay_now, track
+from ..._transactions import ending, own_calls
+from ..._transactions.state import Outcome, Transaction, note_autocommit
+from ..._transactions.statements import Kind, kind_of, note_failure, note_statement
+from ..._transactions.tracked import track
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +31,8 @@ if TYPE_CHECKING:
 
 _LAGS: Final[Lags] = weakref.WeakKeyDictionary()
 _OPEN: Final[weakref.WeakKeyDictionary[Any, Transaction]] = weakref.WeakKeyDictionary()
+# Attributes of the driver's cursor through which a write can bypass the execute wrapper.
+_RAW_ATTRIBUTES: Final = frozenset(("copy", "copy_expert", "copy_from", "executescript", "stream"))
 _install_lock: Final = threading.Lock()
 
 
@@ -40,24 +47,47 @@ def watch_connections() -> None:
     with _install_lock:
         _install()
     for connection in connections.all(initialized_only=True):
+        is_new = _execute not in connection.execute_wrappers
         _watch(connection)
-        if connection.in_atomic_block and connection not in _OPEN:
-            # Its earlier statements are unknown.
-            _begin(connection).has_written = True
+        if is_new and connection.connection is not None and not connection.autocommit and connection not in _OPEN:
+            transaction = _begin(connection)
+            transaction.has_written, transaction.has_unknown_snapshot = _may_have_written(connection), True
+
+
+def _may_have_written(connection: Any) -> bool:
+    """Ask the driver about a transaction whose statements were not seen, as in the first request of a process."""
+    with contextlib.suppress(connection.Database.Error):
+        if connection.vendor == "sqlite":
+            return bool(connection.connection.total_changes)
+        if connection.vendor == "postgresql" and connection.pg_version >= 130_000:
+            with connection.connection.cursor() as cursor:
+                cursor.execute("SELECT pg_current_xact_id_if_assigned()")
+                return cursor.fetchone()[0] is not None
+    return True
 
 
 @functools.cache
 def _install() -> None:
     connection_created.connect(_watch)
+    request_started.connect(own_calls.reset)
     wrappers = {"set_autocommit": _set_autocommit, "commit": _commit, "rollback": _discard, "close": _discard}
     for name, wrapper in wrappers.items():
         setattr(BaseDatabaseWrapper, name, _around(getattr(BaseDatabaseWrapper, name), wrapper))
+    CursorWrapper.callproc = _around(CursorWrapper.callproc, _unseen_write)
+    get_attribute = CursorWrapper.__getattr__
+
+    def get_raw_attribute(cursor: Any, name: str) -> Any:
+        if name in _RAW_ATTRIBUTES:
+            return _unseen_write(cursor, lambda: get_attribute(cursor, name))
+        return get_attribute(cursor, name)
+
+    CursorWrapper.__getattr__ = get_raw_attribute
 
 
 def _around(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
-    def wrapped(connection: Any, *args: Any, **kwargs: Any) -> Any:
-        return wrapper(connection, lambda: method(connection, *args, **kwargs))
+    def wrapped(instance: Any, *args: Any, **kwargs: Any) -> Any:
+        return wrapper(instance, lambda: method(instance, *args, **kwargs))
 
     return wrapped
 
@@ -66,6 +96,15 @@ def _watch(connection: Any, **_: Any) -> None:
     if _execute not in connection.execute_wrappers:
         # At the front, because `execute_wrapper` blocks pop the last one.
         connection.execute_wrappers.insert(0, _execute)
+    if connection.vendor == "postgresql":
+        _watch_debug_cursors(connection.make_debug_cursor(None).__class__)
+
+
+@functools.cache
+def _watch_debug_cursors(cursor_class: type) -> None:
+    """With DEBUG, PostgreSQL's cursor has COPY methods of its own."""
+    for name in _RAW_ATTRIBUTES & vars(cursor_class).keys():
+        setattr(cursor_class, name, _around(getattr(cursor_class, name), _unseen_write))
 
 
 def _begin(connection: Any) -> Transaction:
@@ -74,30 +113,31 @@ def _begin(connection: Any) -> Transaction:
     return transaction
 
 
-def _end(connection: Any, *, is_committed: bool) -> None:
+def _end(connection: Any, outcome: Outcome) -> None:
     if (transaction := _OPEN.pop(connection, None)) is not None:
-        replay_now(transaction.end(is_committed=is_committed))
+        ending.run_now(ending.end(transaction, outcome))
 
 
 def _set_autocommit(connection: Any, call: Callable[[], None]) -> None:
-    was_on = connection.autocommit
     call()
-    if was_on and not connection.autocommit:
+    if connection.autocommit:
+        _end(connection, Outcome.UNKNOWN)
+    elif connection not in _OPEN:
         _watch(connection)
         _begin(connection)
-    elif connection.autocommit and (transaction := _OPEN.get(connection)) is not None:
-        _end(connection, is_committed=not transaction.has_written)
 
 
 def _commit(connection: Any, call: Callable[[], None]) -> None:
-    is_committed = False
+    if (transaction := _OPEN.get(connection)) is not None:
+        transaction.prepare()
+    outcome = Outcome.UNKNOWN
     try:
         call()
-        is_committed = True
+        outcome = Outcome.COMMITTED
     finally:
         # Django refuses a commit inside an atomic block, and the transaction continues.
         if not connection.in_atomic_block:
-            _end(connection, is_committed=is_committed)
+            _end(connection, outcome)
 
 
 def _discard(connection: Any, call: Callable[[], None]) -> None:
@@ -105,19 +145,29 @@ def _discard(connection: Any, call: Callable[[], None]) -> None:
         call()
     finally:
         if connection.closed_in_transaction or not connection.in_atomic_block:
-            _end(connection, is_committed=False)
+            _end(connection, Outcome.ROLLED_BACK)
+
+
+def _unseen_write(cursor: Any, call: Callable[[], Any]) -> Any:
+    return _execute(lambda *_: call(), None, None, False, {"connection": cursor.db})
 
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    connection = context["connection"]
-    if connection.autocommit:
+    connection, kind = context["connection"], kind_of(sql)
+    transaction = _OPEN.get(connection)
+    if transaction is None and connection.autocommit and kind is not Kind.BEGIN:
         note_autocommit(_LAGS)
         return execute(sql, params, many, context)
     # With manual transaction management, the first statement after a commit begins the next transaction.
-    transaction = _OPEN.get(connection) or _begin(connection)
-    note_statement(transaction, sql)
+    transaction = transaction or _begin(connection)
+    note_statement(transaction, sql, kind)
     try:
-        return execute(sql, params, many, context)
-    except BaseException:
-        transaction.has_failed = True
+        result = execute(sql, params, many, context)
+    except BaseException as error:
+        note_failure(transaction, connection.vendor, error)
+        if kind is Kind.COMMIT or (kind is Kind.BEGIN and connection.autocommit):
+            _end(connection, Outcome.UNKNOWN)
         raise
+    if kind in (Kind.COMMIT, Kind.ROLLBACK):
+        _end(connection, Outcome.COMMITTED if kind is Kind.COMMIT else Outcome.ROLLED_BACK)
+    return result

@@ -1,0 +1,167 @@
+"""Applies a transaction's changes to its caches when it ends: repeats invalidations, then stores deferred puts.
+
+Invariant: only keys that the transaction has invalidated are removed, and not those that it has stored since. The one
+exception is the older value of a deferred put that the cache cannot hold.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from .._compute.sync_driver import SyncDriver, run_sync
+from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError
+from .._threads import log_raised
+from . import history, view
+from .changes import Applied, Changes, Clear, Put, Step
+from .history import Event, Guard
+from .state import Outcome, Transaction, suspended
+
+if TYPE_CHECKING:
+    from .._compute.driver import Driver
+    from .._core import Cache
+
+# The cache rounds a TTL up to this. A value that has expired by the commit still replaces the older one.
+_TTL_MIN_SECONDS: Final = 0.001
+# In an outage every transaction fails alike, so each type of error is logged only this often.
+_LOG_INTERVAL_SECONDS: Final = 10.0
+_next_log_at: Final[dict[type, float]] = {}
+
+
+class Ending:
+    """The work that one ended transaction leaves for one cache."""
+
+    def __init__(self, transaction: Transaction, cache: Cache[Any], changes: Changes, outcome: Outcome) -> None:
+        self.cache, self._dated = cache, transaction.committing.get(cache)
+        has_changed = transaction.has_written and outcome is not Outcome.ROLLED_BACK
+        self._repeats = [step for step, if_changed in changes.repeats.values() if has_changed or not if_changed]
+        self._clears = changes.clears if has_changed else {}
+        for put in changes.puts:
+            put.uncommitted.discard(changes)
+            put.is_discarded |= outcome is not Outcome.COMMITTED
+        ready = {put for put in changes.puts if not (put.uncommitted or put.is_discarded)}
+        # Each put with whether the transaction had deleted its key before.
+        self._puts: dict[Put, bool] = {}
+        self._removed: list[str] = []
+        self._stored: list[str] = []
+        for key, of_key in changes.keys.items() if has_changed else ():
+            was_deleted = of_key[0] is Applied.INVALIDATION
+            if puts := [change for change in of_key if isinstance(change, Put) and change in ready]:
+                self._puts[puts[-1]] = was_deleted
+            elif changes.last(key) is Applied.FINAL:
+                self._stored.append(key)
+            elif was_deleted:
+                self._removed.append(key)
+        # A timestamp after the last repeated clear, and the prefixes of all of them.
+        self._cleared_at = -1
+        self._cleared: list[str] = []
+
+    def steps(self) -> list[Step]:
+        """Return what is to be done, in order."""
+        return [
+            *([self._remove_again] if self._removed else []),
+            *self._repeats,
+            *(functools.partial(self._clear_again, prefix, clear) for prefix, clear in self._clears.items()),
+            *(functools.partial(self._publish, put, was_deleted) for put, was_deleted in self._puts.items()),
+        ]
+
+    async def run(self, driver: Driver) -> None:
+        """Run the steps. Errors are logged: the caller must not take its commit for failed."""
+        for step in self.steps():
+            try:
+                with suspended():
+                    await step(driver)
+            except ClosedError:
+                return
+            except Exception as error:  # noqa: BLE001 - logged
+                if (now := time.monotonic()) >= _next_log_at.get(type(error), 0.0):
+                    _next_log_at[type(error)] = now + _LOG_INTERVAL_SECONDS
+                    log_raised("a transaction has ended, but one of its cache writes failed; an old value may remain")
+
+    def note_deletes(self) -> None:
+        """Record the repeats as the caller's own deletes. Call it in the caller's context, after `run`."""
+        if self._removed:
+            view.note_deleted(self.cache, self._removed)
+        if self._cleared:
+            view.note_deleted(self.cache, self._cleared, are_prefixes=True)
+
+    async def _remove_again(self, driver: Driver) -> None:
+        records = [history.record_key(Event.DELETED, key) for key in self._removed]
+        await driver.remove_many([*records, *self._removed])
+
+    async def _clear_again(self, prefix: str, clear: Clear, driver: Driver) -> None:
+        """Repeat a clear, and carry over what the transaction has stored since the first one."""
+        keys = [key for key in self._stored if key.startswith(prefix)]
+        # Clearing a namespace leaves its old entries readable, and is rarely needed. So they are read afterwards.
+        kept = {} if prefix else await _entries(driver, keys)
+        if (new_prefix := await clear(driver)) is None:
+            return
+        self._cleared_at = self.cache.now()
+        self._cleared.append(new_prefix)
+        for put in self._puts:
+            if put.key.startswith(prefix):
+                put.key = new_prefix + put.key.removeprefix(prefix)
+        for key, (value, ttl) in (await _entries(driver, keys) if prefix else kept).items():
+            await driver.compare_and_put(new_prefix + key.removeprefix(prefix), value, view.MISS, ttl, None)
+
+    async def _publish(self, put: Put, was_deleted: bool, driver: Driver) -> None:
+        """Store a deferred value."""
+        key, ttl = put.key, max((put.expires_ms - self.cache._ttl_clock_ms()) / 1000, _TTL_MIN_SECONDS)
+        try:
+            value = put.load()
+        except Exception:
+            await driver.remove(key, None)
+            raise
+        try:
+            if not put.has_own_timestamp:
+                await self._store(driver, key, value, ttl, was_deleted=was_deleted)
+            elif not await driver.put(key, value, put.timestamp, ttl) and was_deleted:
+                await driver.remove(key, None)
+        except (ValueTooLargeError, SerializationError):
+            # The caller was told that the older value is replaced.
+            await driver.remove(key, None)
+            raise
+
+    async def _store(self, driver: Driver, key: str, value: Any, ttl: float, *, was_deleted: bool) -> None:
+        """Store a value over any other, even one filled during the commit. Only a later delete or commit beats it."""
+        dated = self._dated = self._dated or self.cache.now()
+        with contextlib.suppress(CacheError):
+            for event in (Event.COMMITTED, Event.DELETED) if was_deleted else (Event.COMMITTED,):
+                await driver.remove(history.record_key(event, key), dated)
+        await history.put_unless_lost(
+            driver,
+            key,
+            Guard(deletes_after=max(dated, self._cleared_at), commits_after=dated),
+            lambda seen: driver.compare_and_put(key, value, seen, ttl, None),
+            lambda: driver.put(key, value, None, ttl),
+        )
+
+
+async def _entries(driver: Driver, keys: list[str]) -> dict[str, tuple[Any, float]]:
+    """Return the value and the remaining TTL of those keys that have a value."""
+    entries = {}
+    with contextlib.suppress(CacheError):
+        for key, (value, _) in (await driver.get_many(keys) if keys else {}).items():
+            if (ttl := await driver.ttl(key)) != view.MISS:
+                entries[key] = value, math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)
+    return entries
+
+
+def end(transaction: Transaction, outcome: Outcome) -> list[Ending]:
+    """Mark a transaction as ended. Returns the work for its caches, which the caller must run."""
+    if outcome is Outcome.COMMITTED and transaction.has_failed:
+        outcome = Outcome.UNKNOWN
+    transaction.is_open, transaction.is_committed = False, outcome is Outcome.COMMITTED
+    ended, transaction.changes = transaction.changes, {}
+    endings = (Ending(transaction, cache, changes, outcome) for cache, changes in ended.items())
+    return [ending for ending in endings if ending.steps()]
+
+
+def run_now(endings: list[Ending]) -> None:
+    """Run the result of `end` in this thread."""
+    for ending in endings:
+        run_sync(ending.run(SyncDriver(ending.cache)))
+        ending.note_deletes()

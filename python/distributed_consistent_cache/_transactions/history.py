@@ -1,0 +1,115 @@
+"""When a key was last deleted, added or committed, and the put that depends on that. For tracked caches only.
+
+A key's own record shows only its last write: a refill hides the delete before it. So each event is also recorded as the
+tombstone of a key of its own. A tombstone is invisible to reads and iteration, keeps the highest timestamp, and expires
+by itself.
+
+Invariant: a missing record never blocks a put. All functions here must be called with tracking suspended.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import hashlib
+import math
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from .._core import CacheError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from .._compute.driver import Driver
+
+# After this many conflicts with other puts, a put is made without a condition.
+_TRIES_MAX: Final = 8
+# No correct clock is further ahead. An entry beyond that is left to `put`, which warns of it.
+_AHEAD_MAX_US: Final = 5_000_000
+
+
+class Event(enum.StrEnum):
+    """Something that has happened to a key."""
+
+    DELETED = "deleted"
+    ADDED = "added"
+    COMMITTED = "committed"
+
+
+class LastWrite(NamedTuple):
+    """The newest record of a key. Its timestamp is -1 if there is none."""
+
+    timestamp: int
+    is_remove: bool
+
+
+def record_key(event: Event, key: str) -> str:
+    """Return the key whose tombstone records an event."""
+    return f"dcc:{event}:{hashlib.blake2b(key.encode(), digest_size=12).hexdigest()}"
+
+
+async def record(driver: Driver, event: Event, keys: Iterable[str]) -> None:
+    """Record that an event happens now. A failure is left to the call that the event belongs to."""
+    with contextlib.suppress(CacheError):
+        await driver.remove_many([record_key(event, key) for key in keys])
+
+
+async def _last_writes(driver: Driver, keys: list[str]) -> tuple[list[LastWrite], int]:
+    """Return the last write of each key, and the timestamp of the last clear."""
+    cache = driver.cache
+    writes, cleared = await driver.on_server(cache._last_writes, keys) or cache._last_writes(keys)
+    return [LastWrite(*write) for write in writes], cleared
+
+
+async def locks_among(driver: Driver, keys: list[str]) -> set[str]:
+    """Return the keys whose last value was stored by an `add`."""
+    try:
+        writes, _ = await _last_writes(driver, [*keys, *(record_key(Event.ADDED, key) for key in keys)])
+    except CacheError:
+        return set()
+    return {
+        key
+        for key, last, added in zip(keys, writes, writes[len(keys) :], strict=False)
+        if added.timestamp >= 0 and (last.is_remove or last.timestamp <= added.timestamp)
+    }
+
+
+class Guard(NamedTuple):
+    """What a put loses to."""
+
+    deletes_after: int
+    commits_after: float = math.inf
+
+
+async def expected_timestamp(driver: Driver, key: str, guard: Guard) -> int | None:
+    """Return what a compare-and-swap must expect to replace the key's entry, or None if the put has lost."""
+    records = [record_key(event, key) for event in (Event.DELETED, Event.COMMITTED)]
+    (last, deleted, committed), cleared = await _last_writes(driver, [key, *records])
+    # A cache that is not tracked leaves only the key's own tombstone.
+    last_delete = max(cleared, deleted.timestamp, last.timestamp if last.is_remove else -1)
+    if last_delete > guard.deletes_after or committed.timestamp > guard.commits_after:
+        return None
+    return max(guard.deletes_after, last.timestamp + last.is_remove)
+
+
+async def put_unless_lost(
+    driver: Driver,
+    key: str,
+    guard: Guard,
+    swap: Callable[[int], Awaitable[bool]],
+    put: Callable[[], Awaitable[Any]],
+) -> bool:
+    """Store a value over any other, unless it loses by `guard`. Returns whether it was stored.
+
+    swap: stores it if the key has no write after a timestamp. put: stores it without a condition.
+    """
+    expected: int | None = guard.deletes_after
+    # A failed put is retried in the background, but a failed compare-and-swap is not. So `put` gets to fail too.
+    with contextlib.suppress(CacheError):
+        for _ in range(_TRIES_MAX):
+            if expected is None or expected > driver.cache.now() + _AHEAD_MAX_US:
+                break
+            if await swap(expected):
+                return True
+            expected = await expected_timestamp(driver, key, guard)
+    return expected is not None and bool(await put())

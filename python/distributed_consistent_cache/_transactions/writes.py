@@ -1,0 +1,165 @@
+"""Puts, removes and compare-and-swap on a tracked cache. Written once, for `Cache` and `AsyncCache`.
+
+Call these only if `is_tracking`. Each makes the call that it stands for with tracking suspended. Invalid arguments
+are passed on, so that the native method reports them.
+
+  put, before a database write   acts at once; loses only to another context's delete since the transaction began
+  put, after one                 is deferred
+  remove                         acts at once, and is repeated, unless it releases a lock that `add` took
+  add, incr, compare-and-swap    act at once, unless the key has a deferred put
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import pickle
+from operator import index
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from .._core import CacheError, _seconds
+from . import history, own_calls, view
+from .changes import Applied
+from .history import Event, Guard
+from .state import has_written, is_tracking, open_for, suspended
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from .._compute.driver import Driver
+    from .._core import Cache
+
+_Result = TypeVar("_Result")
+
+
+class PutCall(NamedTuple):
+    """The arguments of `put`."""
+
+    key: str
+    value: Any
+    timestamp: Any
+    ttl: Any
+    write_quorum: Any
+
+
+def is_timestamp(given: Any) -> bool:
+    """Return whether the cache accepts this as the timestamp of a write."""
+    return given is None or (hasattr(given, "__index__") and 0 <= given < 2**63)
+
+
+def is_in_transaction(cache: Cache[Any]) -> bool:
+    """Return whether a put must go through this module. Outside a transaction it is the native call."""
+    return is_tracking(cache) and bool(open_for(cache))
+
+
+async def put(driver: Driver, call: PutCall, native: Callable[[], Awaitable[bool]]) -> bool:
+    """Put a value while a transaction is open."""
+    cache, (key, value, timestamp, ttl, quorum) = driver.cache, call
+    if not (view.is_key(key) and is_timestamp(timestamp)):
+        with suspended():
+            return await native()
+    if has_written(cache):
+        seconds = None if ttl is None else _seconds("ttl", ttl)
+        view.defer_put(cache, key, _freeze(cache, key, value), None if timestamp is None else index(timestamp), seconds)
+        return True
+    if (since := view.deletes_after(cache, key)) is None:
+        return False
+    with suspended():
+        if timestamp is None:
+            is_stored = await history.put_unless_lost(
+                driver, key, Guard(since), lambda seen: driver.compare_and_put(key, value, seen, ttl, quorum), native
+            )
+        else:
+            # An older timestamp, such as a version number, decides by itself.
+            is_stored = not (timestamp > since and await _is_deleted(driver, key, since)) and await native()
+    if is_stored:
+        view.note_applied(cache, key)
+    return is_stored
+
+
+async def _is_deleted(driver: Driver, key: str, since: int) -> bool:
+    with contextlib.suppress(CacheError):
+        return await history.expected_timestamp(driver, key, Guard(since)) is None
+    return False
+
+
+def _freeze(cache: Cache[Any], key: str, value: Any) -> Callable[[], Any]:
+    """Return a function that returns the value as it is now. Raises as `put` does if it cannot be serialized."""
+    try:
+        return functools.partial(pickle.loads, pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
+    except Exception:  # noqa: BLE001 - the cache may have another serializer, and has the better message
+        pass
+    (fill,) = cache._begin_fills([key])
+    try:
+        fill.set(cache, value, fill.timestamp, None, [])
+    finally:
+        fill.abandon()
+    return lambda: value
+
+
+async def put_many(
+    items: Any,
+    timestamp: Any,
+    put_one: Callable[[str, Any, Any], Awaitable[bool]],
+    native: Callable[[list[Any]], Awaitable[object]],
+) -> list[str]:
+    """Put values while a transaction is open. Returns the keys that were rejected."""
+    rejected = []
+    for item in items.items() if hasattr(items, "items") else items:
+        if not (isinstance(item, (tuple, list)) and len(item) in (2, 3)):
+            with suspended():
+                await native([item])
+        elif not await put_one(item[0], item[1], item[2] if len(item) == 3 else timestamp):
+            rejected.append(item[0])
+    return rejected
+
+
+async def remove(
+    driver: Driver, given: Iterable[Any], timestamp: Any, native: Callable[[], Awaitable[_Result]]
+) -> tuple[_Result, int]:
+    """Remove keys. Returns the result of `native`, and how many of the keys had a deferred put."""
+    cache, keys = driver.cache, [key for key in given if view.is_key(key) and is_timestamp(timestamp)]
+    is_open, locks = bool(open_for(cache)), set()
+    had_puts = sum(view.own_put(cache, key) is not None for key in set(keys)) if is_open else 0
+    try:
+        with suspended():
+            if keys and is_open:
+                locks = await history.locks_among(driver, keys)
+            # The record comes first: a caller that sees a refill of the key must also find the record.
+            if keys and timestamp is None:
+                await history.record(driver, Event.DELETED, keys)
+            return await native(), had_puts
+    finally:
+        for key in keys if is_open else ():
+            view.note_applied(cache, key, Applied.FINAL if key in locks else Applied.INVALIDATION)
+        view.note_deleted(cache, keys)
+
+
+async def compare_and_put(driver: Driver, call: PutCall, expected: Any) -> bool:
+    """Compare-and-swap while a transaction is open."""
+    key, value, _, ttl, quorum = call
+    if (deferred := view.note_swap(driver.cache, key)) is not None:
+        return expected == deferred.timestamp and await driver.put(key, value, None, ttl)
+    with suspended():
+        is_stored = await driver.compare_and_put(key, value, expected, ttl, quorum)
+    if is_stored:
+        view.note_applied(driver.cache, key)
+    return is_stored
+
+
+async def compare_and_remove(driver: Driver, key: str, expected: Any, quorum: Any) -> bool:
+    """Remove a key if it is unchanged. That is not repeated, unless it applies to a deferred put."""
+    if (deferred := view.note_swap(driver.cache, key)) is not None:
+        return expected == deferred.timestamp and await driver.remove(key, None)
+    with suspended():
+        is_removed = await driver.compare_and_remove(key, expected, quorum)
+    if is_removed or expected == view.MISS:
+        view.note_deleted(driver.cache, [key])
+    return is_removed
+
+
+async def note_added(driver: Driver, key: str) -> None:
+    """Record that an `add` has succeeded, and so may have taken a lock. Does nothing on other caches."""
+    if is_tracking(driver.cache) and not own_calls.take_fill(key):
+        with suspended():
+            await history.record(driver, Event.ADDED, [key])
