@@ -57,7 +57,7 @@ class Cases:
         with db.rolled_back() as current:
             current.run(WRITE)
             cache.set("key", "rolled back")
-        assert cache.get_value("key") is None
+        assert cache.get_value("key") == "committed"
 
     def test_savepoint_rollback_drops_only_its_own_values(self, db, cache):
         db.track(cache)
@@ -94,21 +94,21 @@ class Cases:
             with end() as outer:
                 outer.run(WRITE)
                 with other_db.transaction() as inner:
-                    inner.run(READ)
+                    inner.run(WRITE)
                     cache.set(end.__name__, 1)
                 assert db.elsewhere(cache.get_value, end.__name__) is None
             assert cache.get_value(end.__name__) == expected
 
-    def test_set_only_invalidates_when_one_database_commits_a_write_before_another_ends(self, db, other_db, cache):
+    def test_set_does_not_wait_for_a_database_that_was_only_read(self, db, other_db, cache):
         db.track(cache)
         other_db.track(cache)
         cache.set("key", "old")
-        with db.transaction():
+        with db.rolled_back():
             with other_db.transaction() as inner:
                 inner.run(WRITE)
                 cache.set("key", "new")
-            assert (cache.get_value("key"), db.elsewhere(cache.get_value, "key")) == ("new", None)
-        assert cache.get_value("key") is None
+            assert (cache.get_value("key"), db.elsewhere(cache.get_value, "key")) == ("new", "new")
+        assert cache.get_value("key") == "new"
 
     def test_several_databases_repeat_an_invalidation_after_each_commit(self, db, other_db, cache):
         db.track(cache)

@@ -8,6 +8,7 @@ import sqlalchemy as sa
 from django.conf import settings
 from django.db import connections, transaction
 from psycopg import IsolationLevel
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from distributed_consistent_cache.contrib import django as for_django
 from distributed_consistent_cache.contrib import sqlalchemy as for_sqlalchemy
@@ -17,6 +18,16 @@ from . import postgres
 READ, WRITE = "SELECT value FROM counter", "UPDATE counter SET value = value + 1"
 SCHEMA = "CREATE TABLE counter (id integer PRIMARY KEY, value integer); INSERT INTO counter VALUES (1, 0);"
 LEVELS = ("read_committed", "repeatable_read")
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Counter(Base):
+    __tablename__ = "counter"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    value: Mapped[int]
 
 
 class RollbackError(Exception):

@@ -1,7 +1,11 @@
 """`contrib.django.track_transactions`, on PostgreSQL if DCC_TEST_POSTGRES_PORT is set and otherwise on SQLite."""
 
+import asyncio
 import contextlib
 import os
+import subprocess
+import sys
+from pathlib import Path
 
 import django
 import pytest
@@ -13,8 +17,9 @@ from django.test import Client
 from django.urls import path
 
 from .common import Cases
-from .databases import LEVELS, WRITE, Django, RollbackError, create_sqlite, django_settings
+from .databases import LEVELS, READ, WRITE, Django, RollbackError, create_sqlite, django_settings
 from .races import memoized_read
+from .stored_values import StoredValueCases
 
 PORT = os.environ.get("DCC_TEST_POSTGRES_PORT")
 KINDS = LEVELS if PORT else ("sqlite",)
@@ -56,7 +61,7 @@ def get(view):
     return Client(raise_request_exception=False).get("/").status_code
 
 
-class TestDjango(Cases):
+class TestDjango(Cases, StoredValueCases):
     pass
 
 
@@ -122,6 +127,7 @@ def test_keys_and_delete_pattern_see_a_deferred_set(db):
     backend.clear()
     backend.set("user:1", "old")
     with db.transaction():
+        db.run(WRITE)
         backend.set_many({"user:1": "new", "user:2": "new"})
         assert sorted(backend.keys("user:*")) == ["user:1", "user:2"]
         assert (backend.delete_pattern("user:*"), backend.keys("user:*")) == (2, [])
@@ -146,3 +152,105 @@ def test_set_is_dropped_when_the_connection_closes_in_a_transaction(db, cache):
         cache.set("key", 1)
         connections[db.kind].close()
     assert cache.get_value("key") is None
+
+
+def test_get_or_set_with_a_constant_uses_the_cache_after_a_write(db):
+    backend = caches["default"]
+    backend.clear()
+    backend.set("version", 7)
+    with db.rolled_back():
+        db.run(WRITE)
+        assert (backend.get_or_set("version", 1), asyncio.run(backend.aget_or_set("version", 1))) == (7, 7)
+        assert (backend.get_or_set("orders", 0), backend.incr("orders")) == (0, 1)
+    assert backend.get("orders") == 1
+
+
+def test_incr_version_survives_a_rollback(db):
+    backend = caches["default"]
+    backend.set("moved", "value")
+    with db.rolled_back():
+        db.run(WRITE)
+        backend.incr_version("moved")
+    assert backend.get("moved", version=2) == "value"
+
+
+def test_repeated_delete_pattern_spares_what_the_transaction_has_stored_since(db):
+    backend = caches["default"]
+    backend.clear()
+    with db.transaction():
+        backend.delete_pattern("code:*")
+        backend.set("code:set", 1)
+        db.run(WRITE)
+        backend.add("code:added", 2)
+    assert backend.get_many(["code:set", "code:added"]) == {"code:set": 1, "code:added": 2}
+
+
+def test_delete_of_an_earlier_request_in_the_same_thread_beats_a_set_within_the_lag(db, cache):
+    db.track(cache, lag=300)
+    assert get(lambda _: HttpResponse(cache.delete("key"))) == 200
+    results = []
+    assert get(lambda _: HttpResponse(results.append(cache.set("key", db.run(READ))))) == 200
+    assert results == [False]
+
+
+@pytest.mark.parametrize(("ending", "expected"), [("COMMIT", "new"), ("ROLLBACK", "old")])
+def test_transaction_in_raw_sql_is_followed(db, cache, ending, expected):
+    db.track(cache)
+    read, invalidate = memoized_read(cache)
+    cache.set("key", "old")
+    db.run("BEGIN")
+    db.run(WRITE)
+    invalidate()
+    read(db)
+    cache.set("key", "new")
+    db.elsewhere(db.call, read)
+    db.run(ending)
+    assert (cache.get_value("key"), db.call(read)) == (expected, db.value())
+
+
+@pytest.mark.skipif(not PORT, reason="needs PostgreSQL")
+@pytest.mark.parametrize("is_debug", [False, True])
+@pytest.mark.parametrize("how", ["select", "callproc", "copy"])
+def test_write_without_a_write_statement_is_noticed(db, cache, how, is_debug, monkeypatch):
+    db.track(cache)
+    db.run(f"CREATE OR REPLACE FUNCTION bump() RETURNS void AS '{WRITE}' LANGUAGE sql")
+    monkeypatch.setattr(connections[db.kind], "force_debug_cursor", is_debug)
+    with db.rolled_back(), connections[db.kind].cursor() as cursor:
+        if how == "select":
+            cursor.execute("SELECT bump()")
+        elif how == "callproc":
+            cursor.callproc("bump")
+        else:
+            with cursor.copy("COPY counter FROM STDIN") as copy:
+                copy.write_row((2, 0))
+        assert cache.get_or_compute("key", lambda: "uncommitted", ttl=60) == "uncommitted"
+    assert cache.get_value("key") is None
+
+
+FIRST_USE = """
+import sys, django
+from django.conf import settings
+from django.core.cache import cache
+from django.db import connection, transaction
+from transactions.databases import READ, WRITE, django_settings
+kind, address, begin, sql = sys.argv[1:]
+backend = {"BACKEND": "distributed_consistent_cache.contrib.django.Cache", "OPTIONS": {"track_transactions": True}}
+settings.configure(DATABASES={"default": django_settings(kind, address)}, CACHES={"default": backend})
+django.setup()
+atomic = transaction.atomic()
+atomic.__enter__() if begin == "atomic" else transaction.set_autocommit(False)
+connection.cursor().execute(sql)
+cache.set("stored", 1)
+cache.get_or_set("computed", lambda: 1)
+atomic.__exit__(ValueError, None, None) if begin == "atomic" else transaction.rollback()
+print(*cache.get_many(["stored", "computed"]))
+"""
+
+
+@pytest.mark.parametrize("begin", ["atomic", "manual"])
+@pytest.mark.parametrize(("sql", "kept"), [(READ, ["stored"]), (WRITE, [])], ids=["read", "write"])
+def test_first_use_inside_a_transaction_keeps_state_and_caches_no_row(begin, sql, kept):
+    database = settings.DATABASES[KINDS[-1]]
+    command = [sys.executable, "-c", FIRST_USE, KINDS[-1], str(PORT or database["NAME"]), begin, sql]
+    folder = Path(__file__).parent.parent
+    assert subprocess.check_output(command, cwd=folder, text=True, timeout=120).split() == kept

@@ -39,6 +39,7 @@ def running():
         subprocess.run(initdb, check=True, timeout=120, **options)
         port = servers.free_port()
         settings = ["--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--log_min_messages=panic"]
+        settings.append("--max_prepared_transactions=2")
         process = subprocess.Popen([programs() / "postgres", "-D", "data", "-F", "-p", str(port), *settings], **options)
         try:
             _wait_for(process, port)

@@ -5,25 +5,16 @@ import math
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import Session
 
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 
 from .common import Cases
-from .databases import SQLAlchemy, create_sqlite
+from .databases import Counter, SQLAlchemy, create_sqlite
+from .stored_values import StoredValueCases
 
 pytestmark = pytest.mark.slow
-
-
-class Base(DeclarativeBase):
-    pass
-
-
-class Counter(Base):
-    __tablename__ = "counter"
-    id: Mapped[int] = mapped_column(primary_key=True)
-    value: Mapped[int]
 
 
 @pytest.fixture(params=[Session, sa.Engine.connect], ids=["session", "connection"])
@@ -38,7 +29,7 @@ def other_db(db, tmp_path):
         yield other
 
 
-class TestSQLAlchemy(Cases):
+class TestSQLAlchemy(Cases, StoredValueCases):
     pass
 
 

@@ -123,3 +123,36 @@ def test_set_is_published_at_the_commit_unless_its_savepoint_is_rolled_back(run)
         return set(await app.cache.get_many(["kept", "dropped"]))
 
     assert run(scenario) == {"kept"}
+
+
+def test_set_before_a_write_acts_at_once_and_loses_only_to_anothers_delete(run):
+    async def scenario(app):
+        cache = app.cache
+        with contextlib.suppress(RollbackError):
+            async with app.transaction() as current:
+                await current.execute(READ)
+                await cache.clear()
+                await elsewhere(cache.set("overwritten", 0))
+                await elsewhere(cache.delete("deleted"))
+                await elsewhere(cache.set("deleted", "refilled"))
+                await cache.remove_many(["own"])
+                assert await cache.put_many({"overwritten": 1, "deleted": 1, "own": 1}) == ["deleted"]
+                raise RollbackError
+        return {key: value for key, (value, _) in (await cache.get_many(["overwritten", "deleted", "own"])).items()}
+
+    assert run(scenario) == {"overwritten": 1, "deleted": "refilled", "own": 1}
+
+
+def test_commit_spares_the_next_holder_of_a_lock_and_a_set_after_a_delete(run):
+    async def scenario(app):
+        cache = app.cache
+        assert await cache.add("lock", "first", 600)
+        async with app.transaction() as current:
+            await current.execute(WRITE)
+            await cache.delete("lock")
+            await cache.delete("code")
+            await cache.set("code", "new")
+            assert await elsewhere(cache.add("lock", "second", 600))
+        return await cache.get_value("lock"), await cache.get_value("code")
+
+    assert run(scenario) == ("second", "new")

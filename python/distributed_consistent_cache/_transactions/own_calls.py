@@ -91,7 +91,7 @@ def note_miss(key: str) -> None:
 
 
 def note_query() -> None:
-    """Record that the caller runs a database statement."""
+    """Record that the caller reads from the database."""
     if (miss := _last_miss.get()) is not None:
         miss.has_queried = True
 

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from .._context import context_variable
 from .._core import Cache, CacheError
 from .changes import Changes, Step
-from .own_calls import note_query
 
 if TYPE_CHECKING:
     import contextvars
@@ -169,9 +168,8 @@ def suspended() -> Iterator[None]:
             _is_suspended.reset(flag_token)
 
 
-def note_autocommit(lags: Lags) -> None:
-    """Record a statement outside any transaction. On a replica, even that reads old data."""
-    note_query()
+def note_lag(lags: Lags) -> None:
+    """Record that the running computations read from a database with these lags."""
     for reads in _reads.get():
         reads.lag_us = max(reads.lag_us, lags.get(reads.cache, 0))
 

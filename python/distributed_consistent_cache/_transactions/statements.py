@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from .own_calls import note_query
 from .sql_words import READ_ONLY_CALLS, READ_ONLY_PREFIXES
+from .state import note_lag
 
 if TYPE_CHECKING:
-    from .state import Transaction
+    from .state import Lags, Transaction
 
 
 class Kind(enum.Enum):
@@ -77,8 +78,9 @@ _cached_kind: Final = functools.lru_cache(maxsize=1024)(_kind)
 def note_statement(transaction: Transaction, sql: object, kind: Kind) -> None:
     """Record a statement that the current thread or task is about to run."""
     transaction.enter()
-    note_query()
-    if kind is Kind.WRITE:
+    if kind is Kind.READ:
+        note_query()
+    elif kind is Kind.WRITE:
         transaction.has_written = True
     elif kind is Kind.COMMIT:
         transaction.prepare()
@@ -86,6 +88,13 @@ def note_statement(transaction: Transaction, sql: object, kind: Kind) -> None:
         transaction.set_savepoint(_last_name(str(sql)))
     elif kind is Kind.ROLLBACK_TO:
         transaction.roll_back_to(_last_name(str(sql)))
+
+
+def note_autocommit(lags: Lags, kind: Kind) -> None:
+    """Record a statement outside any transaction. On a replica, even that reads old data."""
+    note_lag(lags)
+    if kind is Kind.READ:
+        note_query()
 
 
 def note_failure(transaction: Transaction, vendor: str, error: BaseException) -> None:

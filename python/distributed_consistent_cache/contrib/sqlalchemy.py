@@ -21,8 +21,8 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
 from .._transactions import ending
-from .._transactions.state import Outcome, Transaction, note_autocommit
-from .._transactions.statements import Kind, kind_of, note_failure, note_statement
+from .._transactions.state import Outcome, Transaction
+from .._transactions.statements import Kind, kind_of, note_autocommit, note_failure, note_statement
 from .._transactions.thread_pool import follow_anyio_threads
 from .._transactions.tracked import track
 from ..aio import AsyncCache
@@ -186,7 +186,7 @@ def _on_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> No
             # It began before the engine was tracked, so its earlier statements are unknown.
             _begin(connection).has_written = True
         else:
-            note_autocommit(lags)
+            note_autocommit(lags, kind)
     for transaction in _transactions_of(connection):
         note_statement(transaction, sql, kind)
 

@@ -20,8 +20,8 @@ from django.db.backends.signals import connection_created
 from django.db.backends.utils import CursorWrapper
 
 from ..._transactions import ending, own_calls
-from ..._transactions.state import Outcome, Transaction, note_autocommit
-from ..._transactions.statements import Kind, kind_of, note_failure, note_statement
+from ..._transactions.state import Outcome, Transaction
+from ..._transactions.statements import Kind, kind_of, note_autocommit, note_failure, note_statement
 from ..._transactions.tracked import track
 
 if TYPE_CHECKING:
@@ -156,7 +156,7 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     connection, kind = context["connection"], kind_of(sql)
     transaction = _OPEN.get(connection)
     if transaction is None and connection.autocommit and kind is not Kind.BEGIN:
-        note_autocommit(_LAGS)
+        note_autocommit(_LAGS, kind)
         return execute(sql, params, many, context)
     # With manual transaction management, the first statement after a commit begins the next transaction.
     transaction = transaction or _begin(connection)

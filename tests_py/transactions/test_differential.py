@@ -1,0 +1,25 @@
+"""Runs `differential.py` in a process of its own, because a process has only one set of Django settings."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import outside
+
+from . import reference
+
+TESTS = Path(__file__).parent.parent
+
+
+@outside.needs("server")
+def test_every_difference_from_djangos_redis_backend_is_in_the_manual():
+    command = [sys.executable, "-m", "transactions.differential", "--seeds", "12"]
+    done = subprocess.run(command, cwd=TESTS, capture_output=True, text=True, timeout=170, check=False)
+    assert done.returncode == 0, done.stderr
+    differences = json.loads(done.stdout)
+    page = (TESTS.parent / "docs" / "django.md").read_text()
+    listed = set(re.findall(r"^\| \*\*(.+?)\*\*", page, re.MULTILINE))
+    assert set(differences.pop("plain")) == {reference.RESULTS}
+    assert [set(seen) for seen in differences.values()] == [listed, listed]

@@ -1,0 +1,233 @@
+"""The usual ways to set up SQLAlchemy's sessions and engines, and the private APIs that tracking relies on."""
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+from typing import Annotated
+
+import httpx
+import pytest
+import sqlalchemy as sa
+from fastapi import Depends, FastAPI
+from sqlalchemy.orm import Session
+
+from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
+
+from .databases import READ, WRITE, Counter, SQLAlchemy, make_engine
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_sessions():
+    gc.collect()
+
+
+@pytest.fixture
+def db(kind, address, cache):
+    with contextlib.closing(SQLAlchemy(kind, address, Session)) as db:
+        db.track(cache)
+        yield db
+
+
+@pytest.fixture
+def value(db, cache):
+    """A memoized read of the row. Its session is not part of the key."""
+
+    @cache.memoize(ttl=600, ignore=["session"])
+    def value(session=None):
+        with contextlib.nullcontext(session) if session else Session(db.engine) as session:
+            return session.get(Counter, 1).value
+
+    return value
+
+
+@pytest.fixture(params=["copy", "isolation_level", "driver"])
+def autocommit(request, db, cache):
+    if request.param == "copy":
+        engine = sa.create_engine(db.engine.url).execution_options(isolation_level="AUTOCOMMIT")
+    elif request.param == "isolation_level":
+        engine = sa.create_engine(db.engine.url, isolation_level="AUTOCOMMIT")
+    else:
+        arguments = {"isolation_level": None} if db.kind == "sqlite" else {"autocommit": True}
+        engine = sa.create_engine(db.engine.url, connect_args=arguments)
+    track_transactions(cache, engine)
+    yield engine
+    engine.dispose()
+
+
+def change_and_invalidate(db, value):
+    db.call(lambda current: current.run(WRITE))
+    value.invalidate()
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["def endpoint", "async endpoint"])
+@pytest.mark.parametrize("race", ["invalidation before commit", "old row", "uncommitted row"])
+def test_fastapi_endpoint_knows_the_transaction_of_a_def_dependency(db, value, race, is_async):
+    def get_session():
+        with Session(db.engine) as session:
+            yield session
+            if race != "uncommitted row":
+                session.commit()
+
+    def get_row(session: Annotated[Session, Depends(get_session)]):
+        return session, session.get(Counter, 1)
+
+    def endpoint(loaded: Annotated[tuple, Depends(get_row)]):
+        session, row = loaded
+        if race == "old row":
+            db.elsewhere(change_and_invalidate, db, value)
+        else:
+            row.value += 1
+        if race == "invalidation before commit":
+            value.invalidate()
+            db.elsewhere(value)
+        else:
+            value(session)
+
+    async def async_endpoint(loaded: Annotated[tuple, Depends(get_row)]):
+        endpoint(loaded)
+
+    async def request():
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app") as client:
+            return (await client.post("/")).status_code
+
+    app = FastAPI()
+    app.post("/")(async_endpoint if is_async else endpoint)
+    assert asyncio.run(request()) == 200
+    assert value() == db.value()
+
+
+@pytest.mark.parametrize("later_transactions", [0, 2])
+def test_row_from_an_earlier_transaction_in_the_identity_map_is_not_cached(db, value, later_transactions):
+    with Session(db.engine, expire_on_commit=False) as session:
+        row = session.get(Counter, 1)
+        session.commit()
+        db.elsewhere(change_and_invalidate, db, value)
+        for _ in range(later_transactions):
+            session.commit()
+            session.scalar(sa.select(Counter))
+        assert value(session) == row.value == db.value() - 1
+    assert value() == db.value()
+
+
+@pytest.mark.parametrize("drop", [Session.expire_all, Session.expunge_all, Session.close])
+def test_session_fills_the_cache_again_once_its_old_rows_are_gone(db, value, drop):
+    with Session(db.engine, expire_on_commit=False) as session:
+        row = session.get(Counter, 1)
+        session.commit()
+        db.elsewhere(change_and_invalidate, db, value)
+        drop(session)
+        assert value(session) == db.elsewhere(value) == db.value()
+    assert (value.cache_info().hits, type(row)) == (1, Counter)
+
+
+def test_set_beside_a_session_that_is_never_closed_is_stored_at_once(db, cache):
+    def job():
+        session = Session(db.engine)
+        assert cache.set("key", session.scalar(sa.text(READ)))
+        return session
+
+    with contextlib.closing(contextvars.Context().run(job)):
+        assert cache.get_value("key") == db.value()
+
+
+def test_session_that_is_never_closed_caches_no_old_row(db, value):
+    with Session(db.engine) as session:
+        row = session.get(Counter, 1)
+        db.elsewhere(change_and_invalidate, db, value)
+        assert value(session) == row.value
+        assert db.elsewhere(value) == row.value + 1
+
+
+def test_flush_in_autocommit_mode_counts_as_the_commit(db, cache, value, autocommit):
+    with Session(autocommit) as session:
+        row = session.get(Counter, 1)
+        row.value += 1
+        value.invalidate()
+        cache.set("key", "new")
+        assert db.elsewhere(lambda: (value(), cache.get_value("key"))) == (row.value - 1, None)
+        session.flush()
+        assert db.elsewhere(lambda: (value(), cache.get_value("key"))) == (row.value, "new")
+
+
+@pytest.mark.parametrize("opener", [Session, sa.Engine.connect], ids=["session", "connection"])
+def test_set_after_a_statement_in_autocommit_mode_needs_no_commit(cache, autocommit, opener):
+    with opener(autocommit) as owner:
+        owner.execute(sa.text(WRITE))
+        cache.set("key", "new")
+    assert cache.get_value("key") == "new"
+
+
+def test_invalidation_before_a_statement_of_a_session_in_autocommit_mode_is_repeated(db, value, autocommit):
+    with Session(autocommit) as session, session.begin():
+        value.invalidate()
+        db.elsewhere(value)
+        session.execute(sa.text(WRITE))
+    assert value() == db.value()
+
+
+@pytest.mark.parametrize("opener", [Session, sa.Engine.connect], ids=["session", "connection"])
+@pytest.mark.parametrize(("ending", "expected"), [("COMMIT", "new"), ("ROLLBACK", None)])
+def test_explicit_transaction_in_autocommit_mode_is_followed(db, cache, value, autocommit, opener, ending, expected):
+    with opener(autocommit) as owner:
+        owner.execute(sa.text("BEGIN"))
+        owner.execute(sa.text(WRITE))
+        value.invalidate()
+        cache.set("key", "new")
+        assert cache.get_or_compute("row", lambda: owner.scalar(sa.text(READ)), ttl=600) == db.elsewhere(value) + 1
+        owner.execute(sa.text(ending))
+    assert (value(), cache.get_value("key"), cache.get_value("row")) == (db.value(), expected, None)
+
+
+def test_engine_is_tracked_through_its_copy(kind, address, cache):
+    engine = make_engine(kind, address)
+    track_transactions(cache, engine.execution_options(isolation_level="AUTOCOMMIT"))
+    with engine.connect() as connection:
+        connection.execute(sa.text(WRITE))
+        cache.get_or_compute("row", lambda: connection.scalar(sa.text(READ)), ttl=600)
+    engine.dispose()
+    assert cache.get_value("row") is None
+
+
+def test_session_on_a_given_connection_repeats_its_invalidation(db, value):
+    with db.engine.connect() as connection, Session(connection) as session, session.begin():
+        value.invalidate()
+        session.execute(sa.text(WRITE))
+        db.elsewhere(value)
+    assert value() == db.value()
+
+
+# ---- private APIs
+
+
+def test_is_autocommit_isolation_tells_the_mode_of_a_connection():
+    def answer(engine, **options):
+        with engine.connect() as connection:
+            result = connection.execution_options(**options)._is_autocommit_isolation()
+        engine.dispose()
+        return result
+
+    assert answer(sa.create_engine("sqlite://")) is False
+    assert answer(sa.create_engine("sqlite://"), isolation_level="AUTOCOMMIT") is True
+    assert answer(sa.create_engine("sqlite://").execution_options(isolation_level="AUTOCOMMIT")) is True
+    assert answer(sa.create_engine("sqlite://", isolation_level="AUTOCOMMIT")) is True
+    assert answer(sa.create_engine("sqlite://", isolation_level="AUTOCOMMIT"), isolation_level="SERIALIZABLE") is False
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+@pytest.mark.parametrize("owner", ["connection", "session"])
+def test_do_commit_twophase_ends_a_two_phase_transaction(db, cache, value, owner, is_prepared):
+    if db.kind == "sqlite":
+        pytest.skip("SQLite has no two-phase commit")
+    with db.engine.connect() if owner == "connection" else Session(db.engine, twophase=True) as current:
+        transaction = current.begin_twophase() if owner == "connection" else current.begin()
+        current.execute(sa.text(WRITE))
+        value.invalidate()
+        cache.set("key", "new")
+        if is_prepared:
+            transaction.prepare()
+        assert db.elsewhere(lambda: (value(), cache.get_value("key")))[1] is None
+        transaction.commit()
+        assert db.elsewhere(lambda: (value(), cache.get_value("key"))) == (db.value(), "new")
