@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._text import quoted
 from .closures import Captured, distinct_name
-from .names import identities, identity_of, unique_name_of
+from .key_function import MEMOIZE_ADVICE, check_keys
+from .names import identities, identity_of, other_names_of, unique_name_of
 from .text import UnkeyableError, bounded, signature_of
 from .values import text_of, text_of_immutable, text_of_self
 
@@ -123,10 +124,17 @@ class KeyBuilder:
         self._checked = set(getattr(getattr(key, "__code__", None), "co_freevars", ()))
         captured = self._capture()
         self._check_ignore(captured.names)
-        name = unique_name_of(function) + _text_of_bound(function)
+        own_name = unique_name_of(function)
+        name = own_name + _text_of_bound(function)
         name += "" if version is None else f"@{_text_of_setting('version', version)}"
         self.name = distinct_name(cache, name, function, captured)
         self.prefix = f"{self.name}("
+        # The prefixes in processes that import this script, or run this module as a script.
+        self.other_prefixes = [other + self.prefix.removeprefix(own_name) for other in other_names_of(function)]
+        # Only the first result of `key` is checked for a Django backend's KEY_FUNCTION, so that hits stay fast.
+        self._is_key_unchecked = True
+        if key is None:
+            self._check_key_function("")
         self._captured_text = captured.text
         # Captured values that were assigned between the definition and the first call. None until that call.
         self._late_text = None if captured.may_change and "<" in function.__qualname__ else ""
@@ -186,6 +194,10 @@ class KeyBuilder:
                 f"({', '.join(self._names)}); nothing was done"
             )
 
+    def _check_key_function(self, key: str) -> None:
+        name = f"{getattr(self._function, '__module__', 'builtins')}.{self._function.__qualname__}"
+        check_keys(self._cache, f"the memoized function {name}", [key], MEMOIZE_ADVICE)
+
     def _find_default_suffixes(self) -> None:
         suffix = ""
         self._default_suffixes[len(self._names)] = suffix
@@ -205,9 +217,19 @@ class KeyBuilder:
             self._late_text = self._find_late_text()
         return f"{self.prefix}{self._late_text}{bounded(self._arguments(args, kwargs))})"
 
+    def other_texts(self, text: str) -> list[str]:
+        """Return the keys that the call with the key `text` has under `other_prefixes`."""
+        return [prefix + text.removeprefix(self.prefix) for prefix in self.other_prefixes]
+
     def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         if self._key is not None:
-            return _text_of_setting("the result of key=", self._key(*args, **kwargs))
+            key = self._key(*args, **kwargs)
+            text = _text_of_setting("the result of key=", key)
+            if self._is_key_unchecked:
+                self._is_key_unchecked = False
+                # The text of a string has escapes that the string does not have.
+                self._check_key_function(key if isinstance(key, str) else text)
+            return text
         if not kwargs and len(args) <= len(self._names) and (suffix := self._default_suffixes[len(args)]) is not None:
             try:
                 if self._is_method and args:

@@ -14,8 +14,8 @@ from contextlib import suppress
 from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .names import identity_of, name_of
-from .text import bounded, digest
+from .names import identity_of, name_of_helper
+from .text import FROZEN_DICTS, bounded, digest
 from .values import text_of, text_of_immutable
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _NAMES_MAX: Final = 1024
 # Larger captured collections are compared by identity only, so that decorating stays fast.
 _ITEMS_MAX: Final = 1000
-_COLLECTIONS: Final = frozenset({list, dict, set, tuple, bytearray})
+_COLLECTIONS: Final = frozenset({list, dict, set, tuple, bytearray, *FROZEN_DICTS})
 _RECORD_MARKS: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields__")
 # Stands for a variable that is assigned after the function is defined.
 _UNASSIGNED: Final = object()
@@ -58,7 +58,10 @@ class Captured:
                 elif _is_function(value):
                     seen[id(value)] = len(functions)
                     functions.append(value)
-                    parts.append(f"{name}={name_of(value) if type(value) is FunctionType else type(value).__name__}")
+                    kind = type(value)
+                    parts.append(
+                        f"{name}={name_of_helper(value, innermost) if kind is FunctionType else kind.__name__}"
+                    )
                 elif (text := _text_if_immutable(value)) is not None:
                     self.may_change = True
                     parts.append(f"{name}={text}")

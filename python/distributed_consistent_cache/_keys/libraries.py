@@ -6,10 +6,12 @@ names, so none of these libraries is imported.
 
 from __future__ import annotations
 
+import enum
 import functools
 from typing import TYPE_CHECKING, Any, Final
 
 from .names import class_name
+from .replicas import primary_of
 from .text import UnkeyableError, digest
 
 if TYPE_CHECKING:
@@ -18,11 +20,39 @@ if TYPE_CHECKING:
 
 def _pydantic_model(model: Any) -> object:
     kind = type(model)
+    parts: tuple[Any, ...]
     if hasattr(kind, "model_fields"):
-        fields = {name: getattr(model, name, ...) for name in kind.model_fields}
-        return fields, model.__pydantic_extra__ or None, model.__pydantic_private__ or None
-    # pydantic 1
-    return vars(model), {name: getattr(model, name, ...) for name in kind.__private_attributes__}
+        fields, given = kind.model_fields, model.model_fields_set
+        values = {name: getattr(model, name, ...) for name in fields}
+        parts = values, model.__pydantic_extra__ or None, model.__pydantic_private__ or None
+    else:
+        # pydantic 1
+        fields, given, values = kind.__fields__, model.__fields_set__, vars(model)
+        parts = values, {name: getattr(model, name, ...) for name in kind.__private_attributes__}
+    # `exclude_unset` tells a field that was given from one that was not. Usually the value shows which it is, so only
+    # the exceptions are listed, and other models keep the keys that earlier releases gave them.
+    is_given = {
+        name: name in given
+        for name, field in fields.items()
+        if values.get(name, ...) is not ... and (name in given) == _is_default(values[name], field)
+    }
+    return (*parts, is_given) if is_given else parts
+
+
+def _is_default(value: Any, field: Any) -> bool:
+    """Return whether a value equals the default of a pydantic field. Values with one key text get one answer."""
+    default, factory = field.default, field.default_factory
+    if factory is not None:
+        # Another factory may have side effects, or give a new value each time.
+        return factory in (list, dict, set, tuple, frozenset) and type(value) is factory and not value
+    kind: Any = type(default)
+    if default is not None and kind.__eq__ is object.__eq__ and not isinstance(default, enum.Enum):
+        # It equals only itself, though another object may have its key text.
+        return False
+    try:
+        return bool(value == default)
+    except Exception:  # noqa: BLE001 - an array has no truth value, and a program's own `__eq__` may raise anything
+        return False
 
 
 def _pydantic_secret(secret: Any) -> object:
@@ -45,7 +75,16 @@ def _attrs_instance(instance: Any) -> object:
 def _django_model(row: Any) -> object:
     if row.pk is None or row._state.adding:
         raise UnkeyableError(f"an unsaved {class_name(type(row))}")
-    return row._state.db, row.pk
+    return primary_of(row), row.pk
+
+
+def _django_anonymous_user(user: Any) -> object:
+    # A subclass or a middleware may add what tells visitors apart. Backends add caches, such as `_perm_cache`.
+    return {
+        name: value
+        for name, value in vars(user).items()
+        if not (callable(value) or (name.startswith("_") and name.endswith("_cache")))
+    }
 
 
 def _numpy_array(array: Any) -> object:
@@ -97,6 +136,7 @@ def _pandas_frame(frame: Any) -> object:
 # By top-level package and name of a base class.
 _REDUCERS: Final[dict[tuple[str, str], Callable[[Any], object]]] = {
     ("django", "Model"): _django_model,
+    ("django", "AnonymousUser"): _django_anonymous_user,
     ("numpy", "ndarray"): _numpy_array,
     ("numpy", "MaskedArray"): _numpy_masked_array,
     ("pandas", "DataFrame"): _pandas_frame,
@@ -131,7 +171,9 @@ def is_django_proxy(kind: type) -> bool:
 
 
 def has_fixed_key(kind: type) -> bool:
-    """Return whether an instance keeps its key while it lives: it is frozen, or it is keyed by its primary key."""
+    """Return whether an instance keeps its key while it lives: it is frozen, or it is a Django row or visitor."""
     if ("pydantic", "BaseModel") in _bases(kind):
         return bool(getattr(kind, "model_config", {}).get("frozen"))
-    return ("django", "Model") in _bases(kind) or getattr(kind.__setattr__, "__name__", "") == "_frozen_setattrs"
+    if not {("django", "Model"), ("django", "AnonymousUser")}.isdisjoint(_bases(kind)):
+        return True
+    return getattr(kind.__setattr__, "__name__", "") == "_frozen_setattrs"

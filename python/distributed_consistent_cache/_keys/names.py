@@ -6,20 +6,20 @@ defined there also gets a digest of its origin and code.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import os
 import sys
 import uuid
 import weakref
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from .text import UnkeyableError, digest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from .source import definitions, has_main_guard, nested_code
+from .text import FROZEN_DICTS, UnkeyableError, digest
 
 _MAIN: Final = frozenset({"__main__", "__mp_main__"})
 _CONSTANTS: Final = frozenset({str, bytes, float, complex, bool, type(None), type(...), slice})
@@ -40,19 +40,109 @@ def class_name(kind: type) -> str:
 
 
 def name_of(function: Any) -> str:
-    """Return a function's module and qualified name. A nested function also gets its source position."""
-    name = f"{module_name(getattr(function, '__module__', 'builtins'))}.{function.__qualname__}"
-    inner = inspect.unwrap(function)
+    """Return a function's module and qualified name, and what else it takes to tell it from other functions."""
+    module, inner = module_name(getattr(function, "__module__", "builtins")), inspect.unwrap(function)
     code = getattr(inner, "__code__", None)
     if code is None:
-        return name
-    if "<" in function.__qualname__:
-        name += f":{code.co_firstlineno}"
-    if "<lambda>" in function.__qualname__:
-        # One line may hold several lambdas.
-        name += f".{next((column for _, _, column, _ in code.co_positions() if column), 0)}"
-    origin = _origin(inner)
-    return name if origin is None else f"{name}~{digest(repr((origin, _constant(code))), 8)}"
+        return f"{module}.{function.__qualname__}"
+    origin = _origin_suffix(_origin(inner), code)
+    if _is_from_file(inner):
+        return f"{module}.{_name_in_file(function, code)}{origin}"
+    # There is no file in which to look for other functions of this name.
+    line, column = _position(code)
+    place = f":{line}" if "<" in function.__qualname__ else ""
+    place += f".{column}" if "<lambda>" in function.__qualname__ else ""
+    return f"{module}.{function.__qualname__}{place}{origin}"
+
+
+def name_of_helper(helper: FunctionType, user: Any) -> str:
+    """Return the name of a function that `user` captured.
+
+    If `user` is a nested function of the same file, its own name identifies that file. The helper's name then does not
+    depend on whether the file was run or imported.
+    """
+    inner = inspect.unwrap(helper)
+    is_beside = type(inner) is FunctionType and inner.__globals__ is getattr(user, "__globals__", None)
+    if not (is_beside and "<" in user.__qualname__ and _is_from_file(inner)):
+        return name_of(helper)
+    return helper.__qualname__ + _namesake_suffix(inner.__code__, inner.__code__.co_filename, helper.__qualname__)
+
+
+def other_names_of(function: Any) -> list[str]:
+    """Return the names that a script's function has when the file is imported, or a module's when the file is run.
+
+    They cannot be one name: two scripts called main.py must stay apart, and a module's name must not depend on its
+    path, which differs between hosts and releases.
+    """
+    inner = inspect.unwrap(function)
+    code, path = getattr(inner, "__code__", None), getattr(inner, "__globals__", {}).get("__file__")
+    if code is None or not path or not has_main_guard(code.co_filename):
+        return []
+    name = _name_in_file(function, code)
+    if _script_of(inner) is None:
+        return [f"{Path(path).stem}.{name}{_origin_suffix(os.path.realpath(path), code)}"]
+    return [f"{module}.{name}" for module in _import_names(Path(path))]
+
+
+def _import_names(script: Path) -> list[str]:
+    """Return the names by which a script is imported from its folder, from outside its package, or from here."""
+    roots = {script.parent, *islice((folder for folder in script.parents if not _is_package(folder)), 1)}
+    with suppress(OSError):
+        roots.add(Path.cwd())
+    paths = (script.with_suffix("").relative_to(root) for root in roots if script.is_relative_to(root))
+    return sorted(".".join(path.parts) for path in paths)
+
+
+def _is_package(folder: Path) -> bool:
+    return os.path.exists(folder / "__init__.py")  # noqa: PTH110 - `Path.exists` raises for a folder that is not readable
+
+
+def _name_in_file(function: Any, code: CodeType) -> str:
+    name: str = function.__qualname__
+    return name + _namesake_suffix(code, code.co_filename, name) if "<" in name else name
+
+
+# The filename is an argument because code objects of different files can be equal.
+@functools.lru_cache(maxsize=1024)
+def _namesake_suffix(code: CodeType, filename: str, qualname: str) -> str:
+    """Return what tells a function from others of its name in its file, or "" if there are none.
+
+    It is a digest of the code. A line number would change when a line is added above, and a position among the
+    namesakes would pass to another function when one is added.
+    """
+    namesakes = definitions(filename, code.co_qualname)
+    if len(namesakes) == 1 and code.co_qualname == qualname and not qualname.endswith("<lambda>"):
+        return ""
+    text = _constant(code)
+    earlier = sum(_position(other) < _position(code) and _constant(other) == text for other in namesakes)
+    return f":{digest(text, 8)}{f'.{earlier}' if earlier else ''}"
+
+
+def _position(code: CodeType) -> tuple[int, int]:
+    # One line may hold several lambdas.
+    return code.co_firstlineno, next((column for _, _, column, _ in code.co_positions() if column), 0)
+
+
+def _origin_suffix(origin: object, code: CodeType) -> str:
+    return "" if origin is None else f"~{digest(repr((origin, _constant(code))), 8)}"
+
+
+def _is_from_file(function: Any) -> bool:
+    """Return whether a module or a script defined a function, and not a notebook, `exec` or `python -c`."""
+    return _script_of(function) is not None or _origin(function) is None
+
+
+def _script_of(function: Any) -> str | None:
+    """Return the path of the file that defined a function, if that was run as `python FILE`."""
+    namespace = getattr(function, "__globals__", {})
+    if namespace.get("__name__") not in _MAIN or "get_ipython" in namespace or _is_run_as_module(namespace):
+        return None
+    path = str(namespace.get("__file__") or "<")
+    return None if path.startswith("<") else path
+
+
+def _is_run_as_module(namespace: dict[str, Any]) -> bool:
+    return getattr(namespace.get("__spec__"), "name", "__main__") not in _MAIN
 
 
 def _origin(function: Any) -> object:
@@ -62,9 +152,10 @@ def _origin(function: Any) -> object:
         path = namespace.get("__vsc_ipynb_file__") or namespace.get("__session__") or os.getenv("JPY_SESSION_NAME")
         return str(path or namespace.get("__file__") or Path.cwd()), _globals_read(function)
     if namespace.get("__name__") in _MAIN:
+        if (script := _script_of(function)) is not None:
+            return os.path.realpath(script)
         if path := namespace.get("__file__"):
-            is_module = getattr(namespace.get("__spec__"), "name", "__main__") not in _MAIN
-            return None if is_module else str(path) if str(path).startswith("<") else os.path.realpath(path)
+            return None if _is_run_as_module(namespace) else str(path)
         # Workers that run one `python -c` program share results, as those of a script do.
         is_program = namespace is getattr(sys.modules.get("__main__"), "__dict__", None) and not hasattr(sys, "ps1")
         return "" if is_program else _globals_read(function)
@@ -79,7 +170,7 @@ def _globals_read(function: Any) -> list[tuple[str, object]]:
     # The function's own name still refers to its previous definition.
     seen, pending = {function.__name__}, [function.__code__]
     while pending:
-        for name in set(_names(pending.pop())) - seen:
+        for name in {name for code in nested_code(pending.pop()) for name in code.co_names} - seen:
             seen.add(name)
             value = namespace.get(name)
             if inspect.getattr_static(value, "__wrapped__", None) is not None:
@@ -92,13 +183,6 @@ def _globals_read(function: Any) -> list[tuple[str, object]]:
     return sorted(found.items())
 
 
-def _names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from _names(constant)
-
-
 def _constant(value: Any) -> str:
     """Return a text for code or a constant that is the same in every process. Other objects give only their class."""
     kind = type(value)
@@ -109,6 +193,8 @@ def _constant(value: Any) -> str:
         return digest(repr(list(map(_constant, value))))
     if kind is frozenset:
         return digest(f"frozenset{sorted(map(_constant, value))}")
+    if kind in FROZEN_DICTS:
+        return digest(f"frozendict{sorted(map(_constant, value.items()))}")
     if kind is int:
         return hex(value)
     is_constant = kind in _CONSTANTS or kind.__module__.partition(".")[0] in {"datetime", "decimal", "pathlib", "uuid"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import hashlib
 import inspect
 import sys
@@ -9,6 +10,8 @@ from typing import Any, Final
 
 # Longer argument lists are replaced by a digest.
 CHARS_MAX: Final = 200
+# The built-in `frozendict`, from Python 3.15.
+FROZEN_DICTS: Final[tuple[type, ...]] = (vars(builtins)["frozendict"],) if sys.version_info >= (3, 15) else ()
 
 
 class UnkeyableError(TypeError):

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from .libraries import has_fixed_key, is_django_proxy, reducer_of
 from .names import class_name, identities, identity_of, name_of
-from .text import CHARS_MAX, UnkeyableError, bounded, signature_of
+from .text import CHARS_MAX, FROZEN_DICTS, UnkeyableError, bounded, signature_of
 
 # The repr of these types is the same in every process, and differs between different values.
 _SCALARS: Final = frozenset({int, float, bool, complex, type(None), type(...), range})
@@ -28,7 +28,7 @@ _PLAIN: Final = _SCALARS | _STRINGS
 # Modules whose classes also have such a repr.
 _PLAIN_MODULES: Final = frozenset({"datetime", "decimal", "fractions", "ipaddress", "uuid", "zoneinfo"})
 _TIMES: Final = (datetime.date, datetime.time, datetime.timedelta)
-_IMMUTABLE: Final = (str, bytes, int, float, tuple, frozenset, slice, enum.Enum, PurePath, *_TIMES)
+_IMMUTABLE: Final = (str, bytes, int, float, tuple, frozenset, slice, enum.Enum, PurePath, *_TIMES, *FROZEN_DICTS)
 
 # A level takes up to four of Python's 1000 stack frames.
 _DEPTH_MAX: Final = 200
@@ -132,8 +132,9 @@ class _Writer:
         if kind is tuple or kind is list:
             inner = ", ".join(map(text, value))
             return f"[{inner}]" if kind is list else f"({inner},)"
-        if kind is dict:
-            return "{" + ", ".join(sorted([f"{text(key)}: {text(item)}" for key, item in value.items()])) + "}"
+        if kind is dict or kind in FROZEN_DICTS:
+            inner = "{" + ", ".join(sorted([f"{text(key)}: {text(item)}" for key, item in value.items()])) + "}"
+            return inner if kind is dict else f"frozendict({inner})"
         if kind in _STRINGS:
             return repr(value)
         if kind is set or kind is frozenset:
