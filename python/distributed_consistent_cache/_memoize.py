@@ -189,9 +189,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
                 fill.abandon()
 
     async def _invalidate(self, driver: Driver, text: str) -> bool:
-        was_cached = await driver.remove(
-            (await find_path(driver, self._namespace, Purpose.INVALIDATE)).prefix + text, None
-        )
+        path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
+        keys = [path.prefix + one for one in (text, *self._key_builder.other_texts(text))]
+        was_cached = await driver.remove(keys[0], None) if len(keys) == 1 else await driver.remove_many(keys) > 0
         self._results.add_to_count(-was_cached)
         return was_cached
 
@@ -202,10 +202,19 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         except CacheError:
             # The namespace will be cleared instead.
             path = await find_path(driver, self._namespace, Purpose.FILL)
+        if others := self._key_builder.other_texts(text):
+            # A failed remove is repeated when the servers return.
+            with contextlib.suppress(CacheError):
+                await driver.remove_many([path.prefix + other for other in others])
         return await recompute(driver, path.prefix + text, factory, self._policy_of(path, factory))
 
     async def _invalidate_all(self, driver: Driver) -> int:
-        return await self._results.invalidate(driver, await find_path(driver, self._namespace, Purpose.INVALIDATE))
+        path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
+        # Each is attempted even if another fails, so that all are repeated when the servers return.
+        async with contextlib.AsyncExitStack() as others:
+            for prefix in self._key_builder.other_prefixes:
+                others.push_async_callback(FunctionResults(self._cache, prefix, self._policy).invalidate, driver, path)
+            return await self._results.invalidate(driver, path)
 
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
         """Return the cache key of a call. It is the same in every process."""
