@@ -14,6 +14,7 @@ from types import CellType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache
+from .._keys.text import FROZEN_DICTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 _HARMLESS_VARIABLES: Final = frozenset(
     (
         "dcc_ancestors",
+        "dcc_made_keys",
         "dcc_reads",
         "dcc_transactions",
         "decimal_context",
@@ -35,6 +37,7 @@ _HARMLESS_VARIABLES: Final = frozenset(
 _RESOURCE_ATTRIBUTES: Final = ("close", "aclose", "rollback", "scope", "META", "environ", "_sa_class_manager")
 
 _ATOMS: Final = (str, bytes, int, float, complex, type(None), type, ModuleType, Cache)
+_DICTS: Final[tuple[Any, ...]] = (dict, *FROZEN_DICTS)
 
 # A factory that holds more objects than this is not searched to the end, and counts as unsafe.
 _OBJECTS_MAX: Final = 1_000
@@ -80,7 +83,7 @@ def _parts(held: Any) -> Iterable[Any]:
         return held.func, *held.args, *held.keywords.values()
     if isinstance(held, MethodType):
         return held.__func__, held.__self__
-    if isinstance(held, dict):
+    if isinstance(held, _DICTS):
         return list(held.values())
     if isinstance(held, (list, tuple, set, frozenset)):
         return list(held)
