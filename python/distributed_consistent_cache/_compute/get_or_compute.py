@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import QuorumError, SerializationError
+from .._keys.key_function import check_keys
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written
@@ -68,6 +69,7 @@ async def resume(
     driver: Driver, key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any], path: Path = ROOT
 ) -> Any:
     """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`."""
+    check_keys(driver.cache, "get_or_compute", [key])
     copy, tags = options.pop("copy", None), options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
     found, fill = (no_hit.found, None) if no_hit.found else await read(driver, key, copy, path, known_tags)
@@ -160,6 +162,7 @@ async def resolve_many(
     # Other types are passed through, so that the cache reports the error.
     given: Iterable[Any] = keys
     names = {prefix + key if isinstance(key, str) else key: key for key in given}
+    check_keys(driver.cache, "get_or_compute_many", names)
     try:
         found = await driver.get_many(list(names))
     except QuorumError:

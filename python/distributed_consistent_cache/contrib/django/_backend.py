@@ -23,6 +23,7 @@ from django.utils.module_loading import import_string
 
 from ..._compute.sync_driver import run_sync
 from ..._core import CacheError, SerializationError
+from ..._keys.key_function import expect_made_keys, record, recording
 from ..._transactions.changes import Applied
 from ..._transactions.state import has_written, open_for, repeat_at_end
 from ..._transactions.view import deferred_keys
@@ -101,8 +102,25 @@ class Cache(BaseCache):
 
     @property
     def cache(self) -> _core.Cache[Any]:
-        """The underlying `Cache`, for `stats()`, `serve()` or `memoize`. Its keys are the results of `make_key`."""
-        return self._shared.cache()
+        """The underlying `Cache`, for `stats()`, `serve()` or `memoize`. Its keys are the results of `make_key`.
+
+        It does not apply KEY_FUNCTION itself. `memoize` and `get_or_compute` log a warning if a key bypasses that.
+        """
+        cache = self._shared.cache()
+        if self._has_key_function():
+            expect_made_keys(cache)
+        return cache
+
+    def _has_key_function(self) -> bool:
+        return self.key_func is not default_key_func or getattr(self.make_key, "__func__", None) is not Cache.make_key
+
+    def make_key(self, key: str, version: int | None = None) -> str:
+        return record(BaseCache.make_key(self, key, version))
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        if cls.make_key is not Cache.make_key and inspect.isfunction(inspect.getattr_static(cls, "make_key")):
+            cls.make_key = recording(cls.make_key)  # type: ignore[method-assign]
 
     # ---- running a call
 
@@ -147,8 +165,9 @@ class Cache(BaseCache):
             full_key = start + key
             if len(full_key) <= MEMCACHE_MAX_KEY_LENGTH and _has_plain_characters(full_key):
                 return full_key
-        checked: str = super().make_and_validate_key(key, version=version)
-        return checked
+        full_key = self.make_key(key, version=version)
+        self.validate_key(full_key)
+        return full_key
 
     def validate_key(self, key: str) -> None:
         if not (len(key) <= MEMCACHE_MAX_KEY_LENGTH and _has_plain_characters(key)):
