@@ -209,9 +209,7 @@ def test_keys_are_the_same_in_every_process_and_can_be_read(cache: Cache[Any]) -
     def local(number: int) -> int:
         return number
 
-    assert local.key_for(3).startswith(
-        f"{__name__}.test_keys_are_the_same_in_every_process_and_can_be_read.<locals>.local:"
-    )
+    assert local.key_for(3) == f"{__name__}.test_keys_are_the_same_in_every_process_and_can_be_read.<locals>.local(3)"
     source = """
 from distributed_consistent_cache import Cache
 from textwrap import shorten
