@@ -117,6 +117,42 @@ def test_equal_arguments_are_one_call(key_for, make):
     assert key_for(make(0)) == key_for(make(0)) != key_for(make(1))
 
 
+class Filter(pydantic.BaseModel):
+    owner: str | None = None
+    page: object = 1
+    tags: list[str] = pydantic.Field(default_factory=list)
+
+
+class Search(pydantic.BaseModel):
+    where: Filter = Filter()
+    seed: int = pydantic.Field(default_factory=lambda: 4)
+
+
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        *((Filter, given) for given in ({"owner": None}, {"page": 1}, {"page": np.int64(1)}, {"tags": []})),
+        *((Search, given) for given in ({"where": Filter()}, {"where": Filter(owner=None)}, {"seed": 4})),
+    ],
+)
+def test_a_pydantic_field_that_is_set_to_its_default_differs_from_an_unset_one(key_for, kind, given):
+    assert key_for([kind()]) == key_for([kind()]) != key_for([kind(**given)]) == key_for([kind(**given)])
+
+
+def test_a_pydantic_field_that_is_changed_in_place_is_still_unset(key_for):
+    changed = Filter()
+    changed.tags.append("a")
+    assert len({key_for(changed), key_for(Filter(tags=["a"])), key_for(Filter())}) == 3
+
+
+def test_other_pydantic_models_have_the_keys_of_earlier_releases(key_for):
+    assert [key_for(model).partition("Filter")[2] for model in (Filter(), Filter(owner="ada", tags=["a"]))] == [
+        "(({'owner': None, 'page': 1, 'tags': []}, None, None,)), 10)",
+        "(({'owner': 'ada', 'page': 1, 'tags': ['a']}, None, None,)), 10)",
+    ]
+    assert key_for(Filter(page=np.arange(3))) == key_for(Filter(page=np.arange(3)))
+
+
 def test_memory_layout_of_an_array_does_not_matter(key_for):
     array = np.arange(12).reshape(3, 4)
     assert key_for(array) == key_for(np.asfortranarray(array))
