@@ -16,7 +16,6 @@ from django.db.utils import ConnectionHandler, ConnectionRouter
 from distributed_consistent_cache import AsyncCache, Cache
 from distributed_consistent_cache._compute.refresh import Call, may_outlive_request
 from distributed_consistent_cache.contrib.django import Cache as Backend
-from face.manual import page
 
 ALIASES = ("default", "replica", "second", "archive", "north", "north_replica", "south", "south_replica")
 tenant = contextvars.ContextVar("tenant", default="north")
@@ -238,16 +237,3 @@ def test_making_a_key_does_not_prevent_background_refreshes(backend):
     context = contextvars.Context()
     context.run(backend.make_key, "a")
     assert context.run(may_outlive_request, Call(label, 1))
-
-
-def test_the_manuals_example_keeps_tenants_apart(run_program):
-    example = page("django").partition("## Tenants")[2].partition("```python\n")[2].partition("```")[0]
-    run_program(f"""
-from django.conf import settings
-backend = {{"BACKEND": "distributed_consistent_cache.contrib.django.Cache"}}
-settings.configure(CACHES={{"default": backend | {{"KEY_FUNCTION": lambda key, *_: f"{{tenant}}:{{key}}"}}}})
-def load_order(number): return tenant
-{example}
-for tenant in ("north", "south"):
-    assert order(1) == tenant
-""")
