@@ -1,5 +1,6 @@
 import itertools
 import os
+import re
 
 import pytest
 
@@ -25,14 +26,19 @@ def postgres_port():
 
 
 def pytest_generate_tests(metafunc):
-    """Races run on each database with each cache. Other tests run on SQLite in the process, and on both servers."""
+    """Races run on each database with each cache. Other tests run on SQLite in the process, and on both servers.
+
+    Those that read a key's history also run on a fleet.
+    """
     if "kind" not in metafunc.fixturenames:
         return
     kinds = getattr(metafunc.module, "KINDS", ("sqlite", *databases.LEVELS))
     pairs = [("sqlite", "process"), ("repeatable_read", "server")]
     if metafunc.function.__name__.startswith("test_races"):
         pairs = itertools.product(kinds, ["process", "server"])
-    marks = {"process": (), "server": outside.needs("server")}
+    elif re.search("loses|lock|dated", metafunc.function.__name__):
+        pairs.append(("sqlite", "fleet"))
+    marks = {"process": (), "server": outside.needs("server"), "fleet": outside.needs("server")}
     cases = [pytest.param(kind, place, marks=marks[place]) for kind, place in pairs if kind in kinds]
     metafunc.parametrize(("kind", "place"), cases)
 
@@ -54,6 +60,8 @@ def server():
 def cache(request, place):
     if place == "process":
         cache = Cache(nodes=1)
+    elif place == "fleet":
+        cache = Cache.connect([one.url for one in servers.three()], prefix=f"tracked {next(_numbers)}:", timeout=20)
     else:
         cache = Cache.connect(request.getfixturevalue("server").url, prefix=f"{next(_numbers)}:", timeout=20)
     with cache:

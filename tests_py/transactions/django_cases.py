@@ -151,6 +151,7 @@ def test_set_is_dropped_when_the_connection_closes_in_a_transaction(db, cache):
         db.run(WRITE)
         cache.set("key", 1)
         connections[db.kind].close()
+        assert (connections[db.kind].closed_in_transaction, cache.get_value("key")) == (True, None)
     assert cache.get_value("key") is None
 
 

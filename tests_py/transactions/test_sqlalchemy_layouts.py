@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 from fastapi import Depends, FastAPI
 from sqlalchemy.orm import Session
+from sqlalchemy.util import concurrency
 
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
 
@@ -231,3 +232,10 @@ def test_do_commit_twophase_ends_a_two_phase_transaction(db, cache, value, owner
         assert db.elsewhere(lambda: (value(), cache.get_value("key")))[1] is None
         transaction.commit()
         assert db.elsewhere(lambda: (value(), cache.get_value("key"))) == (db.value(), "new")
+
+
+def test_in_greenlet_tells_whether_an_async_engine_is_calling():
+    async def answers():
+        return concurrency.in_greenlet(), await concurrency.greenlet_spawn(concurrency.in_greenlet)
+
+    assert asyncio.run(answers()) == (False, True)
