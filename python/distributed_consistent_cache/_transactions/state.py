@@ -141,6 +141,11 @@ def open_for(cache: Cache[Any]) -> list[Transaction]:
     return [one for one in known if one.is_running() and cache in one.lags] if known else []
 
 
+def is_in_transaction() -> bool:
+    """Return whether this thread or task has an open transaction that any cache tracks."""
+    return any(one.is_running() for one in _transactions.get())
+
+
 def has_written(cache: Cache[Any]) -> bool:
     """Return whether the caller has uncommitted writes, which a cached result would hide."""
     for one in _transactions.get():  # noqa: SIM110 - a generator would slow every hit down
