@@ -7,7 +7,6 @@ one process queue up. Without that, n concurrent calls could need n attempts eac
 
 from __future__ import annotations
 
-import contextlib
 from operator import index
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -40,11 +39,10 @@ async def _retry_on_conflict(driver: Driver, key: str, attempt: Callable[[], Awa
     singleflight, queue_key, waiter = singleflight_of(driver.cache), f"dcc:turn:{key}", driver.new_waiter()
     try:
         # Skip the queue if waiting would block the event loop of a call that is ahead.
-        with contextlib.suppress(RecursionError):
-            while not singleflight.join(queue_key, waiter):
-                leader = singleflight.leader(waiter)
-                if not await driver.sleep(waiter, _TURN_SECONDS) and singleflight.leader(waiter) is leader:
-                    break
+        while not singleflight.join(queue_key, waiter) and not singleflight.would_deadlock(waiter):
+            leader = singleflight.leader(waiter)
+            if not await driver.sleep(waiter, _TURN_SECONDS) and singleflight.leader(waiter) is leader:
+                break
         for _ in range(TRIES_MAX):
             if (result := await attempt()) is not None:
                 return result
