@@ -33,15 +33,18 @@ def test_a_task_of_a_loop_that_stands_still_holds_up_nobody(is_closed: bool) -> 
         loop.close()
 
 
-@pytest.mark.timing
-def test_a_call_that_would_hold_up_who_computes_is_an_error() -> None:
+def test_blocking_call_computes_instead_of_waiting_for_a_task_of_its_event_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("distributed_consistent_cache._compute.patience.Patience.sleep", None)
     cache: Cache[Any] = Cache(nodes=1)
 
     async def main() -> None:
-        task = asyncio.create_task(AsyncCache(cache).get_or_compute("key", lambda: asyncio.sleep(0.1, "value"), ttl=60))
-        await asyncio.sleep(0.01)
-        with pytest.raises(RecursionError, match="await AsyncCache"):
-            cache.get_or_compute("key", lambda: 1, ttl=60)
+        may_end = asyncio.Event()
+        task = asyncio.create_task(AsyncCache(cache).get_or_compute("key", may_end.wait, ttl=60))
+        await asyncio.sleep(0)
+        assert cache.get_or_compute("key", lambda: "value", ttl=60) == "value"
+        may_end.set()
         assert await task == "value"
 
     asyncio.run(main())

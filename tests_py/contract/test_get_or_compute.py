@@ -206,30 +206,6 @@ def test_a_caller_waits_no_longer_than_it_says(cache: Cache[Any], run_threads: A
     assert second == "value 1"
 
 
-def test_a_key_that_needs_itself_is_an_error_and_no_deadlock(cache: Cache[Any], run_threads: Any) -> None:
-    def needs(key: str, factory: Callable[[], Any]) -> Callable[[], Any]:
-        return lambda: cache.get_or_compute(key, factory, ttl=60)
-
-    with pytest.raises(RecursionError, match="needs 'key' itself"):
-        cache.get_or_compute("key", needs("other", needs("key", lambda: 1)), ttl=60)
-
-    gate = threading.Barrier(2)
-
-    def crossed(number: int) -> str:
-        mine, other = f"{number}", f"{1 - number}"
-
-        def factory() -> Any:
-            gate.wait()
-            return cache.get_or_compute(other, lambda: "alone", ttl=60)
-
-        try:
-            return str(cache.get_or_compute(mine, factory, ttl=60))
-        except RecursionError:
-            return "needs itself"
-
-    assert "needs itself" in run_threads(2, crossed)
-
-
 @pytest.mark.parametrize(
     "wrong",
     [

@@ -87,6 +87,23 @@ def one_computes(cache):
     assert sorted(together(*[lambda: cache.incr("count")] * 100)) == [*range(1, 101)]
 
 
+def hung_computation_is_taken_over(cache):
+    patience = importlib.import_module("distributed_consistent_cache._compute.patience")
+    before, patience._TAKEOVER_SECONDS, results = patience._TAKEOVER_SECONDS, 0.1, []
+
+    def waiter():
+        results.append(cache.get_or_compute("hung", lambda: "new", ttl=60))
+
+    def hang():
+        for _ in range(10):
+            green.spawn(waiter)
+        wait_until(lambda: len(results) == 10)
+
+    cache.get_or_compute("hung", hang, ttl=60)
+    patience._TAKEOVER_SECONDS = before
+    assert results == ["new"] * 10
+
+
 def killed_write_completes(cache):
     writer = green.spawn(cache.put, "killed", 1)
     green.sleep(0)
@@ -124,7 +141,8 @@ def events(cache):
 
 
 def everything(cache):
-    for case in (calls_yield, one_computes, killed_write_completes, connecting_yields, fork, events):
+    computing = one_computes, hung_computation_is_taken_over
+    for case in (calls_yield, *computing, killed_write_completes, connecting_yields, fork, events):
         cache.clear()
         case(cache)
 

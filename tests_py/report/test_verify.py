@@ -1,12 +1,14 @@
 """`verify=` finds a forgotten invalidation, and nothing else."""
 
 import asyncio
+import datetime
 import itertools
 import json
 import math
 import threading
 
 import pytest
+from freezegun import freeze_time
 
 import servers
 from distributed_consistent_cache import AsyncCache, Cache
@@ -114,6 +116,19 @@ def test_values_are_compared_by_their_data():
         for value in (first, second):
             cache.get_or_compute(str(number), lambda value=value: value, ttl=60, verify=1)
     assert (cache.stats().verified, cache.stats().mismatches) == (4, 1)
+
+
+@pytest.mark.parametrize("way", ["memoize", "memoize of a coroutine"])
+def test_mismatch_is_found_under_a_frozen_clock(cache, way, run_threads):
+    source = {"key": [1, datetime.date(2020, 1, 1)]}
+    read = readers(cache, source)[way]
+    read()
+    with freeze_time("2030-01-01"):
+        source["key"] = [1, datetime.date(2020, 1, 1)]
+        assert (read(), cache.stats().mismatches) == (source["key"], 0)
+        source["key"] = 2
+        assert run_threads(1, lambda _: read()) == [2]
+    assert cache.stats().mismatches == 1
 
 
 def test_serializer_that_changes_types_is_no_mismatch():

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+import time
+from inspect import isawaitable, isbuiltin
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeVar
 
+from . import django_db
 from .singleflight import Waiter
 
 if TYPE_CHECKING:
@@ -17,8 +19,12 @@ if TYPE_CHECKING:
 
     from .._core import Cache, _Fill
 
+_Result = TypeVar("_Result")
+
 # An event loop holds only weak references to its tasks.
 _REFRESHES: set[asyncio.Task[None]] = set()
+# Django's database thread answers at once, unless it is busy with the computation that the caller waits for.
+_DATABASE_THREAD_SECONDS: Final = 0.5
 
 
 class AsyncOperations(Protocol):
@@ -144,6 +150,26 @@ class AsyncDriver:
         value = factory()
         return await value if isawaitable(value) else value
 
+    async def serialize(self, call: Callable[[], _Result]) -> _Result:
+        try:
+            return call()
+        except Exception as error:
+            if not django_db.is_refused_in_event_loop(error):
+                raise
+        return await django_db.in_database_thread(call)
+
+    async def is_in_django_transaction(self) -> bool:
+        if not django_db.is_used():
+            return False
+        # In a task of its own: `sync_to_async` does not end on cancellation while its call runs.
+        answer = asyncio.create_task(django_db.in_database_thread(django_db.is_in_transaction))
+        try:
+            await asyncio.wait([answer], timeout=_DATABASE_THREAD_SECONDS)
+            # It fails if the caller has outlived the `async_to_sync` call that owned the thread.
+            return answer.done() and answer.exception() is None and answer.result()
+        finally:
+            answer.cancel()
+
     def new_waiter(self) -> Waiter:
         return _TaskWaiter()
 
@@ -152,7 +178,11 @@ class AsyncDriver:
         return await waiter.sleep(timeout)
 
     async def pause(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+        if isbuiltin(time.monotonic):
+            await asyncio.sleep(seconds)
+        else:
+            # A test has replaced the clock, as freezegun does, so the event loop's timers may never fire.
+            await asyncio.to_thread(time.sleep, seconds)
 
     def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
         task = asyncio.get_running_loop().create_task(run(), name="cache-refresh", context=contextvars.Context())

@@ -4,6 +4,7 @@ One call gets values for the keys that it has missed, and computes only those th
 
   per process        the first waiter of a key leads; the others take its outcome (singleflight.py)
   across processes   a leader needs the key's lease; without it, it polls for the value
+  after a long wait  a caller computes without the lease (patience.py); its fill is guarded like any other
 
 Invariant: a computed value is returned even if the cache cannot store it. A call never waits while it could compute.
 """
@@ -11,31 +12,35 @@ Invariant: a computed value is returned even if the cache cannot store it. A cal
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._context import context_variable
 from .._core import CacheError, QuorumError, SerializationError
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written, repeat_at_end, suspended
 from . import markers
 from .fills import Fills
+from .nesting import Frame
+from .patience import Patience
+from .sharing import UNSHAREABLE, share, take
 from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
 
 if TYPE_CHECKING:
-    import contextvars
-    from collections.abc import Awaitable, Callable, Iterable, Mapping
+    from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 
     from .._core import _Fill
     from .driver import Driver
     from .policy import Policy
 
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+
 # Other processes poll for the value, with exponential backoff between these bounds.
 _POLL_SECONDS: Final = 0.002
 _POLL_SECONDS_MAX: Final = 0.05
-# How often a waiter checks that the leader is still running.
+# How often a waiter checks that the leader is still running, and that the key still has no value.
 _LEADER_CHECK_SECONDS: Final = 1.0
 # After a key's factory has failed in two processes in a row, the others stop queueing for its lease for this long.
 _FAILING_SECONDS: Final = 1.0
@@ -45,9 +50,6 @@ _BEFORE_ALL: Final = -1
 
 # The result for a key that the factory of a batch left out.
 ABSENT: Final = object()
-
-# The computations that the current one is nested in, for deadlock detection.
-_ancestors: contextvars.ContextVar[tuple[Waiter, ...]] = context_variable("dcc_ancestors", default=())
 
 
 class Raised(NamedTuple):
@@ -59,20 +61,27 @@ class Raised(NamedTuple):
 class Wanted:
     """A key that a call needs computed."""
 
-    __slots__ = ("fallback", "fill", "has_polled", "has_waited", "is_refresh", "key", "waiter")
+    __slots__ = ("fallback", "fill", "has_polled", "has_waited", "is_alone", "is_leader", "is_refresh", "key", "waiter")
 
     waiter: Waiter
 
     def __init__(self, key: str, fallback: tuple[Any] | None = None, *, is_refresh: bool = False) -> None:
         """fallback: an older value that may be served instead, in a 1-tuple. is_refresh: that value is still fresh."""
         self.key, self.fallback, self.is_refresh = key, fallback, is_refresh
-        self.has_waited = self.has_polled = False
+        self.has_waited = self.has_polled = self.is_leader = False
+        # The call computes the key although another caller does.
+        self.is_alone = False
         # A fill that began with the read that missed.
         self.fill: _Fill | None = None
 
 
 def _failing_key(key: str) -> str:
     return f"dcc:failing:{markers.digest(key)}"
+
+
+def _takeover_key(key: str, number: int) -> str:
+    """Return the key whose lease lets one process make a takeover. It never gets a value."""
+    return f"dcc:takeover:{number}:{markers.digest(key)}"
 
 
 class Computation:
@@ -88,6 +97,7 @@ class Computation:
     ) -> None:
         self._driver, self._compute, self._policy, self._may_be_absent = driver, compute, policy, may_be_absent
         self._singleflight = singleflight_of(driver.cache)
+        self._frame = Frame(self._singleflight)
         self._results: dict[str, Any] = {}
         self._raised: Raised | None = None
 
@@ -120,40 +130,48 @@ class Computation:
         """Return a value or `ABSENT` for each key, or the factory's exception."""
         if wanted and has_written(self._driver.cache):
             return await self._compute_privately([one.key for one in wanted])
-        timeout, ancestors, pause = self._policy.timeout, _ancestors.get(), _POLL_SECONDS
-        until = math.inf if timeout is None else time.monotonic() + timeout
+        frame, pause, has_slept = self._frame, _POLL_SECONDS, False
+        patience = Patience(self._driver, self._policy, is_nested=bool(frame.ancestors))
         for one in wanted:
             one.waiter = self._driver.new_waiter()
+            one.waiter.frame = frame
+            one.is_alone = bool(frame.ancestors) and not one.is_refresh and frame.reenters(one.key)
         try:
             pending = [one for one in wanted if not self._is_served_during_backoff(one)]
             while pending:
-                leading = [one for one in pending if self._singleflight.join(one.key, one.waiter, ancestors)]
-                if leading:
-                    await self._lead(leading, is_impatient=pause == _POLL_SECONDS_MAX)
-                elif (fill := pending[0].fill) is not None:
-                    # The leader needs the lease.
-                    pending[0].fill = None
-                    await self._driver.end_fills([fill])
+                for one in pending:
+                    one.is_leader = self._singleflight.join(one.key, one.waiter)
+                if has_slept and (number := patience.takeover()):
+                    await self._take_over(pending, number)
+                else:
+                    await self._advance(pending, has_slept=has_slept, is_impatient=pause == _POLL_SECONDS_MAX)
                 if self._raised is not None or len(self._results) == len(wanted):
                     break
-                pending = [one for one in pending if one.key not in self._results and self._must_wait(one, until)]
-                for one in leading:
-                    if one.key in self._results:
-                        self._singleflight.leave(one.key, one.waiter, ancestors)
-                if any(one.key not in self._results for one in leading):
-                    await self._driver.pause(pause)
-                    pause = min(2 * pause, _POLL_SECONDS_MAX)
-                elif pending and pending[0].waiter.outcome is None:
-                    seconds = max(0.0, min(_LEADER_CHECK_SECONDS, until - time.monotonic()))
-                    if not await self._driver.sleep(pending[0].waiter, seconds):
-                        for one in pending:
-                            self._singleflight.skip_stalled_leaders(one.waiter)
+                pending = [one for one in pending if self._must_wait(one, patience)]
+                if has_slept := await self._wait(pending, patience, pause):
+                    pause = min(2 * pause, _POLL_SECONDS_MAX) if any(one.is_leader for one in pending) else pause
                 pending = await self._take_outcomes(pending)
             raised, self._raised = self._raised, None
             return self._results if raised is None else raised
         finally:
             for one in wanted:
-                self._singleflight.leave(one.key, one.waiter, ancestors)
+                self._singleflight.leave(one.key, one.waiter)
+
+    async def _wait(self, pending: list[Wanted], patience: Patience, pause: float) -> bool:
+        """Sleep until it is time to try again, or mark the keys to compute alone. Returns whether time has run out."""
+        must_stop = await patience.must_compute_alone()
+        for one in pending:
+            one.is_alone = must_stop or (not one.is_leader and self._singleflight.would_deadlock(one.waiter))
+        if not pending or any(one.is_alone or one.waiter.outcome is not None for one in pending):
+            return False
+        if any(one.is_leader for one in pending):
+            await patience.pause(pause)
+            return True
+        if await patience.sleep(pending[0].waiter, _LEADER_CHECK_SECONDS):
+            return False
+        for one in pending:
+            self._singleflight.skip_stalled_leaders(one.waiter)
+        return True
 
     async def _compute_privately(self, keys: list[str]) -> dict[str, Any] | Raised:
         """Compute for a transaction with uncommitted writes, which neither shares nor takes results."""
@@ -176,8 +194,12 @@ class Computation:
                 if not self._policy.stale_on_error or not self._fall_back(one):
                     self._raised = outcome.value
                     return []
-            elif one.waiter.arrived < outcome.started and (self._may_be_absent or outcome.value is not ABSENT):
-                self._results[one.key] = outcome.value
+            elif one.waiter.arrived >= outcome.started:
+                one.is_alone |= outcome.value is UNSHAREABLE
+            elif (value := take(outcome.value)) is UNSHAREABLE:
+                one.is_alone = True
+            elif self._may_be_absent or value is not ABSENT:
+                self._results[one.key] = value
         return [one for one in pending if one.key not in self._results and not self._is_served_during_backoff(one)]
 
     def _is_served_during_backoff(self, one: Wanted) -> bool:
@@ -192,10 +214,12 @@ class Computation:
                 self._count(one.key, "stale_answers")
         return one.fallback is not None
 
-    def _must_wait(self, one: Wanted, until: float) -> bool:
-        """Return whether to wait for the caller that computes this key. Raises TimeoutError."""
-        is_late = time.monotonic() >= until and one.waiter.outcome is None
-        if (one.is_refresh or self._policy.timeout is None or is_late) and self._fall_back(one):
+    def _must_wait(self, one: Wanted, patience: Patience) -> bool:
+        """Return whether to wait for the caller that computes this key, or else leave. Raises TimeoutError."""
+        is_late = patience.has_timed_out() and one.waiter.outcome is None
+        may_fall_back = one.is_refresh or self._policy.timeout is None or is_late
+        if one.key in self._results or (may_fall_back and self._fall_back(one)):
+            self._singleflight.leave(one.key, one.waiter)
             return False
         if not one.has_waited:
             one.has_waited = True
@@ -207,35 +231,81 @@ class Computation:
             )
         return True
 
-    def _complete(self, one: Wanted, outcome: Outcome) -> None:
-        self._results[one.key] = outcome.value
+    def _complete(self, one: Wanted, value: Any, started: int, *, is_stored: bool) -> None:
+        self._results[one.key] = value
+        # A follower reads a stored value from the cache. If it is gone by then, only an earlier arrival may use ours.
+        if self._singleflight.has_followers(one.waiter, started if is_stored else math.inf):
+            outcome = Outcome(share(value), started, is_stored)
+        else:
+            outcome = Outcome(None, _BEFORE_ALL, is_stored)
         self._singleflight.complete(one.key, one.waiter, outcome)
 
-    async def _lead(self, leading: list[Wanted], *, is_impatient: bool) -> None:
-        """Compute those keys that have no value by now, and whose lease no other process holds."""
+    async def _take_over(self, pending: list[Wanted], number: int) -> None:
+        """Like `_advance`, and also compute the keys for which no other caller makes the takeover with this number."""
+        claimed = {
+            _takeover_key(one.key, number): one.key
+            for one in pending
+            if self._singleflight.claim_takeover(one.waiter, number)
+        }
+        async with Fills(self._driver, self._policy) as leases:
+            await leases.begin(list(claimed))
+            granted = {lease: key for lease, key in claimed.items() if leases.is_granted(lease)}
+            await leases.end(keep=granted)
+            await self._advance(pending, has_slept=True, is_impatient=True, taken_over=set(granted.values()))
+
+    async def _advance(
+        self, pending: list[Wanted], *, has_slept: bool, is_impatient: bool, taken_over: Container[str] = ()
+    ) -> None:
+        """Take the values that the keys have by now, and compute those that this call may compute."""
+        active = [
+            one
+            for one in pending
+            if one.is_leader
+            or one.is_alone
+            or one.key in taken_over
+            or (has_slept and self._singleflight.claim_check(one.waiter, _LEADER_CHECK_SECONDS))
+        ]
+        fill, pending[0].fill = pending[0].fill, None
+        if not active:
+            if fill is not None:
+                # The leader needs the lease.
+                await self._driver.end_fills([fill])
+            return
         async with Fills(self._driver, self._policy) as fills:
-            if (fill := leading[0].fill) is None:
-                await fills.begin([one.key for one in leading])
+            if fill is None:
+                await fills.begin([one.key for one in active])
             else:
-                leading[0].fill = None
-                fills.adopt(leading[0].key, fill)
-            present = [one for one in leading if fills.has_value(one.key)]
+                fills.adopt(active[0].key, fill)
+            present = [one for one in active if fills.has_value(one.key)]
             if present and await self._take_stored(present, fills):
                 # Reading an invalid value has removed it, which cancels a fill.
                 await fills.end()
-                await fills.begin([one.key for one in leading if one.key not in self._results])
-            computing = []
-            for one in leading:
-                if one.key in self._results:
-                    continue
-                if fills.is_granted(one.key) or (is_impatient and await self._driver.contains(_failing_key(one.key))):
-                    computing.append(one)
-                else:
-                    one.has_polled = True
-            if len(computing) < len(leading):
+                await fills.begin([one.key for one in active if one.key not in self._results])
+            computing = [
+                one
+                for one in active
+                if one.key not in self._results
+                and (one.is_alone or one.key in taken_over or await self._may_lead(one, fills, is_impatient))
+            ]
+            if len(computing) < len(active):
                 await fills.end(keep={one.key for one in computing})
+            if overdue := [one.key for one in computing if one.key in taken_over]:
+                _LOG.warning(
+                    "the computation of %s is slow or hangs, so a waiting caller runs the function too. "
+                    "If it is only slow, give memoize or get_or_compute a timeout above its duration",
+                    quoted(overdue[0]),
+                )
             if computing:
                 await self._compute_and_store(computing, fills)
+
+    async def _may_lead(self, one: Wanted, fills: Fills, is_impatient: bool) -> bool:
+        """Return whether this call leads the key in its process, and need not wait for another process."""
+        if not one.is_leader:
+            return False
+        if fills.is_granted(one.key) or (is_impatient and await self._driver.contains(_failing_key(one.key))):
+            return True
+        one.has_polled = True
+        return False
 
     async def _take_stored(self, present: list[Wanted], fills: Fills) -> bool:
         """Take the values that others have stored since the miss.
@@ -248,8 +318,15 @@ class Computation:
                 value, remaining = found[one.key][0], fills.remaining(one.key)
                 is_due = one.is_refresh and self._policy.needs_refresh(value, remaining)
                 if self._policy.is_fresh(value, remaining) and not is_due:
-                    self._complete(one, Outcome(value, one.waiter.arrived, is_stored=True))
+                    self._complete(one, value, one.waiter.arrived, is_stored=True)
         return len(found) < len(present)
+
+    async def _run_factory(self, keys: list[str], fills: Fills) -> Mapping[str, Any]:
+        """Call the factory and serialize its values, which may run the queries of lazy ones."""
+        with self._frame.computing(set(keys)), fills.reads:
+            values = await self._compute(keys)
+            await fills.stage(values)
+        return values
 
     async def _compute_and_store(self, computing: list[Wanted], fills: Fills) -> None:
         await fills.read_markers()
@@ -258,11 +335,10 @@ class Computation:
             self._count(one.key, "computed")
             if one.is_refresh:
                 self._count(one.key, "refreshes")
-        before = _ancestors.set((*_ancestors.get(), *(one.waiter for one in computing)))
         began = time.perf_counter()
         try:
-            with contextlib.nullcontext() if span is None else span(computing[0].key), fills.reads:
-                values = await self._compute([one.key for one in computing])
+            with contextlib.nullcontext() if span is None else span(computing[0].key):
+                values = await self._run_factory([one.key for one in computing], fills)
         except Exception as error:  # noqa: BLE001 - raised again, or logged
             if fills.reads.is_dirty():
                 self._raised = Raised(error)
@@ -272,9 +348,6 @@ class Computation:
         finally:
             each_us = round((time.perf_counter() - began) * 1e6 / len(computing))
             self._tally((one.key for one in computing), "compute_us", each_us)
-            # A task whose event loop is gone is finalized in another context.
-            with contextlib.suppress(ValueError):
-                _ancestors.reset(before)
         if fills.reads.is_dirty():
             # Without an outcome, the next waiter of each key takes over.
             self._results.update({one.key: values.get(one.key, ABSENT) for one in computing})
@@ -282,9 +355,9 @@ class Computation:
         timestamps = {one.key: fills.timestamp(one.key) for one in computing}
         # Followers get a value from a snapshot only through the cache, which rejects it if it is outdated.
         started = _BEFORE_ALL if any(fills.is_from_snapshot(one.key) for one in computing) else started
-        stored, lost = await fills.store(values)
+        stored, lost = await fills.store()
         for one in computing:
-            self._complete(one, Outcome(values.get(one.key, ABSENT), started, is_stored=one.key in stored))
+            self._complete(one, values.get(one.key, ABSENT), started, is_stored=one.key in stored)
         if not lost:
             return
         for key in lost:
@@ -309,7 +382,7 @@ class Computation:
                 continue
             self._raised = Raised(error)
             self._singleflight.fail(one.waiter, type(error), Outcome(self._raised, 0, is_stored=False))
-            if one.has_polled:
+            if one.has_polled and not one.is_alone:
                 with contextlib.suppress(CacheError), suspended():
                     await self._driver.put(_failing_key(one.key), "", None, _FAILING_SECONDS)
         if self._raised is None and computing[0].is_refresh:
@@ -324,8 +397,7 @@ class Computation:
             await fills.begin([key])
             await fills.read_markers()
             try:
-                with fills.reads:
-                    values = await self._compute([key])
+                values = await self._run_factory([key], fills)
             except Exception as error:  # noqa: BLE001 - raised again
                 return Raised(error)
             timestamp = fills.timestamp(key)
@@ -333,7 +405,7 @@ class Computation:
                 # The factory may have begun the transaction.
                 with contextlib.suppress(CacheError):
                     await self._driver.remove(key, None)
-            elif (await fills.store(values))[1]:
+            elif (await fills.store())[1]:
                 self._count(key, "fills_lost")
                 # The caller counts on the older value being gone, even one that another fill has just stored.
                 await fills.remove_older(key, timestamp)

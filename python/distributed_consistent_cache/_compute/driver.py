@@ -6,13 +6,15 @@ thread, `async_driver.py` by suspending the calling task.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from .._core import Cache, _Fill
     from .singleflight import Waiter
+
+_Result = TypeVar("_Result")
 
 # The tags of a value, each with the timestamp that its entry had before the value was computed.
 TagStamps: TypeAlias = "list[tuple[str, int]]"
@@ -67,6 +69,12 @@ class Driver(Protocol):
 
     async def call(self, factory: Callable[[], Any]) -> Any:
         """Call a factory and return its value."""
+
+    async def serialize(self, call: Callable[[], _Result]) -> _Result:
+        """Make a call that serializes values, and may be repeated. That runs the query of a lazy queryset."""
+
+    async def is_in_django_transaction(self) -> bool:
+        """Return whether the caller's Django queries run in a transaction."""
 
     def new_waiter(self) -> Waiter:
         """Return a waiter for the calling thread or task."""

@@ -4,7 +4,8 @@ The native `_Fill` guards the key itself against a put, a remove or a clear. The
 before the factory runs and stored with the value. A namespace's generation is part of the key.
 
 A value that was read in a database transaction is as old as that transaction. It gets that older timestamp, and is not
-stored if one of its markers was cleared since.
+stored if one of its markers was cleared since. Serializing a value may read the database too, as with a lazy queryset.
+So storing has two steps: `stage` serializes as part of the computation, and `store` writes.
 """
 
 from __future__ import annotations
@@ -40,7 +41,12 @@ class Fills:
         # By key. A key is left out if one of its markers cannot be stored.
         self._stamps: dict[str, TagStamps] = {}
         self._cleared_tags: set[str] = set()
-        # The factory must run in the `with` block of this.
+        # The TTLs of the values that are to be stored, and those of them that passed `stage`.
+        self._ttls: dict[str, float | None] = {}
+        self._staged: set[str] = set()
+        # The keys whose fills may hold a value that `store` has not approved. Ending such a fill would write it.
+        self._withheld: set[str] = set()
+        # The factory and `stage` must run in the `with` block of this.
         self.reads = Reads(driver.cache)
 
     async def __aenter__(self) -> Self:
@@ -66,14 +72,15 @@ class Fills:
 
     async def end(self, keep: Container[str] = ()) -> dict[str, bool | Exception]:
         """End all fills except those to `keep`. Returns whether each stored a value, or its error."""
-        ending = {key: fill for key, fill in self._open.items() if key not in keep}
+        closing = {key: fill for key, fill in self._open.items() if key not in keep}
+        ending = {key: fill for key, fill in closing.items() if key not in self._withheld}
         self._open = {key: fill for key, fill in self._open.items() if key in keep}
         try:
             results = await self._driver.end_fills(list(ending.values())) if ending else []
         except CacheError as error:
             results = [error] * len(ending)
         finally:
-            for fill in ending.values():
+            for fill in closing.values():
                 fill.abandon()
         return dict(zip(ending, results, strict=True))
 
@@ -128,27 +135,43 @@ class Fills:
             if all(tag in known for tag in tags):
                 self._stamps[key] = [(tag, known[tag][1]) for tag in tags]
 
-    async def store(self, values: Mapping[str, Any]) -> tuple[set[str], list[str]]:
-        """Store values and end all fills.
+    async def stage(self, values: Mapping[str, Any]) -> None:
+        """Serialize the values for `store`. Nothing is written unless that follows."""
+        if not self.reads.is_dirty():
+            await self._driver.serialize(lambda: self._stage(values))
+
+    def _stage(self, values: Mapping[str, Any]) -> None:
+        self._ttls = {key: ttl for key, value in values.items() if (ttl := self._policy.storage_ttl(value)) != 0}
+        for key in self._ttls.keys() & self._stamps.keys():
+            fill, used = self._open[key], None
+            # If serializing has read older data than the factory did, it is repeated with that timestamp.
+            while (as_of := self.reads.as_of(fill.timestamp)) != used and not self._is_outdated(key, as_of):
+                self._withheld.add(key)
+                try:
+                    fill.set(self._driver.cache, values[key], as_of, self._ttls[key], self._stamps[key])
+                except (CacheError, MemoryError) as error:
+                    self._log(key, error)
+                    if used is None:
+                        self._withheld.remove(key)
+                    break
+                used = as_of
+            if used == as_of:
+                self._staged.add(key)
+
+    async def store(self) -> tuple[set[str], list[str]]:
+        """Store the staged values and end all fills. The caller must have checked that `reads` is not dirty.
 
         Returns the keys that were stored, and those that should have been but were not.
         """
-        cache, policy = self._driver.cache, self._policy
-        ttls = {key: ttl for key, value in values.items() if (ttl := policy.storage_ttl(value)) != 0}
+        policy, ttls = self._policy, self._ttls
+        self._withheld -= self._staged
         outdated = [
             (key, fill.timestamp) for key, fill in self._open.items() if key not in ttls and self.has_value(key)
         ]
         new = {key for key in ttls if not self.has_value(key)}
         # For each marker, the TTLs of its values.
         outlasting: dict[str, set[float | None]] = {}
-        for key in ttls.keys() & self._stamps.keys():
-            as_of = self.reads.as_of(self._open[key].timestamp)
-            if self._is_outdated(key, as_of):
-                continue
-            try:
-                self._open[key].set(cache, values[key], as_of, ttls[key], self._stamps[key])
-            except (CacheError, MemoryError) as error:
-                self._log(key, error)
+        for key in self._staged:
             for marker in (*policy.path.markers, *(markers.tag_key(tag) for tag, _ in self._stamps[key])):
                 outlasting.setdefault(marker, set()).add(ttls[key])
         for marker, all_ttls in outlasting.items():

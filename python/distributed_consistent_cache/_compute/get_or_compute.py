@@ -66,9 +66,19 @@ async def read(
 
 
 async def resume(
-    driver: Driver, key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any], path: Path = ROOT
+    driver: Driver,
+    key: str,
+    factory: Callable[[], Any],
+    no_hit: _NoHit,
+    options: dict[str, Any],
+    path: Path = ROOT,
+    *,
+    takeover: float | None = None,
 ) -> Any:
-    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`."""
+    """Continue a `get_or_compute` that the native method could not answer. Returns the value, or `Raised`.
+
+    takeover: see `Policy`.
+    """
     check_keys(driver.cache, "get_or_compute", [key])
     copy, tags = options.pop("copy", None), options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
@@ -79,7 +89,9 @@ async def resume(
     try:
         require_ttl("get_or_compute", options)
         policy = Policy.of_options(options)
-        return await resolve(driver, key, factory, policy if path is ROOT else policy._replace(path=path), found, fill)
+        if path is not ROOT or takeover is not None:
+            policy = policy._replace(path=path, takeover=takeover)
+        return await resolve(driver, key, factory, policy, found, fill)
     finally:
         if fill is not None:
             fill.abandon()

@@ -62,6 +62,8 @@ class Policy(NamedTuple):
     path: Path = Path()
     # In the process: the key prefix of the memoized function, whose `invalidate_all` has no marker.
     function: str | None = None
+    # Seconds after which a waiter takes over from a computation that has not ended. None for the default.
+    takeover: float | None = None
     # Called for each stored value whose key had none.
     on_new: Callable[[], None] | None = None
 

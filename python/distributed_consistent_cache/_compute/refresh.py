@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextvars
 import functools
-import sys
+from collections import deque
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -48,17 +48,23 @@ def may_outlive_request(factory: Callable[..., Any]) -> bool:
     if any(variable.name not in _HARMLESS_VARIABLES for variable in contextvars.copy_context()):
         return False
     # A memoized function's own closure was made when it was defined. Only its arguments belong to the request.
-    pending: list[Any] = [*factory.args, *factory.keywords.values()] if isinstance(factory, Call) else [factory]
+    held = [*factory.args, *factory.keywords.values()] if isinstance(factory, Call) else [factory]
+    return not may_hold(held, is_resource)
+
+
+def may_hold(objects: Iterable[Any], matches: Callable[[Any], bool]) -> bool:
+    """Return whether these objects, or any that they refer to, match. True if there are too many to tell."""
+    pending = list(objects)
     seen: dict[int, Any] = {}
     while pending:
         held = pending.pop()
         if isinstance(held, _ATOMS) or id(held) in seen:
             continue
         seen[id(held)] = held
-        if len(seen) > _OBJECTS_MAX or _is_resource(held):
-            return False
+        if len(seen) > _OBJECTS_MAX or matches(held):
+            return True
         pending.extend(_parts(held))
-    return True
+    return False
 
 
 class Call(functools.partial[Any]):
@@ -67,7 +73,8 @@ class Call(functools.partial[Any]):
     __slots__ = ()
 
 
-def _is_resource(held: object) -> bool:
+def is_resource(held: object) -> bool:
+    """Return whether an object belongs to one request, or can be closed."""
     kind, own = type(held), getattr(held, "__dict__", {})
     # An event loop has `close`, and every asyncio primitive refers to its loop.
     is_ours = kind.__module__.startswith(("asyncio", "distributed_consistent_cache"))
@@ -85,7 +92,7 @@ def _parts(held: Any) -> Iterable[Any]:
         return held.__func__, held.__self__
     if isinstance(held, _DICTS):
         return list(held.values())
-    if isinstance(held, (list, tuple, set, frozenset)):
+    if isinstance(held, (list, tuple, set, frozenset, deque)):
         return list(held)
     if type(held).__module__.startswith(("asyncio", "distributed_consistent_cache")):
         return ()
@@ -99,9 +106,3 @@ def _is_filled(cell: CellType) -> bool:
     except ValueError:
         return False
     return True
-
-
-def close_connections() -> None:
-    """Close the database connections that Django opened for this thread, which is about to end."""
-    if (database := sys.modules.get("django.db")) is not None and sys.modules["django.conf"].settings.configured:
-        database.connections.close_all()

@@ -5,7 +5,8 @@
 
 Each call that misses is a `Waiter` in the key's queue. Threads and tasks share a queue; they differ in how they wake.
 
-Invariant: exactly one waiter of a key computes, the first in the queue. If it leaves for any reason, the next does.
+Invariant: the first waiter in the queue computes. If it leaves for any reason, the next does. A follower computes only
+when it may wait no longer (patience.py). It stays in the queue, and the first result that is ready completes all.
 """
 
 from __future__ import annotations
@@ -19,13 +20,12 @@ from abc import abstractmethod
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._text import quoted
-
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
     from contextlib import AbstractContextManager
 
     from .._core import Cache
+    from .nesting import Frame
 
 # The limit on concurrent background refreshes. Further ones are skipped, since their values are still fresh. A refresh
 # that runs longer than _REFRESH_SECONDS no longer counts.
@@ -61,7 +61,7 @@ class Outcome(NamedTuple):
     """The result of a computation, as the leader passes it to its followers."""
 
     value: Any
-    """The computed value."""
+    """The computed value, as `sharing.share` has prepared it."""
     started: int
     """The sequence number at its start. The value is up to date for every waiter that arrived earlier."""
     is_stored: bool
@@ -71,17 +71,21 @@ class Outcome(NamedTuple):
 class Waiter:
     """One call that has missed a key."""
 
-    __slots__ = ("arrived", "failures", "needs", "outcome", "queue")
+    __slots__ = ("arrived", "checked_at", "failures", "frame", "outcome", "queue", "takeover")
 
     def __init__(self) -> None:
         self.arrived = next_sequence()
         self.outcome: Outcome | None = None
         # The exception types of the leaders that have failed while it waited.
         self.failures: tuple[type, ...] = ()
-        # queue: the waiters of the same key, including this one. needs: waiters of other keys that this one's
-        # computation is waiting for. Both are ordered sets.
+        # The waiters of the same key, including this one, as an ordered set.
         self.queue: dict[Waiter, None] = {}
-        self.needs: dict[Waiter, None] = {}
+        # Its call, if that may run a factory.
+        self.frame: Frame | None = None
+        # The number of the takeover that it has claimed, or 0.
+        self.takeover = 0
+        # Of a leader: when a follower last checked whether the key has a value.
+        self.checked_at = 0.0
 
     @abstractmethod
     def wake(self) -> bool:
@@ -99,19 +103,9 @@ class Waiter:
         """Return the waiter that computes this waiter's key."""
         return next(iter(self.queue), None)
 
-
-def _would_deadlock(ancestors: Iterable[Waiter], waiter: Waiter) -> bool:
-    """Return whether the waiter's leader depends, directly or not, on a computation of `ancestors`."""
-    visited, pending = set(), [waiter]
-    while pending:
-        leader = pending.pop()._leader()
-        if leader is None or leader in visited:
-            continue
-        if leader in ancestors:
-            return True
-        visited.add(leader)
-        pending.extend(leader.needs)
-    return False
+    def _ancestors(self) -> tuple[Frame, ...]:
+        """Return the computations that need this waiter's key."""
+        return () if self.frame is None else self.frame.ancestors
 
 
 class SingleFlight:
@@ -130,34 +124,65 @@ class SingleFlight:
         # Creates the tracing span around a computation. Set by otel.py.
         self.span: Callable[[str], AbstractContextManager[Any]] | None = None
 
-    def join(self, key: str, waiter: Waiter, ancestors: tuple[Waiter, ...] = ()) -> bool:
+    def join(self, key: str, waiter: Waiter) -> bool:
         """Queue a waiter, and return whether it is the leader.
 
         A follower must sleep until it is woken, and join again if it has no outcome by then.
-
-        ancestors: the computations that need this key. Raises RecursionError if waiting would deadlock.
         """
         with _lock:
             waiter.outcome = None
             waiter.queue = self._queues.setdefault(key, {})
             waiter.queue[waiter] = None
-            leader = waiter._leader()
-            if leader is waiter:
+            if waiter._leader() is waiter:
                 return True
-            if ancestors and _would_deadlock(ancestors, waiter):
-                raise RecursionError(
-                    f"deadlock: computing {quoted(key)} needs {quoted(key)} itself, or a key that waits for it; "
-                    "nothing was stored. If a factory starts a task that it does not await, create that task with "
-                    "context=contextvars.Context()"
-                )
-            if leader is not None and leader.is_on_running_loop() and not waiter.is_on_running_loop():
-                raise RecursionError(
-                    f"{quoted(key)} is being computed by a task of this event loop, which this call would block; "
-                    "nothing was stored. Use await AsyncCache(cache).get_or_compute(..)"
-                )
-            for ancestor in ancestors:
+            for ancestor in waiter._ancestors():
                 ancestor.needs[waiter] = None
             return False
+
+    def would_deadlock(self, waiter: Waiter) -> bool:
+        """Return whether a follower's leader cannot finish while the follower waits.
+
+        That is so if the leader needs the event loop that the follower would block. It is also so if the leader waits,
+        directly or not, for a computation that the follower is nested in.
+        """
+        with _lock:
+            leader, ancestors = waiter._leader(), waiter._ancestors()
+            if leader is not None and leader.is_on_running_loop() and not waiter.is_on_running_loop():
+                return True
+            visited: set[Frame] = set()
+            pending = [waiter] if ancestors else []
+            while pending:
+                leader = pending.pop()._leader()
+                if leader is None or (frame := leader.frame) is None or frame in visited:
+                    continue
+                if frame in ancestors:
+                    return True
+                visited.add(frame)
+                pending.extend(frame.needs)
+            return False
+
+    def claim_takeover(self, waiter: Waiter, number: int) -> bool:
+        """Return whether this waiter is the one in its queue that may make the takeover with this number."""
+        with _lock:
+            if not any(other.takeover == number for other in waiter.queue):
+                waiter.takeover = number
+            return waiter.takeover == number
+
+    def claim_check(self, waiter: Waiter, seconds: float) -> bool:
+        """Return whether a follower is to check the cache for its whole queue. One does, every so many seconds."""
+        now = time.monotonic()
+        with _lock:
+            leader = waiter._leader()
+            # The difference is 0 if a test has frozen the clock.
+            if leader is None or 0 < now - leader.checked_at < seconds:
+                return False
+            leader.checked_at = now
+            return True
+
+    def has_followers(self, waiter: Waiter, arrived_before: float) -> bool:
+        """Return whether another waiter of the queue has arrived before this sequence number."""
+        with _lock:
+            return any(other is not waiter and other.arrived < arrived_before for other in waiter.queue)
 
     def leader(self, waiter: Waiter) -> Waiter | None:
         """Return the leader of the waiter's queue."""
@@ -172,9 +197,9 @@ class SingleFlight:
             return leader is waiter
 
     def complete(self, key: str, waiter: Waiter, outcome: Outcome) -> None:
-        """Pass the leader's outcome to all followers and wake them."""
+        """Pass a waiter's outcome to all others in its queue, and wake them."""
         with _lock:
-            if waiter._leader() is not waiter:
+            if waiter not in waiter.queue:
                 return
             if self._queues.get(key) is waiter.queue:
                 del self._queues[key]
@@ -186,13 +211,14 @@ class SingleFlight:
                 other.wake()
 
     def fail(self, waiter: Waiter, kind: type, outcome: Outcome) -> None:
-        """Record that the leader's factory has raised an exception of this kind.
+        """Record that the factory of the leader, or of a waiter that took over, has raised an exception of this kind.
 
         One failure may be chance, so the next waiter tries again. But they do not all try one after another: a follower
         gets `outcome` when it has waited for two failures of one kind, or for three of any.
         """
         with _lock:
-            followers = [other for other in waiter.queue if other is not waiter and waiter._leader() is waiter]
+            is_awaited = waiter._leader() is waiter or (waiter.takeover and waiter in waiter.queue)
+            followers = [other for other in waiter.queue if other is not waiter and is_awaited]
             for other in followers:
                 if kind in other.failures or len(other.failures) == _FAILURES_MAX - 1:
                     del waiter.queue[other]
@@ -202,10 +228,10 @@ class SingleFlight:
             if other.outcome is outcome:
                 other.wake()
 
-    def leave(self, key: str, waiter: Waiter, ancestors: tuple[Waiter, ...] = ()) -> None:
+    def leave(self, key: str, waiter: Waiter) -> None:
         """Remove a waiter. If it was the leader, wake the next one to take over."""
         with _lock:
-            for ancestor in ancestors:
+            for ancestor in waiter._ancestors():
                 ancestor.needs.pop(waiter, None)
             queue, was_leader = waiter.queue, waiter._leader() is waiter
             queue.pop(waiter, None)

@@ -9,7 +9,7 @@ from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from .. import _green
-from .refresh import close_connections
+from . import django_db
 from .singleflight import Waiter
 
 if TYPE_CHECKING:
@@ -97,6 +97,12 @@ class SyncDriver:
             )
         return value
 
+    async def serialize(self, call: Callable[[], _Result]) -> _Result:
+        return call()
+
+    async def is_in_django_transaction(self) -> bool:
+        return django_db.is_in_transaction()
+
     def new_waiter(self) -> Waiter:
         return _ThreadWaiter()
 
@@ -115,7 +121,7 @@ class SyncDriver:
                 run_sync(run())
             finally:
                 on_done()
-                close_connections()
+                django_db.close_connections()
 
         try:
             # A daemon thread, so that a refresh does not delay the program's exit. After monkey-patching it is a

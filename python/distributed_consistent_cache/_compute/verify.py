@@ -9,17 +9,17 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import math
-import time
 import weakref
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from .._context import context_variable
 from .._core import CacheError
 from .._text import quoted, shown
 from .._threads import log_raised
+from .comparison import has_same_data
 from .fills import Fills
+from .nesting import Frame
+from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,8 +41,6 @@ _is_verifying: Final = context_variable("dcc_verifying", default=False)
 # For each cache, the functions that were logged, and why.
 _logged: Final[weakref.WeakKeyDictionary[Cache[Any], dict[tuple[str, str], object]]] = weakref.WeakKeyDictionary()
 
-_ATOMS: Final = (str, bytes, bytearray, int, float, complex, set, frozenset, type(None))
-
 
 async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy: Policy, found: tuple[Any, int]) -> Any:
     """Return the value of a hit, or the factory's result if that differs."""
@@ -54,8 +52,9 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
         await fills.read_markers()
         token = _is_verifying.set(True)
         try:
-            with fills.reads:
+            with Frame(singleflight_of(cache)).computing({key}), fills.reads:
                 fresh = await driver.call(factory)
+                encoded = await driver.serialize(lambda: _encoded(cache, fresh))
         except Exception:  # noqa: BLE001 - a hit must not fail because it was sampled
             if _is_first(cache, name, "raised"):
                 log_raised(f"verify: {name} raised for {quoted(key)}; the cached value was returned")
@@ -68,7 +67,7 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
             # The caller's transaction sees other data than the cached value was computed from.
             return cached
         _count(cache, key, "verified")
-        if _is_same(cache, cached, fresh):
+        if (encoded is not None and encoded == _encoded(cache, cached)) or has_same_data(cached, fresh):
             return cached
         is_known = (name, "differs") in _logged.get(cache, ())
         if await _is_invalidated(
@@ -83,7 +82,8 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
                 shown(name),
                 quoted(key),
             )
-        if (await fills.store({key: fresh}))[1]:
+        await fills.stage({key: fresh})
+        if (await fills.store())[1]:
             with contextlib.suppress(CacheError):
                 await driver.compare_and_remove(key, timestamp, None)
         return fresh
@@ -110,56 +110,27 @@ def _count(cache: Cache[Any], key: str, what: str) -> None:
 
 async def _is_invalidated(driver: Driver, key: str, policy: Policy, timestamp: int, seconds: float) -> bool:
     """Return whether the value with this timestamp is invalidated within this time, or whether that is unknown."""
-    until, pause = time.monotonic() + seconds, 0.002
+    # The pauses are added up, because a test may have frozen the clock.
+    left, pause = seconds, 0.002
     try:
         while True:
-            is_last = time.monotonic() >= until
             # A read with a quorum bypasses the near cache.
             current = (await driver.get(key, "one"))[1]
             driver.cache._tally(key, "repeats", int(current >= 0))
             generations = [(await driver.get(marker, "one"))[0] for marker in policy.path.markers]
             if current != timestamp or any(f":{generation}:" not in policy.path.prefix for generation in generations):
                 return True
-            if is_last:
+            if left <= 0:
                 return False
-            await driver.pause(max(0.0, min(pause, until - time.monotonic())))
-            pause *= 4
+            await driver.pause(min(pause, left))
+            left, pause = left - pause, 4 * pause
     except CacheError:
         return True
 
 
-def _is_same(cache: Cache[Any], cached: Any, fresh: Any) -> bool:
-    """Return whether two values hold the same data. Values that cannot be compared count as the same.
-
-    `==` does not tell: an array has no truth value, a plain object equals only itself, a model compares only its key,
-    and a serializer may return a list for a tuple.
-    """
-    with contextlib.suppress(CacheError):
-        if cache._encoded(cached) == cache._encoded(fresh):
-            return True
+def _encoded(cache: Cache[Any], value: Any) -> bytes | None:
+    """Return a value as the cache would store it, or None if it cannot."""
     try:
-        return _has_same_state(cached, fresh, {})
-    except Exception:  # noqa: BLE001 - raised by the values' own methods
-        return True
-
-
-def _has_same_state(one: Any, other: Any, seen: dict[tuple[int, int], object]) -> bool:
-    """Compare what pickle would store, without regard to object identity or to the order of dicts and sets."""
-    if one is other or (id(one), id(other)) in seen:
-        return True
-    if isinstance(one, _ATOMS) or isinstance(other, _ATOMS):
-        is_nan = all(isinstance(value, float) and math.isnan(value) for value in (one, other))
-        return isinstance(one, _ATOMS) and isinstance(other, _ATOMS) and (is_nan or bool(one == other))
-    # Holding the objects keeps their ids from being reused.
-    seen[id(one), id(other)] = one, other
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_has_same_state(one[key], other[key], seen) for key in one)
-    if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
-        return len(one) == len(other) and all(_has_same_state(*pair, seen) for pair in zip(one, other, strict=True))
-    if type(one) is not type(other) or isinstance(one, type):
-        return False
-    return _has_same_state(_state(one), _state(other), seen)
-
-
-def _state(value: Any) -> list[Any]:
-    return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]
+        return cache._encoded(value)
+    except CacheError:
+        return None

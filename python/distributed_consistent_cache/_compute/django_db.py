@@ -1,0 +1,49 @@
+"""What computations need to know of Django's database layer. Django is never imported unless the program has done so.
+
+This works without the Django backend and without `track_transactions`: any cache may be used in a Django site.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_Result = TypeVar("_Result")
+
+
+def _connections() -> Any:
+    """Return `django.db.connections`, or None if the program does not use Django."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    return connections if connections is not None and sys.modules["django.conf"].settings.configured else None
+
+
+def is_used() -> bool:
+    """Return whether the program has configured Django."""
+    return _connections() is not None
+
+
+def is_in_transaction() -> bool:
+    """Return whether this thread is in an `atomic` block, or has turned autocommit off."""
+    opened = _connections().all(initialized_only=True) if is_used() else ()
+    return any(one.connection is not None and (one.in_atomic_block or not one.autocommit) for one in opened)
+
+
+def close_connections() -> None:
+    """Close the connections of this thread, which is about to end."""
+    if is_used():
+        _connections().close_all()
+
+
+def is_refused_in_event_loop(error: BaseException) -> bool:
+    """Return whether this is Django's error for a query in the thread of an event loop."""
+    exceptions = sys.modules.get("django.core.exceptions")
+    return exceptions is not None and isinstance(error, exceptions.SynchronousOnlyOperation)
+
+
+async def in_database_thread(call: Callable[[], _Result]) -> _Result:
+    """Make a call in the thread that runs the queries of the current task, and has its connections."""
+    result: _Result = await sys.modules["asgiref.sync"].sync_to_async(call, thread_sensitive=True)()
+    return result
