@@ -10,7 +10,6 @@ import contextlib
 import functools
 import inspect
 import math
-import pickle
 import time
 from datetime import datetime, timedelta
 from itertools import chain, islice
@@ -21,8 +20,9 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LE
 from django.core.exceptions import SynchronousOnlyOperation
 from django.utils.module_loading import import_string
 
-from ..._compute.sync_driver import run_sync
-from ..._core import CacheError, SerializationError
+from ..._compute.get_or_compute import resume, unwrap
+from ..._compute.sync_driver import SyncDriver, run_sync
+from ..._core import CacheError, SerializationError, _NoHit
 from ..._keys.key_function import expect_made_keys, record, recording
 from ..._transactions.changes import Applied
 from ..._transactions.state import has_written, open_for, repeat_at_end
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 
 # How many matching keys are read or deleted in one round trip.
 _BATCH_KEYS: Final = 500
+# Django's own `get_or_set` never waits, and web servers end a request after about 30 s.
+_TAKEOVER_SECONDS: Final = 10.0
 # Stands for the key in a call of KEY_FUNCTION, to find out what that puts around it.
 _PLACEHOLDER: Final = "\0"
 
@@ -305,7 +307,10 @@ class Cache(BaseCache):
         if ttl <= 0:
             found = self.get(key, self._missing_key, version=version)
             return default() if found is self._missing_key else found
-        return cache.get_or_compute(full_key, default, ttl=ttl)
+        found = cache._find_fresh(full_key, ttl, None, None, None)
+        if type(found) is not _NoHit:
+            return found
+        return unwrap(run_sync(_compute(SyncDriver(cache), full_key, default, found, ttl)))
 
     async def aget_or_set(
         self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -318,8 +323,14 @@ class Cache(BaseCache):
         cache = self._shared.async_cache()
         if found is not self._missing_key and (cache is None or not has_written(cache.cache)):
             return found
-        factory = functools.partial(_evaluate, default)
-        return await (factory() if ttl <= 0 or cache is None else cache.get_or_compute(full_key, factory, ttl=ttl))
+        factory = default if callable(default) else lambda: default
+        if ttl <= 0 or cache is None:
+            value = factory()
+            return await value if inspect.isawaitable(value) else value
+        found = cache.cache._find_fresh(full_key, ttl, None, None, None)
+        if type(found) is not _NoHit:
+            return found
+        return unwrap(await _compute(cache._driver(), full_key, factory, found, ttl))
 
     # ---- the extensions of django-redis
 
@@ -455,21 +466,11 @@ def _require_found(key: str, result: int | None) -> int:
     return result
 
 
-async def _evaluate(default: Any) -> Any:
-    """Return the value for `aget_or_set`, with its querysets evaluated so that it can be pickled in the event loop."""
-    value = default() if callable(default) else default
-    value = await value if inspect.isawaitable(value) else value
-    try:
-        _try_pickling(value)
-    except SynchronousOnlyOperation:
-        await sync_to_async(_try_pickling, thread_sensitive=True)(value)
-    return value
-
-
-def _try_pickling(value: Any) -> None:
-    # An unpicklable value is left to the cache, which may have another serializer.
-    with contextlib.suppress(pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError):
-        pickle.dumps(value)
+def _compute(
+    driver: Driver, key: str, factory: Callable[[], Any], no_hit: _NoHit, ttl: float
+) -> Coroutine[Any, Any, Any]:
+    """Continue as `get_or_compute` does after a miss, but with an earlier takeover."""
+    return resume(driver, key, factory, no_hit, {"ttl": ttl}, takeover=_TAKEOVER_SECONDS)
 
 
 for _name in ("has_key", "set", "add", "touch", "delete", "get_many", "set_many", "delete_many", "clear"):
