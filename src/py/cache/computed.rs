@@ -15,7 +15,9 @@ impl Cache {
     ///
     /// Stampede protection: when threads, tasks or processes miss a key at
     /// once, one computes and the others wait. If its process dies, another
-    /// takes over within 10 seconds. The result is not stored if the key is
+    /// takes over within 10 seconds; if it hangs, after 30. A caller inside a
+    /// computation, a tracked transaction or a Django transaction waits 3
+    /// seconds and then computes too. The result is not stored if the key is
     /// written, removed or cleared during the computation.
     ///
     /// ttl: seconds until the value expires, as in `put`; None for the cache's
@@ -25,7 +27,8 @@ impl Cache {
     /// stale: seconds after the TTL in which the old value may still
     /// be served: one caller recomputes, and the others get the old value at
     /// once. timeout: the maximum seconds to wait for another caller's
-    /// computation; with `stale`, how long to wait before using the old value.
+    /// computation, in place of those limits; with `stale`, how long to wait
+    /// before using the old value.
     ///
     /// refresh_ahead: a fraction of the TTL, such as 0.8; a later hit starts a
     /// refresh in the background. If the factory holds a session or a request,
@@ -46,7 +49,7 @@ impl Cache {
     ///
     /// Returns the cached value, or the factory's result, even if
     /// that cannot be stored. Raises the factory's exception, TimeoutError,
-    /// RecursionError if the factory needs the same key, and the errors of
+    /// RecursionError if the factory recurses without end, and the errors of
     /// `get` for an invalid key. Nothing is stored in these cases.
     ///
     /// >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
