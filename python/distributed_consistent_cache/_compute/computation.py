@@ -148,8 +148,9 @@ class Computation:
                 if self._raised is not None or len(self._results) == len(wanted):
                     break
                 pending = [one for one in pending if self._must_wait(one, patience)]
-                if has_slept := await self._wait(pending, patience, pause):
-                    pause = min(2 * pause, _POLL_SECONDS_MAX) if any(one.is_leader for one in pending) else pause
+                has_slept = await self._wait(pending, patience, pause)
+                if has_slept and any(one.is_leader for one in pending):
+                    pause = min(2 * pause, _POLL_SECONDS_MAX)
                 pending = await self._take_outcomes(pending)
             raised, self._raised = self._raised, None
             return self._results if raised is None else raised
@@ -158,7 +159,10 @@ class Computation:
                 self._singleflight.leave(one.key, one.waiter)
 
     async def _wait(self, pending: list[Wanted], patience: Patience, pause: float) -> bool:
-        """Sleep until it is time to try again, or mark the keys to compute alone. Returns whether time has run out."""
+        """Sleep until it is time to try again, or mark the keys to compute alone.
+
+        Returns whether it has slept for the full time, without being woken.
+        """
         must_stop = await patience.must_compute_alone()
         for one in pending:
             one.is_alone = must_stop or (not one.is_leader and self._singleflight.would_deadlock(one.waiter))

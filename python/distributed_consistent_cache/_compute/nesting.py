@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from .._context import context_variable
 from .._text import quoted
 
 if TYPE_CHECKING:
     import contextvars
-    from collections.abc import Container, Iterator
+    from collections.abc import Container
 
 # A nested computation takes about 12 Python frames. With this allowance for each, endless recursion gets our message
 # before it gets Python's. Nested tasks have no other limit.
@@ -27,7 +27,7 @@ _ancestors: Final[contextvars.ContextVar[tuple[Frame, ...]]] = context_variable(
 class Frame:
     """One call that may run a factory."""
 
-    __slots__ = ("_keys", "_owner", "ancestors", "is_reentrant", "needs")
+    __slots__ = ("_keys", "_owner", "_token", "ancestors", "is_reentrant", "needs")
 
     def __init__(self, owner: object) -> None:
         """owner: stands for the cache, without keeping it alive in the tasks that a factory starts."""
@@ -54,15 +54,17 @@ class Frame:
             )
         return True
 
-    @contextlib.contextmanager
-    def computing(self, keys: Container[str]) -> Iterator[None]:
-        """Run the factory of these keys in this block."""
+    def computing(self, keys: Container[str]) -> Self:
+        """Return the context manager in which to run the factory of these keys."""
         self._keys = keys
-        token = _ancestors.set((*self.ancestors, self))
-        try:
-            yield
-        finally:
-            self._keys = None
-            # A task whose event loop is gone is finalized in another context.
-            with contextlib.suppress(ValueError):
-                _ancestors.reset(token)
+        return self
+
+    def __enter__(self) -> None:
+        self._token = _ancestors.set((*self.ancestors, self))
+
+    def __exit__(self, *_: object) -> None:
+        token, self._keys = self._token, None
+        del self._token
+        # A task whose event loop is gone is finalized in another context.
+        with contextlib.suppress(ValueError):
+            _ancestors.reset(token)
