@@ -137,7 +137,7 @@ class Reference:
             if not self.has_key(context, key):
                 self.add(context, key, default, timeout)
             return self.get(context, key, default)
-        if transaction and timeout != 0:
+        if transaction and timeout != 0 and key not in transaction.deferred:
             is_outdated = not self.has_key(context, key) and self._last_delete(key, lambda _: True) > transaction.began
             if transaction.has_written or is_outdated:
                 self.differences[UNSHARED] += 1

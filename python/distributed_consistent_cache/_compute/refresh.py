@@ -19,19 +19,12 @@ from .._keys.text import FROZEN_DICTS
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-# Context variables that hold nothing of a request: ours, and those of decimal, warnings, sniffio and OpenTelemetry.
+# Context variables that hold nothing of a request: those of decimal, OpenTelemetry, warnings and sniffio.
 _HARMLESS_VARIABLES: Final = frozenset(
-    (
-        "dcc_ancestors",
-        "dcc_made_keys",
-        "dcc_reads",
-        "dcc_transactions",
-        "decimal_context",
-        "current_context",
-        "_warnings_context",
-        "current_async_library_cvar",
-    )
+    ("decimal_context", "current_context", "_warnings_context", "current_async_library_cvar")
 )
+# The names of this package's variables, which are harmless too, start with this.
+_OWN_PREFIX: Final = "dcc_"
 
 # An object with one of these is a session, a connection, a file or a request, or is attached to a session.
 _RESOURCE_ATTRIBUTES: Final = ("close", "aclose", "rollback", "scope", "META", "environ", "_sa_class_manager")
@@ -45,7 +38,8 @@ _OBJECTS_MAX: Final = 1_000
 
 def may_outlive_request(factory: Callable[..., Any]) -> bool:
     """Return whether a factory may be called later, in an empty context."""
-    if any(variable.name not in _HARMLESS_VARIABLES for variable in contextvars.copy_context()):
+    names = {variable.name for variable in contextvars.copy_context()} - _HARMLESS_VARIABLES
+    if not all(name.startswith(_OWN_PREFIX) for name in names):
         return False
     # A memoized function's own closure was made when it was defined. Only its arguments belong to the request.
     held = [*factory.args, *factory.keywords.values()] if isinstance(factory, Call) else [factory]

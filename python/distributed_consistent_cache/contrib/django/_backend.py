@@ -26,7 +26,7 @@ from ..._core import CacheError, SerializationError, _NoHit
 from ..._keys.key_function import expect_made_keys, record, recording
 from ..._transactions.changes import Applied
 from ..._transactions.state import has_written, open_for, repeat_at_end
-from ..._transactions.view import deferred_keys
+from ..._transactions.view import deferred_keys, own_put
 from . import _operations as operations
 from ._patterns import compile_pattern, escape
 from ._settings import TrackedShared, shared_cache
@@ -304,7 +304,7 @@ class Cache(BaseCache):
         except CacheError as error:
             self._shared.record_failure(error)
             return default()
-        if ttl <= 0:
+        if ttl <= 0 or own_put(cache, full_key):
             found = self.get(key, self._missing_key, version=version)
             return default() if found is self._missing_key else found
         found = cache._find_fresh(full_key, ttl, None, None, None)
@@ -321,7 +321,8 @@ class Cache(BaseCache):
             return await self._run_async(_Call(operations.get_or_add, (full_key, default, ttl), default))
         found = await self.aget(key, self._missing_key, version=version)
         cache = self._shared.async_cache()
-        if found is not self._missing_key and (cache is None or not has_written(cache.cache)):
+        is_bypassed = ttl > 0 and cache is not None and has_written(cache.cache) and not own_put(cache.cache, full_key)
+        if found is not self._missing_key and not is_bypassed:
             return found
         factory = default if callable(default) else lambda: default
         if ttl <= 0 or cache is None:
