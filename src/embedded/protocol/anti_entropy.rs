@@ -1,8 +1,8 @@
+//! Anti-entropy messages, which tell each node what it lacks, and their encoded sizes.
 //! ```text
-//!   a pull:    Begun -> (asked) -> Delta, in one piece or many; Loss: what the answerer had to forget
-//!   an audit:  Brief <-> Brief: one number each       differ?  ->  Listing -> Older
+//!   a pull:    Begun -> (request) -> Delta, in one or more chunks; Loss: markers that the responder had to drop
+//!   an audit:  Brief <-> Brief: fingerprints          differ?  ->  Listing -> Older
 //! ```
-//! What nodes exchange in anti-entropy, to find out what each lacks, and how many bytes it takes.
 
 use super::Peer;
 use super::item::Items;
@@ -12,117 +12,117 @@ use crate::model::ids::PartitionId;
 use crate::model::lifetime::LIFETIME_BYTES;
 use crate::model::version::{Timestamp, Version};
 
-/// A pull as it begins.
+/// The requester's state at the start of a pull.
 #[derive(Clone, Debug)]
 pub struct Begun {
-    /// Which pull it is.
+    /// The id of the pull.
     pub ticket: u64,
-    /// What the asker has seen.
+    /// The requester's version vector.
     pub vector: VersionVector,
-    /// The last change of the membership that it knows of.
+    /// The requester's membership epoch.
     pub epoch: u64,
 }
 
-/// What the asker of a pull has not seen, and what it may conclude from it.
+/// The reply to a pull: the writes that the requester has not seen, and the responder's replication state.
 #[derive(Clone, Debug)]
 pub struct Delta {
-    /// For which incarnation it is: an answer to an earlier incarnation must not be applied.
+    /// The requester. A reply to one of its earlier incarnations must not be applied.
     pub to: Peer,
-    /// Who answers.
+    /// The responder.
     pub from: Peer,
-    /// Which pull it answers.
+    /// The id of the pull.
     pub ticket: u64,
-    /// Entries and markers with dots that the asker lacked.
+    /// Entries and markers whose dots the requester lacked.
     pub items: Items,
-    /// Where to go on, when this was not all.
+    /// The cursor for the next chunk; `None` in the last chunk.
     pub next: Option<u64>,
-    /// What the answerer has seen. To be joined only when the last chunk is in.
+    /// The responder's version vector. Join it only after the last chunk has arrived.
     pub vector: VersionVector,
-    /// What every owner has seen, as far as the answerer knows: nobody holds anything older than these writes.
+    /// The dots that the responder knows every replica has seen. No replica holds anything older than these writes.
     pub stable: VersionVector,
-    /// Whether the answerer is synced.
+    /// Whether the responder is synced.
     pub synced: bool,
-    /// The last change of the membership that the answerer knew of.
+    /// The responder's membership epoch.
     pub epoch: u64,
-    /// Markers that the answerer had to drop, if the asker has not seen them all.
+    /// Markers that the responder had to drop, if the requester has not seen them all.
     pub lost: Option<Loss>,
 }
 
-/// What a node has seen and holds of a partition, as one number each.
+/// An audit summary of one partition: fingerprints of its version vector and of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Brief {
-    /// Which.
+    /// The partition.
     pub partition: PartitionId,
-    /// The last reason there was to audit it.
+    /// The sequence number of the latest audit trigger.
     pub due: u64,
-    /// The fingerprint of its vector.
+    /// The fingerprint of the version vector.
     pub seen: u64,
-    /// A fingerprint of the keys and versions that it holds.
+    /// The fingerprint of the stored keys and versions.
     pub held: u64,
 }
 
 impl Brief {
-    /// Bytes it takes in a message.
+    /// Its size in a message, in bytes.
     pub const MESSAGE_BYTES: usize = 2 + 8 + 8;
 }
 
-/// How a brief compares with what another node has seen and holds.
+/// The result of comparing a [`Brief`] with another node's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compared {
-    /// Both have seen the same and hold the same.
+    /// The version vectors and the contents are equal.
     Same,
-    /// Both have seen the same, and do not hold the same.
+    /// The version vectors are equal, but the contents differ.
     Differ,
-    /// They have not seen the same, or the partition is not held.
+    /// The version vectors differ, or the node does not hold the partition.
     NotNow,
 }
 
-/// The name of a key in a listing: its hash and another one.
+/// Identifies a key in a listing by two independent hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyName(pub KeyHash, pub u64);
 
-/// A part of what a node holds of a partition, to be audited.
+/// One page of a partition's keys and versions, sent for an audit.
 #[derive(Clone, Debug)]
 pub struct Listing {
-    /// Which partition.
+    /// The partition.
     pub partition: PartitionId,
-    /// What the node has seen of it.
+    /// The sender's version vector of the partition.
     pub vector: VersionVector,
-    /// Names of keys, and versions, of entries and markers.
+    /// The key hashes and versions of entries and markers.
     pub held: Vec<(KeyName, Version)>,
-    /// No part is left after this.
+    /// Whether this is the last page.
     pub is_last: bool,
 }
 
 impl Listing {
-    /// Bytes it takes in a message: 32 for each key, and its lifetime if it has one.
+    /// Its size in a message: 32 bytes for each key, plus its TTL if it has one.
     pub fn message_bytes(&self) -> usize {
         let with_expiry = self.held.iter().filter(|(_, version)| !version.lifetime.is_none()).count();
         2 + self.vector.message_bytes() + 32 * self.held.len() + LIFETIME_BYTES * with_expiry
     }
 }
 
-/// What an answerer holds in an older version than was listed.
+/// The reply to a listing: the keys of which the responder holds an older version.
 #[derive(Clone, Debug, Default)]
 pub struct Older {
-    /// Which keys.
+    /// The outdated keys.
     pub keys: Vec<KeyName>,
-    /// What the answerer has seen, if there are any.
+    /// The responder's version vector; empty if `keys` is empty.
     pub vector: VersionVector,
-    /// Something newer is there that the asker has not seen yet: it is to be audited again.
+    /// The responder holds a newer version that the requester has not seen yet, so the audit must be repeated.
     pub again: bool,
 }
 
-/// What came with a delta of a node that had to drop markers.
+/// The part of a delta that reports markers which the responder had to drop.
 #[derive(Clone, Debug)]
 pub struct Loss {
-    /// What was dropped.
+    /// The dropped markers.
     pub lost: Lost,
-    /// The live entries the answerer vouches for: key and version.
+    /// The key and version of each live entry that the responder confirms.
     pub confirmed: Vec<(KeyPrint, Version)>,
 }
 
-/// Markers dropped before every owner had seen them: which, and the highest timestamp among them.
+/// Markers that were dropped before every replica had seen them: their dots and their highest timestamp.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lost {
     /// The dots of the dropped markers.

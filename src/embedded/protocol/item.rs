@@ -1,11 +1,11 @@
+//! Replication items: the state of one key as it is sent between nodes, singly or packed into a buffer.
 //! ```text
-//!   Item  what travels: key, version, dot, and what is held under it
+//!   Item  key, version, dot, and the key's state
 //!
-//!   Held  Live(value)  ->  Evicted (the value fell off)      a marker: knowledge without the value,
-//!                      ->  Removed (a remove took it)        it refuses older versions
+//!   Held  Live(value)  ->  Evicted (a ghost)          a marker: a version without a value,
+//!                      ->  Removed (a tombstone)      which rejects older versions
 //! ```
-//! What one node tells another about a key, and many such things in one buffer. There are two kinds of marker: a
-//! *tombstone* is left by a remove, a *ghost* by an eviction or an expiry.
+//! There are two kinds of marker: a remove leaves a *tombstone*, and an eviction or an expiry leaves a *ghost*.
 
 use crate::embedded::protocol::version_vector::Dot;
 use crate::model::error::{Error, Need};
@@ -17,32 +17,32 @@ use crate::model::version::Version;
 use crate::model::write::Write;
 use crate::system::shortage;
 
-/// What is held, or known, under a key.
+/// The state of a key: a value or a marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Held<'a> {
     /// The value itself.
     Live(Value<'a>),
-    /// A ghost: this version was seen, and its value was evicted, has expired or found no room.
+    /// A ghost: this version was seen, but its value was evicted, has expired or did not fit.
     Evicted,
     /// A tombstone: this version is a remove.
     Removed,
 }
 
-/// What one node tells another about a key.
+/// The state of one key, as it is sent to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Item<'a> {
-    /// Which key.
+    /// The key.
     pub key: Key<'a>,
-    /// Which write of it.
+    /// The version of the write.
     pub version: Version,
-    /// The name under which that write was accepted.
+    /// The unique id under which the write was accepted.
     pub dot: Dot,
     /// The value, or why there is none.
     pub held: Held<'a>,
 }
 
 impl<'a> Write<'a> {
-    /// What travels to the other owners once the write has its dot.
+    /// The item to send to the other replicas once the write has its dot.
     #[inline]
     pub fn item(&self, dot: Dot) -> Item<'a> {
         let held = self.value.map_or(Held::Removed, Held::Live);
@@ -50,12 +50,12 @@ impl<'a> Write<'a> {
     }
 }
 
-/// Many items packed into one buffer: what a delta and a repair carry.
+/// Items packed into one buffer: the payload of a delta or a repair.
 #[derive(Clone, Debug, Default)]
 pub struct Items {
     bytes: Vec<u8>,
     rows: Vec<Row>,
-    /// How many have a lifetime.
+    /// The number of items with a TTL.
     with_expiry: usize,
 }
 
@@ -77,10 +77,10 @@ enum What {
 }
 
 impl Items {
-    /// Copies an item to the end, if there is memory for it.
+    /// Appends a copy of an item, if memory can be allocated.
     ///
     /// # Errors
-    /// [`Error::OutOfMemory`], and these items are as they were.
+    /// [`Error::OutOfMemory`]; the items are unchanged.
     pub fn try_push(&mut self, item: Item<'_>) -> Result<(), Error> {
         let bytes = item.key.bytes().len() + if let Held::Live(value) = item.held { value.bytes().len() } else { 0 };
         shortage::reserve(Need::Value, &mut self.bytes, bytes)?;
@@ -89,7 +89,7 @@ impl Items {
         Ok(())
     }
 
-    /// A copy, if there is memory for it.
+    /// Clones the items, if memory can be allocated.
     ///
     /// # Errors
     /// [`Error::OutOfMemory`].
@@ -100,7 +100,7 @@ impl Items {
         Ok(Self { bytes, rows, with_expiry: self.with_expiry })
     }
 
-    /// Copies an item to the end.
+    /// Appends a copy of an item.
     pub fn push(&mut self, item: Item<'_>) {
         self.bytes.extend_from_slice(item.key.bytes());
         let key_end = self.bytes.len();
@@ -133,7 +133,7 @@ impl Items {
         })
     }
 
-    /// How many there are.
+    /// The number of items.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
@@ -143,8 +143,7 @@ impl Items {
         self.rows.is_empty()
     }
 
-    /// Bytes they take in a message: keys and values, 42 for each item's version, dot and lengths, and its lifetime if it
-    /// has one.
+    /// Their size in a message: keys, values and TTLs, plus 42 bytes for each item's version, dot and lengths.
     pub fn message_bytes(&self) -> usize {
         self.bytes.len() + 42 * self.rows.len() + LIFETIME_BYTES * self.with_expiry
     }

@@ -1,31 +1,32 @@
+//! The node protocol: the requests that the cluster sends to nodes, and their replies.
 //! ```text
 //!   client ---(read)---------> owner          Read
 //!   client ---Write----------> coordinator    Written       the write has a dot
 //!   coordinator ---Update----> other owners   Seen          they have seen the dot
 //!   client ---CommitNotice---> coordinator                  every owner has seen it: it is causally stable
 //!
-//!   itself ---Digest-----------> owner          Digests        what it has to say in a round of gossip
-//!   owner  ---RecencyHints---> owner                        what was read here lately
-//!   owner  ---Compare--------> owner          Compared      16 bytes each: are our version vectors the same?
-//!   itself ---InSync---------> owner                        they are, if nothing was seen since
-//!   itself ---Begin----------> owner          Begun         a pull: its ticket, and what was seen so far
-//!   owner  ---Pull-----------> owner          Delta         what I have not seen, and your version vector
-//!   itself ---Apply----------> owner          Applied       the answer
-//!   itself ---Brief----------> owner          Briefs        what is to be audited: one number for what it holds
-//!   owner  ---CompareBriefs--> owner          BriefsCompared  is it the same there?
-//!   itself ---List-----------> owner          Listed        names of keys and versions of what it holds
-//!   owner  ---Audit----------> owner          Older         what of it is older there
-//!   itself ---Mend-----------> owner          Mended        the same, for the one that asked
-//!   itself ---Audited--------> owner                        so far it was audited
-//!   client ---Repair---------> owner                        another owner knows something newer than this write
+//!   itself ---Digest---------> owner          Digests       its fingerprints, to start a gossip round
+//!   owner  ---RecencyHints---> owner                        recently read keys
+//!   owner  ---Compare--------> owner          Compared      16 bytes each: are the version vectors equal?
+//!   itself ---InSync---------> owner                        they are, unless they have changed since
+//!   itself ---Begin----------> owner          Begun         starts a pull: its id and the version vector
+//!   owner  ---Pull-----------> owner          Delta         the missing writes and the responder's version vector
+//!   itself ---Apply----------> owner          Applied       applies the delta
+//!   itself ---Brief----------> owner          Briefs        fingerprints of the partitions due for an audit
+//!   owner  ---CompareBriefs--> owner          BriefsCompared  are the contents equal?
+//!   itself ---List-----------> owner          Listed        key hashes and versions
+//!   owner  ---Audit----------> owner          Older         the listed keys that are older on the responder
+//!   itself ---Mend-----------> owner          Mended        replicates those keys again
+//!   itself ---Audited--------> owner                        records the audit's progress
+//!   client ---Repair---------> owner                        another owner knows a newer version than this write
 //!
-//!   itself ---Reclaim--------> node                         what has ended gives back its space
-//!   cluster ---Meet----------> node                         which incarnations are over
-//!   cluster ---Hold, Release-> node                         you hold this partition with these peers; you no longer do
-//!   cluster ---Learn---------> node           Learned       values may need these dictionaries, and no others
+//!   itself ---Reclaim--------> node                         frees expired entries
+//!   cluster ---Meet----------> node                         the current incarnation of each node
+//!   cluster ---Hold, Release-> node                         assigns a partition and its peers; takes it away
+//!   cluster ---Learn---------> node           Learned       the compression dictionaries to keep
 //! ```
-//! What nodes say to each other and what they answer. Every message is addressed to one incarnation of a node and names
-//! the incarnation it comes from, so that nothing said to or by an earlier incarnation is taken for the present one's.
+//! Invariant: every message is addressed to one incarnation of a node and names the incarnation that sent it, so a late
+//! message to or from an earlier incarnation is never mistaken for a current one.
 
 pub mod anti_entropy;
 pub mod item;
@@ -48,67 +49,67 @@ use recency::RecencyHint;
 /// One incarnation of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Which node.
+    /// The node.
     pub node: NodeId,
-    /// Which of its incarnations.
+    /// Its incarnation.
     pub incarnation: Incarnation,
 }
 
-/// What is asked of a node.
+/// A request to a node.
 #[derive(Clone, Debug)]
 pub enum Request<'a> {
-    /// Accept this write. An owner that is not synced refuses unless `force` is set, which says that none is.
+    /// Coordinates a write. A replica that is not synced refuses it unless `force` is set, which means that none is.
     Write {
         /// The write.
         write: Write<'a>,
         /// Accept it even if not synced.
         force: bool,
     },
-    /// A write that a coordinator accepted.
+    /// Replicates a write that a coordinator accepted.
     Update {
-        /// Whose incarnation accepted it.
+        /// The coordinator.
         from: Peer,
-        /// The write under its dot.
+        /// The write and its dot.
         item: Item<'a>,
         /// Every dot of that incarnation up to this one is stable.
         stable_upto: u64,
-        /// What was read lately at the coordinator.
+        /// Keys recently read on the coordinator.
         recency: RecencyHint,
-        /// The last change of the membership that the coordinator knew of when it accepted the write, or had it still.
+        /// The coordinator's membership epoch when it accepted the write, or last found that it still had it.
         epoch: u64,
     },
-    /// Every owner has seen this dot of yours.
+    /// Tells a coordinator that every replica has seen one of its dots.
     CommitNotice {
-        /// In which partition.
+        /// The dot's partition.
         partition: PartitionId,
         /// The dot.
         dot: Dot,
-        /// Who acknowledged it.
+        /// The nodes that acknowledged it.
         seen_by: NodeSet,
     },
-    /// Are our vectors of these partitions the same?
+    /// Compares the two nodes' version vectors of these partitions.
     Compare {
-        /// Who asks.
+        /// The requester.
         from: Peer,
         /// The partitions that both hold.
         partitions: Cow<'a, [PartitionId]>,
-        /// The fingerprint of the asker's vectors of them.
+        /// The combined fingerprint of the requester's version vectors.
         fingerprint: u128,
-        /// The last change of the membership that the asker knew of then.
+        /// The requester's membership epoch when it took the fingerprint.
         epoch: u64,
     },
-    /// What have you seen of these partitions? Asked of a node by itself, as a round of gossip begins.
+    /// Asks for the fingerprints of these partitions. A node sends this to itself to start a gossip round.
     Digest {
         /// The partitions it shares with its partner.
         partitions: Cow<'a, [PartitionId]>,
     },
-    /// What was read lately at a partner, partition by partition.
+    /// Keys recently read on a partner, by partition.
     RecencyHints {
         /// The keys.
         recency: Cow<'a, [(PartitionId, RecencyHint)]>,
     },
-    /// A partner's vectors of these partitions have these fingerprints. Where yours still have, it has seen what you
-    /// have, and you are as synced as it is.
+    /// Reports that a partner's version vectors had these fingerprints. Where the receiver's still match, the partner
+    /// has seen the same writes, and the receiver is synced if the partner is.
     InSync {
         /// The partner.
         with: Peer,
@@ -116,181 +117,181 @@ pub enum Request<'a> {
         partitions: Cow<'a, [PartitionId]>,
         /// The fingerprints that both had.
         prints: Vec<u64>,
-        /// The last change of the membership that the partner knew of then.
+        /// The partner's membership epoch at the comparison.
         epoch: u64,
     },
-    /// Begin a pull: the next answer that counts is the one to it.
+    /// Starts a pull. Replies to earlier pulls are ignored from now on.
     Begin {
-        /// Of which partition.
+        /// The partition to pull.
         partition: PartitionId,
     },
-    /// The answer to a pull, for the node that asked.
+    /// Applies the reply to a pull on the requester.
     Apply {
-        /// Of which partition.
+        /// The pulled partition.
         partition: PartitionId,
-        /// The answer.
+        /// The reply.
         delta: Cow<'a, Box<Delta>>,
     },
-    /// Which of these partitions do you have to audit with this partner, and what have you seen and do you hold of them?
+    /// Asks for a [`Brief`] of each of these partitions that is due for an audit with this partner.
     Brief {
         /// The partner.
         with: NodeId,
         /// The partitions that both hold.
         partitions: Cow<'a, [PartitionId]>,
     },
-    /// This is what I have seen and hold. Are they the same with you?
+    /// Compares the requester's audit summaries with the receiver's state.
     CompareBriefs {
-        /// Who asks.
+        /// The requester.
         from: NodeId,
-        /// Partition by partition.
+        /// One summary for each partition.
         briefs: Cow<'a, [Brief]>,
     },
-    /// List a part of what you hold of a partition.
+    /// Lists one page of a partition's keys and versions.
     List {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// Which part.
+        /// The page number.
         part: u32,
     },
-    /// This is what I hold. What do you hold that is newer or older?
+    /// Compares the requester's listing with the receiver's versions.
     Audit {
-        /// A part of it.
+        /// One page of the listing.
         listing: Cow<'a, Listing>,
     },
-    /// A partner has answered a listing: this is older there.
+    /// Repairs the keys that a partner reported as older in its reply to a listing.
     Mend {
-        /// In which partition.
+        /// The audited partition.
         partition: PartitionId,
-        /// What the partner answered.
+        /// The partner's reply.
         older: Cow<'a, Older>,
     },
-    /// A partner and you have audited these partitions.
+    /// Records that these partitions were audited with a partner.
     Audited {
         /// The partner.
         with: NodeId,
-        /// Which, and the last reason there was when it began.
+        /// Each partition, with its latest audit trigger at the start of the audit.
         done: Cow<'a, [(PartitionId, u64)]>,
     },
-    /// Send what this vector has not seen.
+    /// Asks for the writes that are missing from this version vector.
     Pull {
-        /// Who asks.
+        /// The requester.
         from: Peer,
-        /// In which partition.
+        /// The partition to pull.
         partition: PartitionId,
-        /// Which pull this is: the answer must name it.
+        /// The id of the pull, which the reply must repeat.
         ticket: u64,
-        /// What the asker has seen.
+        /// The requester's version vector.
         vector: Cow<'a, VersionVector>,
-        /// The last change of the membership that the asker knew of then.
+        /// The requester's membership epoch at the start of the pull.
         epoch: u64,
-        /// Send items after this hash of a key: where the chunk before ended. Keys of one hash are never in two chunks.
+        /// The cursor: the last key hash of the previous chunk. Keys with the same hash are never split across chunks.
         after: Option<u64>,
         /// End the chunk when it is longer than this many bytes.
         chunk_bytes: usize,
     },
-    /// Something newer than what a client has just written: an owner that was told of the write knew it.
+    /// Repairs a replica after a client's write, for which another replica returned a newer version.
     Repair {
         /// The newer items.
         items: Cow<'a, Items>,
     },
-    /// Entries that have ended give back their space, some of them. Asked of a node by itself, as a round of gossip begins.
+    /// Frees a batch of expired entries. A node sends this to itself at the start of a gossip round.
     Reclaim,
-    /// The current incarnation of each node; for one that is down or gone, the smallest number a later one may have.
+    /// Announces each node's incarnation; for a node that is down or removed, the lowest that a later one can have.
     Meet {
-        /// An incarnation for each node that ever was.
+        /// One incarnation for each node that ever existed.
         incarnations: &'a [Peer],
-        /// The number of this change of the membership.
+        /// The membership epoch: the sequence number of this membership change.
         epoch: u64,
     },
-    /// You hold this partition from now on, together with these peers.
+    /// Assigns a partition to the node, together with these peers.
     Hold {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// Every other node that holds it: owners, and those that have not handed it over or cannot be reached.
+        /// Every other node that holds it: owners, and former owners that are still rebalancing or are unreachable.
         peers: &'a [Peer],
-        /// What you have of it may be incomplete: pull before you speak with authority.
+        /// The node's data may be incomplete: it must pull before it is authoritative.
         maybe_stale: bool,
-        /// You own it, or serve it on until the owners have pulled: you are told of every write. Who is not speaks with
-        /// authority no more.
+        /// The node receives every write, because it owns the partition or serves it until the new owners have pulled.
+        /// Without this it is not authoritative.
         serves: bool,
     },
-    /// Values may need these dictionaries: keep them, and no others.
+    /// Sets the compression dictionaries that values may need. The node drops all others.
     Learn {
-        /// All that there are.
+        /// The complete set.
         dictionaries: &'a [Dictionary],
     },
-    /// Every owner has what you have of this partition: forget it.
+    /// Drops a partition whose writes have reached every owner.
     Release {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// The vector that they all cover. A node that has seen more since keeps the partition.
+        /// The version vector that all owners cover. A node that has seen more since keeps the partition.
         vector: Cow<'a, VersionVector>,
     },
 }
 
-/// What a node answers.
+/// A node's reply.
 #[derive(Clone, Debug)]
 pub enum Reply {
     /// To [`Request::Write`].
     Written(Written),
     /// To [`Request::Update`]: the dot is in this node's vector.
     Seen {
-        /// What the node knew of the key before.
+        /// The key's previous state on the node.
         before: Known,
-        /// Whatever the node has seen from others than this coordinator is stable.
+        /// Every write that the node has seen from other coordinators is stable.
         all_stable: bool,
-        /// What the node knows that is newer.
+        /// A newer version of the key, if the node knows one.
         newer: Option<Box<Items>>,
     },
     /// To [`Request::Update`]: the sender's incarnation is not one of this partition's peers here; nothing changed.
     Unknown,
     /// To [`Request::Compare`].
     Compared {
-        /// `None` when the vectors are the same and the node is synced in all of them, else for each partition a
+        /// `None` when the version vectors are equal and the node is synced in all of them. Otherwise each partition's
         /// fingerprint, and whether it is synced.
         prints: Option<Vec<(u64, bool)>>,
-        /// The last change of the membership that the node knows of.
+        /// The node's membership epoch.
         epoch: u64,
     },
     /// To [`Request::Digest`].
     Digests {
         /// For each partition a fingerprint of the vector, and whether the node is synced in it.
         vectors: Vec<(u64, bool)>,
-        /// What was read here lately.
+        /// Keys recently read on the node.
         recency: Vec<(PartitionId, RecencyHint)>,
-        /// The last change of the membership that the node knows of.
+        /// The node's membership epoch.
         epoch: u64,
     },
-    /// To [`Request::Begin`]: nothing when the partition is not held.
+    /// To [`Request::Begin`]: `None` when the partition is not held.
     Begun(Option<Begun>),
     /// To [`Request::Pull`].
     Delta(Box<Delta>),
-    /// To [`Request::Brief`]: nothing when nothing is due; else briefs, and the partition to go on with.
+    /// To [`Request::Brief`]: `None` when no audit is due; otherwise the summaries and the partition to resume at.
     Briefs(Option<(Vec<Brief>, Option<PartitionId>)>),
     /// To [`Request::CompareBriefs`], one for each.
     BriefsCompared(Vec<Compared>),
-    /// To [`Request::List`]: nothing when the partition is not held.
+    /// To [`Request::List`]: `None` when the partition is not held.
     Listed(Option<Box<Listing>>),
     /// To [`Request::Audit`].
     Older(Older),
-    /// To [`Request::Mend`]: false when something is to be audited again.
+    /// To [`Request::Mend`]: false when the audit must be repeated.
     Mended(bool),
-    /// To [`Request::Apply`]: false for an answer that does not count: to an earlier incarnation, to another pull, or
-    /// overtaken by what was forgotten since.
+    /// To [`Request::Apply`]: false if the delta was ignored, because it was for an earlier incarnation or another
+    /// pull, or because a newer write has been dropped since.
     Applied(bool),
-    /// To [`Request::Release`]: whether the partition was given up.
+    /// To [`Request::Release`]: whether the partition was dropped.
     Released(bool),
     /// To [`Request::Learn`].
     Learned {
-        /// Those that the node keeps: there is room for them.
+        /// The dictionaries that fit, and that the node therefore keeps.
         kept: Vec<DictionaryId>,
     },
-    /// To [`Request::CommitNotice`], [`Request::RecencyHints`], [`Request::InSync`], [`Request::Audited`], [`Request::Repair`],
-    /// [`Request::Reclaim`], [`Request::Meet`] and [`Request::Hold`].
+    /// To [`Request::CommitNotice`], [`Request::RecencyHints`], [`Request::InSync`], [`Request::Audited`],
+    /// [`Request::Repair`], [`Request::Reclaim`], [`Request::Meet`] and [`Request::Hold`].
     Done,
 }
 
-/// What a coordinator answers to a write.
+/// A coordinator's reply to a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Written {
     /// Accepted under this dot; `stable_upto` is passed on with the updates.
@@ -299,28 +300,28 @@ pub enum Written {
         dot: Dot,
         /// Every dot of this incarnation up to this one is stable.
         stable_upto: u64,
-        /// What was known of the key before.
+        /// The key's previous state.
         before: Known,
-        /// What was read here lately: passed on with the updates.
+        /// Keys recently read on this node, passed on with the updates.
         recency: RecencyHint,
-        /// The last change of the membership that this node knows of: passed on with the updates.
+        /// This node's membership epoch, passed on with the updates.
         epoch: u64,
     },
-    /// The very same write is in place already, under this dot.
+    /// An identical write is already stored, under this dot.
     Same {
         /// The dot under which it was accepted.
         dot: Dot,
         /// Every dot of this incarnation up to this one is stable.
         stable_upto: u64,
-        /// The last change of the membership that this node knows of.
+        /// This node's membership epoch.
         epoch: u64,
     },
     /// A newer version is known; nothing changed.
     Superseded,
-    /// A put of the same time is known that counts as decided later, though this one may win over it
-    /// ([`Version::may_supersede`]); nothing changed. A write that is later still has to say so.
+    /// A put with the same timestamp wins the tie-break, but this write may supersede it ([`Version::may_supersede`]).
+    /// Nothing changed. A write that really is later must be resent with a version that says so.
     Contested(Version),
-    /// Not synced, or something newer may have been lost here: ask another owner first.
+    /// The node is not synced, or may have lost a newer version: try another replica first.
     Unsynced,
     /// This node does not hold the partition (any more).
     NotHeld,

@@ -1,9 +1,9 @@
-//! How recency travels: a few keys that were read lately, beside what is said anyway.
+//! Recency hints: a few recently read keys, piggybacked on other messages so that replicas share their LRU order.
 
 use crate::model::hash::KeyHash;
 
-/// Keys of one partition that were read lately, the latest last, each by half of its hash: how recency travels. Few at a
-/// time: what is read often comes up again.
+/// Half-hashes of recently read keys of one partition, most recent last. A few are enough, because a hot key soon
+/// appears again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecencyHint {
     hashes: [u32; RecencyHint::MAX],
@@ -12,13 +12,13 @@ pub struct RecencyHint {
 }
 
 impl RecencyHint {
-    /// How many at most; of more, the latest. Four more would cost 5 % of a workload of 19 reads to a write.
+    /// The capacity; only the latest are kept. Four more would cost 5 % on a workload of 19 reads per write.
     pub const MAX: usize = 4;
 
-    /// None.
+    /// The empty hint.
     pub const NONE: Self = Self { hashes: [0; Self::MAX], len: 0, next: 0 };
 
-    /// A key was read.
+    /// Records a read of a key.
     #[inline]
     pub const fn push(&mut self, hash: KeyHash) {
         self.hashes[self.next as usize % Self::MAX] = hash.half();
@@ -32,7 +32,7 @@ impl RecencyHint {
         self.len == 0
     }
 
-    /// Halves of hashes, the latest last.
+    /// The half-hashes, most recent last.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         let place = move |step: usize| (self.next as usize + step) % Self::MAX;
         let is_there = move |&at: &usize| self.len >> ((at + 1) % Self::MAX) & 1 == 1;

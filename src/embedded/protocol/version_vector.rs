@@ -1,47 +1,47 @@
+//! Dotted version vectors (Preguiça, Baquero et al., 2010), which anti-entropy compares to find missing writes.
 //! ```text
 //!   accepted writes of one partition          its version vector
-//!   a1 a2 a3 .. a5 a6   b1 b2                  upto: a=3 b=2   beyond: a5-a6   closed: ended incarnations, seen whole
+//!   a1 a2 a3 .. a5 a6   b1 b2                  upto: a=3 b=2   beyond: a5-a6   closed: ended and fully seen
 //! ```
-//! A *dot* names one accepted write. A *version vector* is the set of dots that a node has seen in a partition, also of
-//! those writes that it has since evicted, removed or replaced. Nodes compare what they have *seen*, not what they
-//! hold, so that forgetting is not a difference. (Dotted version vectors: Preguiça, Baquero et al., 2010.)
+//! A *dot* identifies one accepted write. A *version vector* is the set of dots that a node has seen in a partition,
+//! including writes that it has since evicted, removed or overwritten. Nodes compare what they have *seen*, not what
+//! they hold, so an eviction is not a difference.
 //!
-//! Promise: joining is commutative, associative and idempotent, and a vector never unsees a dot. An incarnation that is
-//! over costs nothing once every owner has seen all of it: only the last such incarnation of each node is remembered.
+//! Invariant: joining is commutative, associative and idempotent, and a vector never loses a dot. An ended incarnation
+//! costs nothing once every replica has seen all its dots: only the last such incarnation of each node is stored.
 
 use crate::model::hash::point;
 use crate::model::ids::{NodeId, PartitionId};
 
-/// One incarnation of a node: a new one at every start with empty memory. Later incarnations of a node have higher
-/// numbers.
+/// One run of a node, from an empty start to a crash or stop. Later incarnations of a node have higher numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// The `number`-th incarnation that was begun in the cache; it is one of this node.
+    /// The `number`-th incarnation started in the cache, which belongs to `node`.
     pub const fn new(number: u64, node: NodeId) -> Self {
         Self(number << 8 | node as u64)
     }
 
-    /// The smallest that a later incarnation of the same node may be.
+    /// The lowest value that a later incarnation of the same node can have.
     pub const fn successor(self) -> Self {
         Self::new(self.number() + 1, self.node())
     }
 
-    /// Which incarnation it is, of all that were begun.
+    /// Its sequence number among all incarnations in the cache.
     #[inline]
     pub const fn number(self) -> u64 {
         self.0 >> 8
     }
 
-    /// Whose incarnation it is.
+    /// The node that it belongs to.
     #[inline]
     pub const fn node(self) -> NodeId {
         self.0 as NodeId
     }
 }
 
-/// The name of one accepted write: the `counter`-th that this incarnation of a node accepted in the partition, from 1.
+/// The unique id of an accepted write: the `counter`-th that this incarnation accepted in the partition, from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     /// The incarnation of the coordinator that accepted it.
@@ -50,7 +50,7 @@ pub struct Dot {
     pub counter: u64,
 }
 
-/// Dots of one incarnation, from one counter to another, both included.
+/// An inclusive range of one incarnation's dots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
     incarnation: Incarnation,
@@ -58,7 +58,7 @@ struct Run {
     to: u64,
 }
 
-/// One fingerprint, 128 bits, for the fingerprints of the vectors of these partitions, in any order.
+/// Combines the version vector fingerprints of these partitions into 128 bits. The order does not matter.
 pub fn sum_of_fingerprints(partitions: &[PartitionId], prints: &[u64]) -> u128 {
     partitions.iter().zip(prints).fold(0, |sum: u128, (&id, &print)| {
         let half = |number| u128::from(point(&[number, u64::from(id), print]));
@@ -70,20 +70,20 @@ pub fn sum_of_fingerprints(partitions: &[PartitionId], prints: &[u64]) -> u128 {
 #[derive(Clone, Debug, Default)]
 pub struct VersionVector {
     upto: Vec<(Incarnation, u64)>,
-    /// What most vectors do not need: one word when there is none.
+    /// Rarely needed state, boxed so that it takes one word when absent.
     rest: Option<Box<Rest>>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Rest {
-    /// Runs of dots seen above a gap, sorted, none touching another. Empty unless a message is missing.
+    /// Ranges of dots seen above a gap: sorted, never adjacent. Empty unless a message is missing.
     beyond: Vec<Run>,
-    /// For each node the last of its incarnations of which, and of all before, every dot counts as seen.
+    /// Each node's latest closed incarnation. All dots of that one and of earlier ones count as seen.
     closed: Vec<Incarnation>,
 }
 
 impl VersionVector {
-    /// What a vector takes more once there are gaps or closed incarnations.
+    /// The extra bytes that a vector takes once it has gaps or closed incarnations.
     pub const REST_BYTES: usize = size_of::<Rest>();
 
     /// A vector that has seen nothing.
@@ -115,7 +115,7 @@ impl VersionVector {
         beyond.map_or(self.upto_of(incarnation), |run| run.to)
     }
 
-    /// Whether this incarnation is over and was seen whole.
+    /// Whether this incarnation has ended and all its dots were seen.
     #[inline]
     pub fn is_closed(&self, incarnation: Incarnation) -> bool {
         self.closed().iter().any(|&closed| closed.node() == incarnation.node() && incarnation <= closed)
@@ -199,7 +199,7 @@ impl VersionVector {
             && other.closed().iter().all(|&incarnation| self.is_closed(incarnation))
     }
 
-    /// A 64-bit fingerprint that does not depend on the order in which the incarnations were met.
+    /// A 64-bit fingerprint that does not depend on the order in which the incarnations were added.
     pub fn fingerprint(&self) -> u64 {
         let runs = self.upto.iter().map(|&(incarnation, counter)| point(&[0, incarnation.0, counter]));
         let dots = self.beyond().iter().map(|run| point(&[1, run.incarnation.0, run.from, run.to]));
@@ -236,7 +236,7 @@ impl VersionVector {
         self.upto_of(incarnation) == other.upto_of(incarnation) && beyond(self) == beyond(other)
     }
 
-    /// Forgets what was seen above gaps, of some incarnations. Only for a vector that may know too little.
+    /// Drops the dots above gaps for the selected incarnations. Only for a vector that may safely under-report.
     pub fn forget_gaps(&mut self, of: impl Fn(Incarnation) -> bool) {
         if let Some(rest) = &mut self.rest {
             rest.beyond.retain(|run| !of(run.incarnation));
@@ -247,13 +247,13 @@ impl VersionVector {
         }
     }
 
-    /// How many gaps there are.
+    /// The number of gaps.
     #[inline]
     pub fn gaps(&self) -> usize {
         self.beyond().len()
     }
 
-    /// Bytes this vector holds beside its own struct.
+    /// The heap bytes of this vector, excluding the struct itself.
     #[inline]
     pub fn heap_bytes(&self) -> usize {
         let rest = self.rest.as_ref().map_or(0, |rest| {
@@ -280,7 +280,7 @@ impl VersionVector {
         self.rest.as_ref().map_or(&[], |rest| &rest.closed)
     }
 
-    /// The place of an open incarnation, made when it is new; `None` for a closed one.
+    /// The index of an open incarnation, which is added if it is new; `None` for a closed one.
     #[inline]
     fn position(&mut self, incarnation: Incarnation) -> Option<usize> {
         if let Some(at) = self.upto.iter().position(|&(known, _)| known == incarnation) {
@@ -302,7 +302,7 @@ impl VersionVector {
         from > to || self.beyond().iter().any(covers) || self.is_closed(incarnation)
     }
 
-    /// Marks a run of an open incarnation as seen: one run more, or those that it touches made one.
+    /// Marks a run of an open incarnation as seen, merging it with the runs that it touches.
     fn see_run(&mut self, mut run: Run) {
         let rest = self.rest.get_or_insert_default();
         rest.beyond.retain(|known| {
@@ -314,7 +314,7 @@ impl VersionVector {
         });
         let place = rest.beyond.partition_point(|known| (known.incarnation, known.from) < (run.incarnation, run.from));
         if rest.beyond.len() == rest.beyond.capacity() {
-            // Not doubled: it counts into a node's bytes.
+            // Grow by less than double: the capacity counts against the node's memory.
             rest.beyond.reserve_exact(4 + rest.beyond.len() / 4);
         }
         rest.beyond.insert(place, run);
@@ -323,7 +323,7 @@ impl VersionVector {
         }
     }
 
-    /// Marks many runs as seen: all are sorted with what is known, and what touches is made one.
+    /// Marks many runs as seen: sorts them with the known runs and merges those that touch.
     fn see_runs(&mut self, runs: impl Iterator<Item = Run>) {
         let runs: Vec<Run> = runs.filter(|run| self.position(run.incarnation).is_some()).collect();
         if runs.is_empty() {
@@ -347,7 +347,7 @@ impl VersionVector {
         }
     }
 
-    /// Takes in the runs that no gap divides from what was seen below them any more.
+    /// Merges into `upto` the runs that a gap no longer separates from it.
     fn drain(&mut self, at: usize) {
         let (incarnation, mut upto) = self.upto[at];
         let Some(rest) = &mut self.rest else { return };
@@ -377,7 +377,7 @@ impl Eq for VersionVector {}
 mod tests {
     use super::*;
 
-    /// Incarnations of three nodes: the incarnation's number is its counter, its node the remainder by three.
+    /// A dot on one of three nodes: the node is the incarnation number modulo three.
     fn dot(incarnation: u64, counter: u64) -> Dot {
         Dot { incarnation: Incarnation::new(incarnation, (incarnation % 3) as NodeId), counter }
     }
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_life_and_those_before_it_are_seen_whole_and_cost_one_word_a_node() {
+    fn closing_an_incarnation_covers_earlier_ones_and_costs_one_word_per_node() {
         let mut vector = VersionVector::new();
         for incarnation in [1, 4, 7, 10, 2] {
             vector.see(dot(incarnation, 2));
