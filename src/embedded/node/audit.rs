@@ -1,22 +1,22 @@
+//! Audits: the anti-entropy step that compares contents, to find divergence that version vectors cannot show.
 //! ```text
-//!   asker     says of each partition that is due: what it has seen, and what it holds, as one number each
-//!   answerer  has seen the same, and holds the same     ->  done
-//!             has seen the same, and holds other things ->  the asker lists (name of the key, version)
-//!               where it holds something newer          ->  re-dots it: it spreads like a new write
-//!               where the asker does                    ->  says so, and the asker re-dots it
-//!             has seen other things                     ->  not now: a pull comes first
+//!   requester  sends two fingerprints for each partition that is due: version vector and contents
+//!   responder  same vector, same contents       ->  done
+//!              same vector, different contents  ->  the requester lists (key hash, version)
+//!                newer on the responder         ->  it re-dots the entry, which spreads like a new write
+//!                newer on the requester         ->  it reports the key, and the requester re-dots it
+//!              different vector                 ->  postponed until after a pull
 //! ```
-//! Audits find what version vectors cannot: two nodes that have seen the same and hold different versions of a key.
-//! That happens when a user writes with an older timestamp than a version that the coordinator has forgotten, while
-//! another owner remembers it.
+//! Two nodes can have equal version vectors and still hold different versions of a key. That happens when a client
+//! writes with a timestamp older than a version that the coordinator has dropped but another replica still has.
 //!
-//! An owner that remembers the newer version re-dots it when it is sent the older one. There are three cases in which
-//! it is not sent the older one, and each is a reason to audit the partition with everybody who holds it: a pull told
-//! that the older write was seen, without bringing it; others came to hold the partition; or a write at or below the
-//! lost watermark was taken, from a user or from a peer. Other writes are no reason. An audit counts when both have
-//! seen the same: then neither accepts any more what the other counts as seen. It needs no third node.
+//! A replica with the newer version re-dots it (gives it a new dot) when it receives the older one. In three cases it
+//! never receives the older one, and each triggers an audit of the partition with all its holders: a pull marked the
+//! older write as seen without delivering it; the set of holders changed; or the node accepted a write at or below the
+//! lost watermark, from a client or a peer. No other write triggers one. An audit is valid only when both version
+//! vectors are equal, because then neither node still accepts a write that the other has seen. It needs no third node.
 //!
-//! Promise: where nothing is due, nothing is sent; while no marker is lost, nothing falls due by writing and evicting.
+//! Invariant: nothing is sent unless an audit is due. Writes and evictions trigger none as long as no marker is lost.
 
 use super::Node;
 use super::slot::At;
@@ -26,15 +26,15 @@ use crate::model::hash::{KeyHash, digest, point};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::version::Version;
 
-/// How many keys are hashed for one message, and a partition more: a few milliseconds.
+/// The number of keys hashed for one message, exceeded by at most one partition: a few milliseconds of work.
 const KEYS_MAX: usize = 8192;
 
-/// The name of a key: 128 bits, so that two keys of one hash are two.
+/// Identifies a key by 128 bits, so that keys with the same 64-bit hash stay distinct.
 fn name(key: &[u8]) -> KeyName {
     KeyName(KeyHash::of(key), digest(key))
 }
 
-/// One number for a key and what is known of it.
+/// A fingerprint of a key and its version.
 fn print(key: KeyName, version: Version) -> u64 {
     let lifetime = version.lifetime;
     let kept = [lifetime.shortened(), lifetime.expires_at_ms()];
@@ -42,8 +42,8 @@ fn print(key: KeyName, version: Version) -> u64 {
 }
 
 impl Node {
-    /// What this node has seen and holds of partitions that are to be audited with a partner, from one partition on, as one
-    /// number each; and where to go on. `None` when nothing is due.
+    /// Summarizes the partitions that are due for an audit with a partner. Also returns the partition to resume at, if
+    /// the batch is full. `None` when no audit is due.
     pub(super) fn brief(
         &mut self,
         with: NodeId,
@@ -63,8 +63,8 @@ impl Node {
         (!briefs.is_empty()).then_some((briefs, None))
     }
 
-    /// How a partner's briefs compare with what is here. Where both have seen and hold the same, this node's own reasons to
-    /// audit with that partner are settled, too.
+    /// Compares a partner's summaries with the local state. A match also clears this node's own pending audit of that
+    /// partition with the partner.
     pub(super) fn compare_briefs(&mut self, from: NodeId, briefs: &[Brief]) -> Vec<Compared> {
         let mut answers = Vec::with_capacity(briefs.len());
         for brief in briefs {
@@ -86,7 +86,7 @@ impl Node {
         answers
     }
 
-    /// A part of what this node holds of a partition: names of keys and versions.
+    /// One page of a partition's key hashes and versions.
     pub(super) fn list(&self, id: PartitionId, part: u32) -> Option<Box<Listing>> {
         let partition = &self.held[self.place(id)?].1;
         let parts = (partition.table.len() / KEYS_MAX + 1) as u32;
@@ -95,8 +95,8 @@ impl Node {
         Some(Box::new(Listing { partition: id, vector: partition.vector.clone(), held, is_last: part + 1 >= parts }))
     }
 
-    /// What of a partner's listing is older here, with this node's vector. What is newer here, and counts as seen
-    /// there, is re-dotted, so that it comes to everyone who has the older.
+    /// Returns the keys of a partner's listing that are older here, with this node's vector. A version that is newer
+    /// here, and that the partner has already seen, is re-dotted so that it reaches every replica with the older one.
     pub(super) fn audit(&mut self, listing: &Listing) -> Older {
         let Some(place) = self.place(listing.partition) else { return Older::default() };
         let (mut keys, mut again) = (Vec::new(), false);
@@ -113,7 +113,7 @@ impl Node {
         Older { keys, vector, again }
     }
 
-    /// The answer to a listing: what is older at the partner. False when that cannot be mended yet.
+    /// Re-dots the keys that the partner reported as older. False when some cannot be repaired yet.
     pub(super) fn mend(&mut self, id: PartitionId, older: &Older) -> bool {
         let Some(place) = self.place(id) else { return true };
         let mut again = older.again;
@@ -126,7 +126,7 @@ impl Node {
         !again
     }
 
-    /// These partitions were audited with a partner, for reasons up to these.
+    /// Records that these partitions were audited with a partner, each up to the given trigger.
     pub(super) fn audited(&mut self, with: NodeId, done: &[(PartitionId, u64)]) {
         for &(id, due) in done {
             if let Some(place) = self.place(id) {
@@ -136,19 +136,19 @@ impl Node {
         }
     }
 
-    /// Whether something is to be audited with a partner.
+    /// Whether the partition is due for an audit with this partner.
     pub fn has_audit_due(&self, with: NodeId, partition: PartitionId) -> bool {
         self.place(partition).is_some_and(|place| self.held[place].1.audit_due(with).is_some())
     }
 
-    /// From now on there is a reason to audit this partition with everybody who holds it.
+    /// Schedules an audit of this partition with all its other holders.
     pub(super) fn fall_due(&mut self, place: usize) {
         self.audit_reasons += 1;
         self.held[place].1.fall_due(self.audit_reasons);
         self.account(place);
     }
 
-    /// What was seen and what is held, as one number each.
+    /// The fingerprints of the version vector and of the contents.
     fn prints(&self, place: usize) -> (u64, u64) {
         let partition = &self.held[place].1;
         let of = |&at: &At| print(name(self.memory.key(at)), self.memory.version(at));
@@ -159,8 +159,8 @@ impl Node {
         self.memory.find_hash_where(&self.held[place].1.table, key.0, |bytes| digest(bytes) == key.1)
     }
 
-    /// Someone with this vector holds something older: if it has seen what is held here, no pull will bring it there.
-    /// False if it has not, and a pull may.
+    /// Re-dots an entry if a peer with an older version already has its dot in `vector`: no pull would deliver it.
+    /// False if the peer has not seen the dot, so that a pull still can.
     fn redot_if_seen(&mut self, place: usize, at: At, vector: &VersionVector) -> bool {
         let is_seen = vector.has(self.held[place].1.lengthen(self.memory.dot(at)));
         if is_seen {

@@ -1,14 +1,13 @@
+//! Payload allocation: reserves, fills, shrinks, compacts and frees the memory block of each entry.
 //! ```text
-//!   reserve   page for a slot?  longer table?  memory for key and value     all of it, or nothing and no change
+//!   reserve   slot page?  larger table?  block for key and value     all or nothing
 //!      |
-//!   evict what must go, if the node is full
+//!   evict, if the node is full
 //!      |
-//!   insert, replace      use what was reserved: they cannot fail for want of memory
+//!   insert, replace      use the reservation, so they cannot run out of memory
 //! ```
-//! The block of memory of each entry: reserved, filled, shortened, moved, given back.
-//!
-//! Promise: when there is no memory, nothing has changed. What is free in the heaps stays below an eighth of what is in use, and
-//! a pool of each: small payloads are moved together, and pages are given back.
+//! Invariant: a failed allocation changes nothing. Free space in the heaps stays below an eighth of the used space plus
+//! one pool each, because small payloads are compacted and pages are returned.
 
 use std::ptr::NonNull;
 
@@ -19,13 +18,13 @@ use super::store::{PAGE, Store, Table};
 use crate::system::heap::Heap;
 
 impl Memory {
-    /// What it takes from the operating system for slots, keys and values.
+    /// Bytes taken from the operating system for slots, keys and values.
     pub(super) fn bytes_held(&self) -> usize {
         self.store.bytes_held()
     }
 
-    /// Reserves what an entry will need: memory for its key and value, and for a new one its slot and its place in the table.
-    /// False when there is no memory, and then nothing changed.
+    /// Reserves memory for an entry's key and value, and for a new entry also its slot and table bucket. Returns false,
+    /// and changes nothing, if the allocation fails.
     #[inline]
     pub(super) fn reserve(&mut self, table: &Table, at: Option<At>, parts: &Parts<'_>) -> bool {
         if let Some(at) = at
@@ -39,7 +38,7 @@ impl Memory {
         }
         match self.allocate(parts) {
             Some(bytes) => {
-                debug_assert!(self.store.reserved.is_none(), "something is reserved already");
+                debug_assert!(self.store.reserved.is_none(), "a block is already reserved");
                 self.store.reserved = Some((bytes, parts.is_large()));
                 true
             }
@@ -47,13 +46,13 @@ impl Memory {
         }
     }
 
-    /// Something is reserved for the next entry.
+    /// Whether a block is reserved for the next entry.
     #[inline]
     pub(super) const fn has_reserved(&self) -> bool {
         self.store.reserved.is_some()
     }
 
-    /// Gives back what was reserved and not used.
+    /// Frees an unused reservation.
     #[inline]
     pub(super) fn unreserve(&mut self) {
         if let Some((bytes, is_large)) = self.store.reserved.take() {
@@ -64,7 +63,7 @@ impl Memory {
         }
     }
 
-    /// What was reserved for a payload.
+    /// Takes the block reserved for a payload.
     #[inline]
     pub(super) const fn take_reserved(&mut self) -> Option<NonNull<u8>> {
         match self.store.reserved.take() {
@@ -84,7 +83,7 @@ impl Memory {
         self.store.table.is_some()
     }
 
-    /// The memory of a small payload is long enough for these parts.
+    /// Whether the slot has a small payload whose block is large enough for these parts.
     #[inline]
     pub(super) fn has_room_at(&self, at: At, parts: &Parts<'_>) -> bool {
         match self.slot(at).payload().memory() {
@@ -99,7 +98,7 @@ impl Memory {
         }
     }
 
-    /// Memory for a payload.
+    /// Allocates a block for a payload.
     #[inline]
     fn allocate(&mut self, parts: &Parts<'_>) -> Option<NonNull<u8>> {
         if parts.is_large() {
@@ -124,14 +123,14 @@ impl Memory {
             }
         }
         if !self.store.heap.grow(len) {
-            // What others may need more is given back before this fails.
+            // The heap cannot grow: compact a pool as the last resort before failing.
             let pool = self.store.heap.loosest(len + 64)?;
             self.slide(pool);
         }
         self.store.heap.allocate(len)
     }
 
-    /// Moves the payloads of a pool together.
+    /// Compacts the payloads of a pool.
     fn slide(&mut self, pool: usize) {
         let (store, pages) = self.store_and_pages();
         let Store { heap, reserved, .. } = store;
@@ -141,7 +140,7 @@ impl Memory {
         });
     }
 
-    /// Says which slot a small payload's memory belongs to.
+    /// Records which slot owns a small payload's block.
     #[inline]
     pub(super) fn set_owner(&self, bytes: NonNull<u8>, at: At) {
         // Safety: it was allocated by the heap.
@@ -151,7 +150,7 @@ impl Memory {
         }
     }
 
-    /// Gives back the memory of a slot's payload, which is empty from then on.
+    /// Frees a slot's payload and leaves it empty.
     #[inline]
     pub(super) fn release(&mut self, at: At) {
         let payload = std::mem::replace(self.slot_mut(at).payload_mut(), Payload::EMPTY);
@@ -161,8 +160,8 @@ impl Memory {
         }
     }
 
-    /// Makes a payload as short as its key, and its lifetime if it has one: a marker. False when there is no memory for it, and
-    /// then nothing changed.
+    /// Shrinks a payload to a marker: its key, and its TTL if it has one. Returns false, and changes nothing, if the
+    /// allocation fails.
     pub(super) fn shrink_to_marker(&mut self, at: At) -> bool {
         let slot = self.slot_mut(at);
         let has_lifetime = slot.has_lifetime();
@@ -197,13 +196,13 @@ impl Memory {
         true
     }
 
-    /// A payload in place of another: in its memory, or in what was reserved.
+    /// Overwrites a payload, in place or in the reserved block.
     #[inline]
     pub(super) fn refill(&mut self, at: At, parts: &Parts<'_>, label: u16) {
         let old = self.slot(at).payload().memory();
         let reserved = self.take_reserved();
         let Some(bytes) = reserved.or(old.map(|(bytes, _)| bytes)) else { return };
-        // Safety: `has_room_at` or `reserve` saw that there is room for these parts.
+        // Safety: `has_room_at` or `reserve` checked that these parts fit.
         #[expect(unsafe_code, reason = "memory that is filled once")]
         let payload = unsafe { Payload::fill(bytes, parts, label) };
         let is_small = !payload.is_large();
@@ -214,7 +213,7 @@ impl Memory {
         match (reserved, old) {
             (Some(_), Some((bytes, is_large))) => self.store.free(bytes, is_large),
             (None, _) => {
-                // Safety: the block is a small payload's, which takes so much of it.
+                // Safety: the block belongs to a small payload, which uses only this many bytes of it.
                 #[expect(unsafe_code, reason = "the heap takes back the end of a block")]
                 unsafe {
                     self.store.heap.shorten(bytes, parts.len());
@@ -225,7 +224,7 @@ impl Memory {
         self.tighten();
     }
 
-    /// Keeps what is free within bounds.
+    /// Keeps the heap's free space within its bound.
     #[inline]
     fn tighten(&mut self) {
         if self.store.heap.is_loose() {
@@ -247,24 +246,24 @@ impl Memory {
         self.store.tolerated_bytes = if left < free_bytes { 0 } else { left + left / 8 };
     }
 
-    /// Fails unless each block in use is a slot's payload.
+    /// Panics unless every allocated block is a slot's payload.
     pub(super) fn check_store(&self) {
         let mut small = 0;
         self.store.heap.check(|owner, bytes| {
             if owner != NONE {
-                assert_eq!(self.slot(owner).payload().memory(), Some((bytes, false)), "a block is another slot's");
+                assert_eq!(self.slot(owner).payload().memory(), Some((bytes, false)), "a block records the wrong slot");
             }
             small += 1;
         });
         self.store.slots.check(|_, _| ());
         let kept = (0..self.len()).filter(|&at| !self.slot(at).payload().is_large()).count();
-        assert_eq!(small, kept + usize::from(self.store.reserved.is_some()), "a block is nobody's");
+        assert_eq!(small, kept + usize::from(self.store.reserved.is_some()), "a block belongs to no slot");
     }
 }
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        // Small payloads go with their heap. Of large ones readers may have shares.
+        // Small payloads are freed with their heap. Readers may still hold references to large ones.
         if self.store.vault.is_some() {
             for at in 0..self.len() {
                 if let Some((bytes, true)) = self.slot(at).payload().memory() {

@@ -1,10 +1,9 @@
+//! Compression dictionaries, which a node stores with the values that need them but never reads.
 //! ```text
-//!   Learn [ a, b ]  ->  a is here already   b is new: entries make way, then it is kept   c is not told: given up
+//!   Learn [ a, b ]  ->  a is already stored   b is new: evict entries, then store it   c is not listed: dropped
 //! ```
-//! The dictionaries that a node keeps beside the values that need them. It never reads them.
-//!
-//! Promise: they count into `bytes_used` and take a sixteenth of the node at most. A node that is too small for one goes
-//! without; whoever reads its values finds the dictionary on others.
+//! Invariant: they count towards `bytes_used` and take at most a sixteenth of the node. A node skips a dictionary that
+//! is too large for it; readers of its values then get the dictionary from other nodes.
 
 use super::slot::State;
 use super::{Node, PartitionId};
@@ -12,11 +11,11 @@ use crate::embedded::protocol::item::Held;
 use crate::model::dictionary::{Dictionary, DictionaryId};
 use crate::model::value::Value;
 
-/// Dictionaries take one part in this many of a node's memory at most.
+/// Dictionaries take at most `1 / DICTIONARY_PART` of a node's memory.
 const DICTIONARY_PART: usize = 16;
 
 impl Node {
-    /// Keeps these dictionaries and no others, as far as there is room. Returns those that it keeps.
+    /// Stores those of these dictionaries that fit, and drops all others. Returns the ids of the stored ones.
     pub(super) fn learn(&mut self, told: &[Dictionary]) -> Vec<DictionaryId> {
         let before = self.dictionary_bytes();
         self.dictionaries.retain(|known| told.contains(known));
@@ -45,21 +44,21 @@ impl Node {
         self.dictionaries.reserve_exact(1);
         self.dictionaries.push(dictionary.clone());
         self.memory.account(before, self.dictionary_bytes());
-        debug_assert!(self.memory.bytes_used() <= self.bytes_max, "more bytes are used than the node has");
+        debug_assert!(self.memory.bytes_used() <= self.bytes_max, "the node exceeds its capacity");
         true
     }
 
-    /// What they take.
+    /// The bytes that the dictionaries take.
     pub(super) fn dictionary_bytes(&self) -> usize {
         self.dictionaries.iter().map(Dictionary::bytes_held).sum()
     }
 
-    /// The dictionaries it keeps.
+    /// The stored dictionaries.
     pub fn dictionaries(&self) -> &[Dictionary] {
         &self.dictionaries
     }
 
-    /// Looks at every value that it holds of a partition.
+    /// Visits every live value of a partition.
     pub fn each_value(&self, partition: PartitionId, look: impl FnMut(Value<'_>)) {
         let Some(place) = self.place(partition) else { return };
         let values = self.held[place].1.table.iter().filter_map(|&at| match self.memory.held(at) {

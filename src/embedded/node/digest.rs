@@ -1,9 +1,9 @@
+//! Version vector digests, which gossip compares, and the state changes that follow when a peer's digest matches.
 //! ```text
-//!   look       what I have seen, partition by partition: a fingerprint each
-//!   compare    is that the same as the asker's?          in_sync    it was: then each has seen what the other has
-//!      +----------------> hear: a peer has seen all of this <---------+      ->  stable, closed, no more to tell
+//!   look       one fingerprint of the version vector for each partition
+//!   compare    do they match the requester's?            in_sync    they did: both have seen the same writes
+//!      +----------------> hear: a peer has seen this vector <---------+      ->  stable dots, closed incarnations
 //! ```
-//! What a node has seen, in short, and what follows when a peer has seen the same.
 
 use super::Node;
 use crate::embedded::protocol::Peer;
@@ -14,7 +14,7 @@ use crate::model::version::Timestamp;
 use super::holders::is_over;
 use super::replicate::Heard;
 
-/// From this many incarnations on, a partition looks whether slots still name them.
+/// With this many incarnations, a partition checks which ones its slots still refer to.
 const NAMES_MANY: usize = 16;
 
 impl Node {
@@ -25,9 +25,9 @@ impl Node {
             && self.incarnations.get(usize::from(from.node)) == Some(&from.incarnation)
     }
 
-    /// A peer has seen all of this vector of a partition. That counts only if both know of the same changes of the
-    /// membership. A peer that knows of fewer may still accept writes of an incarnation that is over here; one that
-    /// knows of more may have peers that are not known here.
+    /// Records that a peer has seen this version vector of a partition. Ignored unless both have the same membership
+    /// epoch: a peer with an older one may still accept writes of an incarnation that has ended here, and a peer with a
+    /// newer one may have peers that are unknown here.
     pub(super) fn hear(&mut self, place: usize, (from, epoch): Heard, vector: &VersionVector) {
         if self.is_peer(place, from) && epoch == self.epoch {
             let incarnations = &self.incarnations;
@@ -38,7 +38,7 @@ impl Node {
         }
     }
 
-    /// Gives the incarnations of a partition new numbers, when there are many that perhaps no slot names any more.
+    /// Renumbers a partition's incarnations when there are many, dropping those that no slot refers to.
     pub(super) fn tidy_names(&mut self, place: usize) {
         if self.held[place].1.names_len() < NAMES_MANY {
             return;
@@ -51,8 +51,8 @@ impl Node {
         }
     }
 
-    /// `None` when the vectors are the same as the asker's, and this node is synced; else what it has seen of each
-    /// partition.
+    /// Returns `None` when the version vectors equal the requester's and this node is synced. Otherwise returns each
+    /// partition's fingerprint, and whether it is synced.
     pub(super) fn compare(
         &mut self,
         from: Heard,
@@ -69,8 +69,8 @@ impl Node {
         Some(looked)
     }
 
-    /// A partner had the same vectors of these partitions as this node had when it asked. Where nothing was seen since,
-    /// both have seen the same; and if the partner is synced, so is this node.
+    /// Handles a comparison that found equal version vectors. Where the local vector is unchanged since, both nodes
+    /// have seen the same writes; and if the partner is synced, so is this node.
     pub(super) fn in_sync(&mut self, with: Heard, partitions: &[PartitionId], prints: &[u64]) {
         let now = self.fingerprints(partitions);
         let still = partitions.iter().zip(prints.iter().zip(&now)).filter(|(_, (then, now))| then == now);
@@ -86,7 +86,7 @@ impl Node {
         self.heard_same(with, &same);
     }
 
-    /// A peer has the same vectors of these partitions.
+    /// Records that a peer has the same version vectors of these partitions.
     pub(super) fn heard_same(&mut self, from: Heard, partitions: &[PartitionId]) {
         for &id in partitions {
             let Some(place) = self.place(id) else { continue };
@@ -107,7 +107,7 @@ impl Node {
         self.looked(partitions).into_iter().map(|(print, _)| print).collect()
     }
 
-    /// What this node has seen, for anti-entropy. All that is here is noted as seen first.
+    /// The fingerprints for anti-entropy, taken after adding the dots of all stored items to the version vectors.
     pub(super) fn look(&mut self, partitions: &[PartitionId]) -> Vec<(u64, bool)> {
         partitions.iter().for_each(|&id| self.note(id));
         self.keep_bound();
@@ -122,25 +122,25 @@ impl Node {
         partitions.iter().map(look).collect()
     }
 
-    /// What was seen in a partition, and whether the node is synced in it. `None` when it is not held.
+    /// A partition's version vector, and whether the node is synced in it. `None` when it is not held.
     pub fn vector(&self, partition: PartitionId) -> Option<(&VersionVector, bool)> {
         let place = self.place(partition)?;
         Some((&self.held[place].1.vector, self.held[place].1.is_synced()))
     }
 
-    /// Whether this node speaks with authority of a partition.
+    /// Whether this node is authoritative for a partition.
     pub(super) fn speaks(&self, partition: PartitionId) -> bool {
         self.place(partition).is_some_and(|place| self.held[place].1.has_authority())
     }
 
-    /// The highest timestamp of a marker that had to be dropped in a partition before every owner had seen it. A write
-    /// that is not newer than this may be older than something that was known.
+    /// The highest timestamp among a partition's markers that were dropped before every replica had seen them. A write
+    /// at or below it may be older than a version that the node once knew.
     pub fn lost_watermark(&self, partition: PartitionId) -> Option<Timestamp> {
         let place = self.place(partition)?;
         self.held[place].1.lost_watermark()
     }
 
-    /// Partitions of which this node has not pulled what it missed.
+    /// The partitions in which this node has not yet pulled the writes that it missed.
     pub fn unsynced(&self) -> impl Iterator<Item = PartitionId> + '_ {
         self.held.iter().filter(|(_, partition)| !partition.is_synced()).map(|(id, _)| *id)
     }

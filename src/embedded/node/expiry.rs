@@ -1,24 +1,23 @@
+//! The expiry index: a node's entries with a TTL, by expiry time. Expired entries are freed before any is evicted.
 //! ```text
-//!   (ends, slot)  (ends, slot)  (ends, slot)  ..        entries that end, and no others, the next to end first
+//!   (expiry, slot)  (expiry, slot)  (expiry, slot)  ..        earliest first
 //! ```
-//! Which entries of a node end, and in which order: their space is given back before anything is evicted.
-//!
-//! Promise: what it takes follows from how many there are (`bytes`), and is never less than what the allocator gives it.
+//! Invariant: its accounted size (`bytes`) depends only on its length, and is never less than its real allocation.
 
 use std::collections::BTreeSet;
 
 use super::slot::At;
 
-/// Upper and lower half of when it ends, and its slot: 12 bytes where a pair of words would take 16.
+/// The upper and lower half of the expiry time, and the slot: 12 bytes where a pair of words would take 16.
 type ExpiryEntry = [u32; 3];
 
-/// The standard library's tree keeps 5 to 11 places in a node, and 6 to 12 nodes below an inner one. A node takes 160 bytes
-/// with its allocation, an inner one 96 more: together at most 35.2 a place.
+/// The standard B-tree has 5 to 11 items in a node, and 6 to 12 children below an inner node. A node takes 160 bytes
+/// with its allocation, an inner one 96 more: at most 35.2 bytes per item.
 const ENTRY_BYTES: usize = 36;
-/// The root may keep one alone.
+/// The root may hold a single item.
 const ROOT_BYTES: usize = 192;
 
-/// The entries that end.
+/// The entries that expire, in order of expiry.
 #[derive(Default)]
 pub(super) struct Expiry(BTreeSet<ExpiryEntry>);
 
@@ -27,13 +26,13 @@ impl Expiry {
         Self(BTreeSet::new())
     }
 
-    /// What it takes of a node's memory.
+    /// The bytes that it counts against the node's memory.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         bytes_for(self.0.len())
     }
 
-    /// By how much one more entry lengthens it.
+    /// The bytes that one more entry adds.
     #[cold]
     pub(super) fn growth_bytes(&self) -> usize {
         bytes_for(self.0.len() + 1) - self.bytes()
@@ -45,19 +44,19 @@ impl Expiry {
 
     pub(super) fn insert(&mut self, expires_at_ms: u64, at: At) {
         let is_new = self.0.insert(place(expires_at_ms, at));
-        debug_assert!(is_new, "a slot ends twice");
+        debug_assert!(is_new, "a slot is in the expiry index twice");
     }
 
     pub(super) fn remove(&mut self, expires_at_ms: u64, at: At) {
         let was_there = self.0.remove(&place(expires_at_ms, at));
-        debug_assert!(was_there, "a slot that ends is not among those that do");
+        debug_assert!(was_there, "a slot with a TTL is missing from the expiry index");
         if self.0.is_empty() {
             // An empty tree keeps its last node.
             self.0 = BTreeSet::new();
         }
     }
 
-    /// The next to end, if it has ended by now.
+    /// The entry with the earliest expiry time, if it has expired.
     #[inline]
     pub(super) fn first_ended(&self, now_ms: u64) -> Option<At> {
         let &[upper, lower, at] = self.0.first()?;
@@ -65,18 +64,18 @@ impl Expiry {
         (expires_at_ms <= now_ms).then_some(at)
     }
 
-    /// All that have ended by now, the first to end first.
+    /// All expired entries, earliest first.
     pub(super) fn ended(&self, now_ms: u64) -> impl Iterator<Item = At> {
         self.0.range(..=place(now_ms, At::MAX)).map(|&[_, _, at]| at)
     }
 
-    /// Whether this slot is among them.
+    /// Whether the index contains this slot.
     pub(super) fn has(&self, expires_at_ms: u64, at: At) -> bool {
         self.0.contains(&place(expires_at_ms, at))
     }
 }
 
-/// What this many places take.
+/// The accounted size of an index with this many entries.
 pub(super) const fn bytes_for(places: usize) -> usize {
     if places == 0 { 0 } else { ROOT_BYTES + ENTRY_BYTES * places }
 }
@@ -90,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_to_end_comes_first_and_none_before_its_time() {
+    fn entries_expire_in_order_and_never_early() {
         let mut expiry = Expiry::new();
         for (expires_at_ms, at) in [(1 << 40, 1), (7, 2), (1 << 33, 3), (7, 4)] {
             expiry.insert(expires_at_ms, at);

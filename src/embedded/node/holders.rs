@@ -1,11 +1,10 @@
+//! A node's view of the membership: which partitions it holds, and with which peers.
 //! ```text
-//!   Meet      which incarnation of each node is the current one
-//!   Hold      a partition, and who holds it too
-//!   Release   every owner has seen what is here: the partition is given up
+//!   Meet      the current incarnation of each node
+//!   Hold      a partition and its other holders
+//!   Release   every owner has seen the local writes: drop the partition
 //! ```
-//! What a node is told of the membership: which partitions it holds, and with whom.
-//!
-//! Promise: a partition that was given up leaves the last counter of its dots here, so that no dot is given twice.
+//! Invariant: the node keeps its last dot counter of a released partition, so that no dot is issued twice.
 
 use super::partition::Partition;
 use super::{NOT_HELD, Node};
@@ -27,7 +26,7 @@ impl Node {
         for peer in peers {
             self.meet(*peer);
         }
-        // Without peers nobody is left to fill the gaps.
+        // Without peers, no pull would fill the gaps.
         self.note(id);
         let incarnations = &self.incarnations;
         let partition = &mut self.held[place].1;
@@ -39,7 +38,7 @@ impl Node {
         let is_due = partition.set_peers(peers.iter().map(|peer| peer.node).collect());
         self.holders += partition.peers().len();
         if peers.is_empty() {
-            // Nobody else has what this incarnation wrote here when it held the partition before.
+            // No other node has the writes from when this incarnation last held the partition.
             let retired = self.retired.iter().find(|(retired, _)| *retired == id);
             partition.vector.see_upto(self.peer.incarnation, retired.map_or(0, |&(_, last)| last));
             partition.conclude_stability_round(|incarnation| is_over(incarnations, incarnation));
@@ -53,7 +52,7 @@ impl Node {
         self.keep_bound();
     }
 
-    /// Notes a node's current incarnation. What is remembered of an earlier one is forgotten.
+    /// Records a node's current incarnation, and discards the state kept about its earlier one.
     pub(super) fn meet(&mut self, peer: Peer) {
         let at = usize::from(peer.node);
         if at >= self.incarnations.len() {
@@ -73,7 +72,7 @@ impl Node {
         }
     }
 
-    /// Forgets a partition whose vector is covered by all owners. What was seen since keeps it here.
+    /// Drops a partition whose version vector all owners cover. Keeps it if the node has seen more since.
     pub(super) fn release(&mut self, id: PartitionId, covered: &VersionVector) -> bool {
         self.note(id);
         let Some(place) = self.place(id) else { return true };

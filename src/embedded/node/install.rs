@@ -1,10 +1,9 @@
+//! The write path of a node: inserts, overwrites and removes entries and markers.
 //! ```text
-//!   a user's write  ->  newer than what is known?  ->  a dot  --+
-//!   an update, a pull's answer, a repair  (replicate.rs)  ------+-->  install: replace, or make room and insert
+//!   a client write  ->  newer than the known one?  ->  a dot  --+
+//!   an update, a delta, a repair  (replicate.rs)  --------------+-->  install: overwrite, or make room and insert
 //! ```
-//! How an entry or a marker gets into a node's memory, and out of it.
-//!
-//! Promise: there is this one way in. It first has all the memory that it needs, and only then changes anything.
+//! Invariant: every write goes through `install`, which allocates all the memory that it needs before any change.
 
 use super::payload::{Parts, Payload};
 use super::room::Room;
@@ -24,12 +23,12 @@ use crate::model::version::Version;
 use crate::model::write::{Condition, Write};
 
 impl Node {
-    /// Accepts a write under a new dot, unless something as new is known.
+    /// Accepts a write under a new dot, unless an equal or newer version is known.
     pub(super) fn write(&mut self, write: &Write<'_>, force: bool) -> Result<Written, Error> {
         let partition_id = self.partition_of(write.key);
         let place = usize::from(self.places[usize::from(partition_id)]);
         let Some((_, partition)) = self.held.get(place) else { return Ok(Written::NotHeld) };
-        // What was lost here may have been newer: somebody else may know.
+        // A marker lost here may have been newer, and another replica may still know that version.
         let may_be_old = partition.may_be_old(write.version.timestamp);
         if (!partition.has_authority() || may_be_old) && !force {
             return Ok(Written::Unsynced);
@@ -50,7 +49,7 @@ impl Node {
                 let may_supersede = write.version.may_supersede(known);
                 return Ok(if may_supersede { Written::Contested(known) } else { Written::Superseded });
             }
-            // The same write again changes nothing, but one whose value was evicted brings it back.
+            // Repeating a write is a no-op, unless its value was evicted: then the value is restored.
             if known == write.version && self.memory.state(at) != State::Evicted {
                 let partition = &self.held[place].1;
                 let stable_upto = partition.stable_upto(self.peer.incarnation);
@@ -63,9 +62,9 @@ impl Node {
         }
         self.check_fits(write)?;
         let item = write.item(Dot { incarnation: self.peer.incarnation, counter: 0 });
-        // Nobody needs an expired value, and nothing is evicted for it. But an older value must not stay in its place.
+        // Do not store an expired value or evict for it. It must still replace an older value, so store a ghost.
         let held = if item.version.lifetime.is_expired(self.now_ms()) { Held::Evicted } else { item.held };
-        // All memory is had before anything is changed.
+        // Allocate everything before the first change.
         if !self.reserve(place, at, item.key, item.version, held) {
             let bytes = entry_bytes(item.key.bytes().len(), write.value_bytes());
             return Err(Error::OutOfMemory { what: Need::Entry, bytes });
@@ -86,8 +85,8 @@ impl Node {
         Ok(Written::Accepted { dot, stable_upto, before, recency, epoch: self.epoch })
     }
 
-    /// The one place where entries and markers are made. `at` is where the key is now, at an older version;
-    /// `is_reserved` when [`Node::reserve`] was asked for it just now.
+    /// The only function that creates entries and markers. `at` is the key's slot, if it holds an older version.
+    /// `is_reserved` says that the caller has just called [`Node::reserve`] for this write.
     #[expect(clippy::too_many_arguments, reason = "one write: where, what, and how hard to try")]
     pub(super) fn install(
         &mut self,
@@ -118,20 +117,20 @@ impl Node {
                 self.trim_markers();
                 return true;
             }
-            // What is here is older: it goes in any case.
+            // The stored version is older, so it is removed even if the new one does not fit.
             self.remove(at);
         }
-        // What was to be written over another is to be inserted, now that it is gone.
+        // The old entry is gone, so the overwrite becomes an insert and needs its own reservation.
         if !self.memory.has_reserved() && !self.reserve(place, None, key, version, held) {
             return false;
         }
         let fits = match room {
             Room::ByEvicting => self.make_room(place, bytes, expires),
-            // A marker may take of the reserve, but not all of it.
+            // A marker may use part of the reserve, but not all of it.
             Room::Free if !matches!(held, Held::Live(_)) => {
                 self.fits_below(self.bytes_max.midpoint(self.bytes_soft()), place, bytes, expires)
             }
-            // Free space is left for the markers of what finds no room. What is stable will need none.
+            // Leave free space for the markers of entries that do not fit. A stable entry will need no marker.
             Room::Free => loop {
                 let kept = if is_stable { 0 } else { self.marker_bytes_max() - self.memory.marker_bytes() };
                 let fits = self.fits_below(self.bytes_for_entries(), place, bytes + kept, expires);
@@ -144,13 +143,13 @@ impl Node {
         self.memory.unreserve();
         if is_in {
             self.tally_come(place, name, held);
-            debug_assert!(self.memory.bytes_used() <= self.bytes_max, "more bytes are used than the node has");
+            debug_assert!(self.memory.bytes_used() <= self.bytes_max, "the node exceeds its capacity");
             self.trim_markers();
         }
         is_in
     }
 
-    /// Whether this many bytes fit in place of what is in a slot.
+    /// Whether a payload of this many bytes fits in place of the slot's current one.
     #[inline]
     pub(super) fn fits_at(&self, at: At, bytes: usize, expires: bool) -> bool {
         let old_bytes = self.memory.slot(at).payload_bytes();
@@ -158,7 +157,7 @@ impl Node {
             <= self.bytes_for_entries() + old_bytes
     }
 
-    /// Reserves the memory that an entry or marker needs. False when there is none, and then nothing changed.
+    /// Reserves memory for an entry or marker. Returns false, and changes nothing, if the allocation fails.
     #[inline(always)]
     pub(super) fn reserve(
         &mut self,
@@ -176,7 +175,7 @@ impl Node {
         self.memory.reserve(&self.held[place].1.table, at, &parts)
     }
 
-    /// An entry or marker was made.
+    /// Adds a new item to the partition's tally, if it is live.
     #[inline(always)]
     pub(super) fn tally_come(&mut self, place: usize, dot: Dot, held: Held<'_>) {
         if matches!(held, Held::Live(_)) {
@@ -184,8 +183,8 @@ impl Node {
         }
     }
 
-    /// What is in a slot of a partition goes, or gets another dot.
-    // Into its callers: a call takes as long as what it does.
+    /// Subtracts a slot from the partition's tally before it is removed or gets another dot.
+    // Always inlined: a call would cost as much as the body.
     #[inline(always)]
     pub(super) fn tally_gone(&mut self, place: usize, at: At) {
         if self.memory.state(at) == State::Live {
@@ -194,7 +193,7 @@ impl Node {
         }
     }
 
-    /// Takes an entry or marker out of memory.
+    /// Removes an entry or marker from memory.
     pub(super) fn remove(&mut self, at: At) {
         let place = usize::from(self.places[usize::from(self.memory.partition(at))]);
         self.tally_gone(place, at);
@@ -204,8 +203,8 @@ impl Node {
     }
 }
 
-/// The dot of the next write that this incarnation accepts in a partition. It was never given before, also not when the
-/// partition was held before.
+/// The dot for this incarnation's next write in a partition. It is unique even if the node has released the partition
+/// and holds it again.
 pub(super) fn next_dot(
     incarnation: Incarnation,
     vector: &VersionVector,

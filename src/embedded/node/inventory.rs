@@ -1,13 +1,12 @@
+//! Read-only inspection of a node's contents, used by snapshots, scans and reports. Does not affect LRU order.
 //! ```text
-//!   walk_by_use   coldest -> .. -> hottest     some slots at a time: where each stands
-//!   survey        a partition's keys           and where each stood in the walk
-//!   stored        one key                      to be copied, or lent
-//!   tally         how many are live, and which     without a look at them
+//!   walk_by_use   coldest -> .. -> hottest     ranks slots by recency, in batches
+//!   survey        a partition's keys           with their ranks from the walk
+//!   stored        one key                      to copy or borrow
+//!   tally         count and checksum of live entries, without a scan
 //! ```
-//! What a node tells those who write down what it holds. None of this counts as a use, and none of it changes anything.
-//!
-//! Promise: a survey misses nothing, whatever happens to the node between two questions. A walk may: then what it missed
-//! counts as used most recently. The order is worth a little, a key is worth all.
+//! Invariant: a survey misses no key, whatever happens to the node between two calls. A walk may miss keys, which then
+//! rank as most recently used: an inexact order is acceptable, a missing key is not.
 
 use super::slot::{At, State};
 use super::{Node, Tally};
@@ -18,17 +17,17 @@ use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::values::lent::BorrowedValue;
 
-/// Keys that are fetched from memory at a time.
+/// The number of keys prefetched at a time.
 const AT_A_TIME: usize = 16;
 
-/// A walk over a node's entries and removed keys, from those that were used least recently on.
+/// An incremental walk over a node's tombstones and entries, least recently used first.
 #[derive(Debug, Default)]
 pub struct Walk {
-    /// For each slot its place in the walk, from 1 on; 0 when it was not met.
+    /// Each slot's position in the walk, from 1; 0 if it was not visited.
     places: Vec<u32>,
-    /// How many removed keys, and this many entries, were met.
+    /// The number of tombstones and of entries visited.
     met: [u32; 2],
-    /// Where to go on: a key.
+    /// The key to resume at.
     next: Option<Box<[u8]>>,
     stage: Stage,
 }
@@ -42,17 +41,17 @@ enum Stage {
 }
 
 impl Walk {
-    /// Whether it has come to its end.
+    /// Whether the walk is complete.
     pub fn is_over(&self) -> bool {
         self.stage == Stage::Over
     }
 
-    /// How recently a slot was used, as a part of `u32::MAX`; removed keys come before entries.
+    /// A slot's recency rank, scaled to `u32::MAX`. Tombstones rank below entries.
     fn stand(&self, at: At, is_live: bool) -> u32 {
         const HALF: u64 = 1 << 31;
         let place = self.places.get(at as usize).copied().unwrap_or(0);
         let met = u64::from(self.met[usize::from(is_live)].max(1));
-        // What was not met was used or written since the walk went by.
+        // An unvisited slot was read or written after the walk passed it.
         let part = if place == 0 { HALF - 1 } else { (u64::from(place - 1) * (HALF - 1) / met).min(HALF - 1) };
         (part + if is_live { HALF } else { 0 }) as u32
     }
@@ -61,15 +60,15 @@ impl Walk {
 /// A key that a survey found.
 #[derive(Clone, Copy, Debug)]
 pub struct Surveyed {
-    /// Which key.
+    /// The key's hash.
     pub hash: KeyHash,
-    /// How recently it was used, as a part of `u32::MAX`.
+    /// Its recency rank, scaled to `u32::MAX`.
     pub stand: u32,
     /// Bytes of its value.
     pub value_bytes: usize,
 }
 
-/// What a node holds, or knows, of one key.
+/// A node's entry or marker for one key.
 pub struct Stored<'a> {
     node: &'a Node,
     at: At,
@@ -81,12 +80,12 @@ impl Stored<'_> {
         self.node.memory.key(self.at)
     }
 
-    /// What is known of it.
+    /// Its state and version.
     pub fn known(&self) -> Known {
         self.node.known(self.at)
     }
 
-    /// Its value, if it is here.
+    /// Its value, if it is live.
     pub fn value(&self) -> Option<BorrowedValue<'_>> {
         let slot = self.node.memory.slot(self.at);
         let skipped = slot.lifetime_bytes();
@@ -96,32 +95,31 @@ impl Stored<'_> {
     }
 }
 
-/// What a node says of a key to somebody who asks why.
+/// A node's state for one key, as `explain` reports it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Described {
-    /// It has pulled what it missed of the key's partition.
+    /// The node has pulled the writes that it missed in the key's partition.
     pub synced: bool,
-    /// What it knows. Whether it has ended is for the asker to see.
+    /// The key's state and version. The caller must check for expiry.
     pub known: Known,
-    /// Bytes of the value, as they are kept.
+    /// The stored size of the value, in bytes.
     pub value_bytes: usize,
-    /// Bytes that the entry or marker takes, its share of a table aside.
+    /// Bytes that the entry or marker takes, excluding its share of the hash table.
     pub bytes: usize,
-    /// How many entries were used after this one; above 4096 it is only known that there are more.
+    /// How many entries were used after this one; `None` above 4096.
     pub used_since: Option<u32>,
-    /// When it was last used, in milliseconds since 1970, if it is live and a time was told.
+    /// Its last use, in milliseconds since 1970, if it is live and the node's time was set.
     pub last_use_ms: Option<u64>,
 }
 
-/// When more entries than this have expired, and their space was not given back yet, nobody looks which of them are in
-/// one partition.
+/// With more expired but unreclaimed entries than this, `tally` gives up instead of checking their partitions.
 const ENDED_MAX: usize = 256;
 
-/// Nobody waits for longer walks.
+/// Bounds the LRU walk of `describe`, during which other callers wait for the node.
 const USED_SINCE_MAX: u32 = 4096;
 
 impl Node {
-    /// Every key of a partition with what is known of it and under which dot, in no order.
+    /// Visits every key of a partition with its state and dot, in no order.
     pub fn keys(&self, partition: PartitionId, mut each: impl FnMut(&[u8], Known, Dot)) {
         let Some(place) = self.place(partition) else { return };
         let partition = &self.held[place].1;
@@ -130,13 +128,13 @@ impl Node {
         }
     }
 
-    /// Every key of a partition, by its print, with what is known of it and under which dot, in no order.
+    /// Visits the fingerprint of every key of a partition with its state and dot, in no order.
     pub fn each(&self, partition: PartitionId, mut each: impl FnMut(KeyPrint, Known, Dot)) {
         self.keys(partition, |key, known, dot| each(KeyPrint::of(key), known, dot));
     }
 
-    /// What is live of a partition at this time. `None` when the partition is not held, or so much has ended here that
-    /// it takes a look at the keys.
+    /// The tally of a partition's unexpired entries. `None` when the partition is not held, or when so many entries
+    /// have expired that the caller must scan the keys.
     pub fn tally(&self, partition: PartitionId, now_ms: u64) -> Option<Tally> {
         let held = &self.held[self.place(partition)?].1;
         let mut tally = held.tally;
@@ -150,8 +148,8 @@ impl Node {
         Some(tally)
     }
 
-    /// The number of live values in each partition that the node holds. Looks at no entry except expired ones that have not
-    /// been collected yet.
+    /// The number of live values in each held partition. Visits no entries except expired ones that have not been freed
+    /// yet.
     pub fn live_counts(&self, now_ms: u64) -> Vec<(PartitionId, u64)> {
         let mut counts: Vec<_> = self.held.iter().map(|(id, held)| (*id, held.tally.live())).collect();
         for place in self.memory.ended(now_ms).filter_map(|at| self.place(self.memory.partition(at))) {
@@ -160,12 +158,12 @@ impl Node {
         counts
     }
 
-    /// Whether all that is here of a partition is noted as seen: it is not while part of an answer is awaited.
+    /// Whether the version vector covers all stored items of a partition. It does not while a pull is half applied.
     pub fn is_all_noted(&self, partition: PartitionId) -> bool {
         self.place(partition).is_some_and(|place| !self.held[place].1.is_partial)
     }
 
-    /// Markers of what a peer may not have seen.
+    /// The number of markers that a peer may not have seen.
     pub fn unstable_markers(&self) -> u64 {
         let of = |state| std::iter::successors(self.memory.oldest(state), |&at| self.memory.next_newer(at));
         let is_unstable = |at: &At| {
@@ -183,7 +181,7 @@ impl Node {
         keys
     }
 
-    /// What is known of a key. Not a use.
+    /// Describes a key's state. Does not affect LRU order.
     pub fn describe(&self, key: Key<'_>) -> Described {
         let unknown = Described {
             synced: false,
@@ -211,13 +209,13 @@ impl Node {
         }
     }
 
-    /// Goes on with a walk, by this many slots at most.
+    /// Advances a walk by at most `steps` slots.
     pub fn walk_by_use(&self, walk: &mut Walk, steps: usize) {
         if walk.places.is_empty() {
             let states = [State::Live, State::Removed, State::Evicted];
             let slots = states.map(|state| self.memory.count(state)).iter().sum();
             if walk.places.try_reserve_exact(slots).is_err() {
-                // Without memory for it, the order is not known.
+                // Without memory for the positions, the order stays unknown.
                 walk.stage = Stage::Over;
                 return;
             }
@@ -232,11 +230,11 @@ impl Node {
             };
             let met = &mut walk.met[usize::from(state == State::Live)];
             let mut next = match walk.next.take() {
-                // Where it went on may have been used since, or be gone.
+                // The resume key may have been used or removed since.
                 Some(key) => self.find(Key::stored(&key)).filter(|&at| self.memory.state(at) == state),
                 None => self.memory.oldest(state),
             };
-            // What is used while the walk is under way moves ahead of it: it does not follow without end.
+            // Entries used during the walk move ahead of it, so bound the number of visits.
             while let Some(at) = next.filter(|_| (*met as usize) < 2 * self.memory.count(state)) {
                 if left == 0 {
                     walk.next = Some(self.memory.key(at).into());
@@ -254,12 +252,12 @@ impl Node {
         }
     }
 
-    /// Every entry and every removed key of a partition, in no order.
+    /// Visits every entry and tombstone of a partition, in no order.
     pub fn survey(&self, partition: PartitionId, walk: &Walk, mut each: impl FnMut(Surveyed)) {
         let Some(place) = self.place(partition) else { return };
         let mut slots = self.held[place].1.table.iter().copied().filter(|&at| self.memory.state(at) != State::Evicted);
         loop {
-            // Keys lie all over the memory: they are fetched some at a time, and not each waited for.
+            // Keys are scattered in memory: prefetch a batch instead of stalling on each.
             let mut some = [(0, 0_u8); AT_A_TIME];
             let mut count = 0;
             for (place, at) in some.iter_mut().zip(slots.by_ref()) {
@@ -278,7 +276,7 @@ impl Node {
         }
     }
 
-    /// What is held, or known, of the keys of this hash: of one, or of more that have it in common.
+    /// The entries and markers whose keys have this hash. More than one only after a collision.
     pub fn stored(&self, hash: KeyHash) -> impl Iterator<Item = Stored<'_>> {
         let place = self.place(hash.partition(self.partitions_in_all()));
         let slots = place.map(|place| self.memory.of_hash(&self.held[place].1.table, hash));

@@ -1,20 +1,18 @@
+//! A node's storage: a bounded LRU of entries and markers. The caller decides which ones to evict.
 //! ```text
 //!            hash of the key                         slots: 48 bytes each, in pages, without holes
 //!                  |                                 +-----+-----+-----+-----+
-//!   partition ->  table ---- number of a slot ---->  |     |     |     |     |
+//!   partition ->  table ---- slot index ---------->  |     |     |     |     |
 //!                                                    +--|--+-----+-----+-----+
 //!   live     newest <-> .. <-> oldest                   v
-//!   removed  newest <-> .. <-> oldest              [ key | lifetime, if it has one | value ]
+//!   removed  newest <-> .. <-> oldest              [ key | TTL, if it has one | value ]
 //!   evicted  newest <-> .. <-> oldest
-//!   ending   first to end  ..  last to end         of the live ones, those that end
+//!   expiry   earliest  ..  latest                  the live entries with a TTL
 //! ```
-//! One node's memory: a shelf of fixed length. What is used moves to the front; what falls off the end is forgotten.
-//! It keeps entries and markers in the order in which they were used; which to keep, and why, is not its business.
+//! Invariant: `bytes_used` is the exact size of keys, values, slots, tables and version vectors; and the hash tables,
+//! lists and slots are consistent with each other (`check`).
 //!
-//! Promise: `bytes_used` is what keys, values, slots, tables and version vectors take, counted exactly; each table of
-//! keys, each list and each slot agree (`check`).
-//!
-//! Exact least recently used: every use moves its entry, no sampling and no second chance.
+//! The LRU order is exact: every use moves its entry, with no sampling and no second chance.
 
 use super::expiry::Expiry;
 use super::last_use::Uses;
@@ -27,9 +25,9 @@ use crate::model::ids::PartitionId;
 use crate::model::key::Key;
 use crate::model::version::Version;
 
-/// The list of pages grows by one part in this many.
+/// The list of pages grows by `1 / PAGES_GROWTH` of its length.
 const PAGES_GROWTH: usize = 8;
-/// A page's slots, their allocation, and its place in the list of pages.
+/// The bytes of a page: its slots, their allocation overhead, and its share of the list of pages.
 pub(super) const PAGE_BYTES: usize = PAGE * SLOT_BYTES + 16 + size_of::<Page>() + size_of::<Page>() / PAGES_GROWTH;
 
 /// Slots, and when each was last used.
@@ -51,7 +49,7 @@ impl List {
     pub(super) const EMPTY: Self = Self { newest: NONE, oldest: NONE, len: 0 };
 }
 
-/// Slots, lists and the count of bytes.
+/// The slots, the LRU lists and the byte accounting.
 pub(super) struct Memory {
     pub(super) pages: Vec<Page>,
     pub(super) store: Store,
@@ -59,12 +57,12 @@ pub(super) struct Memory {
     pub(super) lists: [List; 3],
     pub(super) expiry: Expiry,
     pub(super) bytes_used: usize,
-    /// Keys and values, those of markers included.
+    /// Bytes of keys and values, including those of markers.
     pub(super) payload_bytes: usize,
-    /// Keys of live entries, and what is kept beside them.
+    /// Bytes of live entries: their keys, and their values with TTLs.
     pub(super) live_bytes: [usize; 2],
     pub(super) marker_bytes: usize,
-    /// The latest time that was told, in milliseconds since 1970; 0 when none was.
+    /// The latest time passed to `tell_time`, in milliseconds since 1970; 0 before the first call.
     pub(super) now_ms: u64,
 }
 
@@ -84,7 +82,7 @@ impl Memory {
         }
     }
 
-    /// Tells the time. It does not go back.
+    /// Advances the time. An earlier time is ignored.
     #[inline]
     pub(super) const fn tell_time(&mut self, now_ms: u64) {
         if now_ms > self.now_ms {
@@ -121,19 +119,18 @@ impl Memory {
         self.account(before, after);
     }
 
-    /// What would be used if there were no entries and markers: version vectors and tables as they are.
+    /// The bytes used by everything but entries and markers, such as version vectors and hash tables.
     pub(super) fn bytes_beside_entries(&self) -> usize {
         self.bytes_used - self.payload_bytes - self.pages.len() * PAGE_BYTES - self.expiry.bytes()
     }
 
-    /// Adds to, or takes from, the count what something beside entries has come to use.
+    /// Updates `bytes_used` for an allocation whose size changed from `before` to `after`.
     #[inline]
     pub(super) const fn account(&mut self, before: usize, after: usize) {
         self.bytes_used = self.bytes_used + after - before;
     }
 
-    /// The most by which one more entry can lengthen its table and the pages, and one that ends the order in which they
-    /// do, beside its payload.
+    /// The most that one more entry can add to its table, the pages and the expiry index. Excludes its payload.
     #[inline]
     pub(super) fn growth_bytes(&self, table: &Table, expires: bool) -> usize {
         let page = if self.len as usize == self.pages.len() * PAGE { PAGE_BYTES } else { 0 };
@@ -141,24 +138,24 @@ impl Memory {
         page + table + self.expiry_growth_bytes(expires)
     }
 
-    /// By how much an entry lengthens the order in which entries end, if it ends.
+    /// The bytes that an entry adds to the expiry index, if it expires.
     #[inline]
     pub(super) fn expiry_growth_bytes(&self, expires: bool) -> usize {
         if expires { self.expiry.growth_bytes() } else { 0 }
     }
 
-    /// The next live entry to end, if it has ended by now.
+    /// The live entry with the earliest expiry time, if it has expired.
     #[inline]
     pub(super) fn first_ended(&self, now_ms: u64) -> Option<At> {
         self.expiry.first_ended(now_ms)
     }
 
-    /// Live entries that have ended by now.
+    /// Entries that have expired but are still stored.
     pub(super) fn ended(&self, now_ms: u64) -> impl Iterator<Item = At> {
         self.expiry.ended(now_ms)
     }
 
-    /// Puts an entry that is not there into a new slot, at the front of its list or, `cold`, at its end. It was reserved.
+    /// Inserts a new key at the front of its list, or at the LRU end if `cold`. Its memory must be reserved.
     pub(super) fn insert(&mut self, table: &mut Table, partition: PartitionId, entry: Entry<'_>, cold: bool) -> bool {
         let at = self.len;
         if (at as usize == self.pages.len() * PAGE && !self.add_page()) || !self.make_room_in(table) {
@@ -194,7 +191,7 @@ impl Memory {
         true
     }
 
-    /// Room for one more in the list of pages.
+    /// Reserves capacity for one more page in the list of pages.
     pub(super) fn reserve_in_pages(&mut self) -> bool {
         let more = 1 + self.pages.len() / PAGES_GROWTH;
         self.pages.len() < self.pages.capacity() || self.pages.try_reserve_exact(more).is_ok()
@@ -214,7 +211,7 @@ impl Memory {
         (&mut self.store, &mut self.pages)
     }
 
-    /// Writes a newer version into the slot of its key; the caller has seen that its bytes fit. What it needs was reserved.
+    /// Overwrites a slot with a newer version of its key. The caller has checked that it fits, and reserved memory.
     pub(super) fn replace(&mut self, at: At, partition: PartitionId, entry: Entry<'_>) {
         self.unlink(at);
         let before = self.slot(at).payload_bytes();
@@ -228,8 +225,8 @@ impl Memory {
         self.link(at, state, false);
     }
 
-    /// Takes an entry out. The last slot moves into its place, so that there are no holes: every `At` but `at` that is not
-    /// the last stays valid.
+    /// Removes an entry. `close_gap` then moves the last slot into the hole, so every `At` except `at` and the last one
+    /// stays valid.
     pub(super) fn remove(&mut self, table: &mut Table, at: At) {
         self.unlink(at);
         self.leave(table, at);
@@ -306,12 +303,12 @@ impl Memory {
         self.slot(at).key()
     }
 
-    /// What the slot holds, as it travels.
+    /// The slot's value or marker, as it is sent to other nodes.
     pub(super) fn held(&self, at: At) -> Held<'_> {
         self.slot(at).held()
     }
 
-    /// What the entry in a slot takes, its slot included.
+    /// The bytes that an entry takes, including its slot.
     #[inline]
     pub(super) fn bytes_of(&self, at: At) -> usize {
         SLOT_BYTES + self.slot(at).payload_bytes()
@@ -327,8 +324,8 @@ impl Memory {
         &mut self.pages[at as usize / PAGE].slots[at as usize % PAGE]
     }
 
-    /// Fails unless lists, slots, tables and the count of bytes agree. `tables` gives each partition's; `beside` is what is
-    /// counted that is not an entry.
+    /// Panics unless lists, slots, tables and byte counts are consistent. `tables` yields each partition's table;
+    /// `beside` is the accounted size of everything but entries.
     pub(super) fn check<'t>(&self, tables: impl Iterator<Item = (PartitionId, &'t Table)>, beside: usize) {
         let mut bytes = beside + self.pages.len() * PAGE_BYTES + self.expiry.bytes();
         let (mut marker_bytes, mut linked, mut ending, mut live_bytes) = (0, 0, 0, [0; 2]);
@@ -337,7 +334,7 @@ impl Memory {
             let (mut at, mut newer, mut len) = (list.newest, NONE, 0);
             while at != NONE {
                 let slot = self.slot(at);
-                assert_eq!((slot.newer, slot.state()), (newer, state), "a link leads elsewhere");
+                assert_eq!((slot.newer, slot.state()), (newer, state), "a slot has the wrong link or state");
                 bytes += slot.payload_bytes();
                 marker_bytes += if state == State::Live { 0 } else { self.bytes_of(at) };
                 if state == State::Live {
@@ -345,7 +342,7 @@ impl Memory {
                     live_bytes[1] += slot.kept_bytes();
                 }
                 if let Some(expires_at_ms) = slot.expires_at_ms() {
-                    assert!(self.expiry.has(expires_at_ms, at), "an entry that ends is not among those that do");
+                    assert!(self.expiry.has(expires_at_ms, at), "an entry with a TTL is missing from the expiry index");
                     ending += 1;
                 }
                 (newer, at, len) = (at, slot.older, len + 1);
@@ -355,19 +352,19 @@ impl Memory {
         }
         assert_eq!(linked, self.len, "a slot is in no list");
         self.check_store();
-        assert_eq!(ending, self.expiry.len(), "something ends that is not there");
+        assert_eq!(ending, self.expiry.len(), "the expiry index has a dangling entry");
         let mut indexed = 0;
         for (partition, table) in tables {
             for &at in table {
                 assert_eq!(self.partition(at), partition, "a slot is in another partition's table");
                 let key = Key::new(self.key(at)).expect("a key that was stored");
-                assert_eq!(self.find(table, key), Some(at), "a key is not where its hash says");
+                assert_eq!(self.find(table, key), Some(at), "a lookup does not find the key's slot");
             }
             indexed += table.len();
         }
         assert_eq!(indexed, self.len as usize, "a slot is in no table");
-        assert_eq!((bytes, marker_bytes), (self.bytes_used, self.marker_bytes), "the count of bytes is wrong");
-        assert_eq!(live_bytes, self.live_bytes, "the count of keys and values of live entries is wrong");
-        assert_eq!(self.bytes_beside_entries(), beside, "the count of keys and values is wrong");
+        assert_eq!((bytes, marker_bytes), (self.bytes_used, self.marker_bytes), "the byte count is wrong");
+        assert_eq!(live_bytes, self.live_bytes, "the byte count of live entries is wrong");
+        assert_eq!(self.bytes_beside_entries(), beside, "the payload byte count is wrong");
     }
 }

@@ -1,14 +1,13 @@
+//! One cache node: a bounded store that accepts a write unless it knows a newer version. The runtime calls it.
 //! ```text
 //!   Write, Update, Delta, Repair  --->  install  --->  memory: replace, or make room (room.rs) and insert
 //!   Get                           --->  find, promote, lend
 //! ```
-//! One node: a memory that keeps entries, or refuses them because something newer is known.
+//! Invariant: `bytes_used <= bytes_max` after every call, counting keys, slots, tables, markers and version vectors.
+//! Within one incarnation, the version of a key never decreases.
 //!
-//! Promise: `bytes_used <= bytes_max` after every call, with keys, slots, tables, markers and version vectors; and
-//! within one incarnation the version of a key never goes back.
-//!
-//! It knows no clock, no thread and no other node's whereabouts: all of that arrives in requests. Evicting sends nothing:
-//! falling off the shelf is forgetting, not deleting.
+//! A node has no clock, thread or connection: time and membership arrive in requests. An eviction is local and sends
+//! nothing; it is not a delete.
 
 mod audit;
 mod blocks;
@@ -54,10 +53,10 @@ pub use partition::partition_bytes;
 pub use room::{entry_bytes, entry_bytes_max};
 pub use tally::Tally;
 
-/// Called with what will be answered and the live value, while the node still holds it. It must not wait for anything.
+/// Receives the read's result and the live value while the node is held. It must not block.
 pub type Visit<'t> = &'t mut dyn FnMut(Read, BorrowedValue<'_>);
 
-/// The number that says that a partition is not held.
+/// The value in `places` for a partition that is not held.
 const NOT_HELD: u16 = u16::MAX;
 
 /// One node.
@@ -65,32 +64,32 @@ pub struct Node {
     peer: Peer,
     bytes_max: usize,
     memory: Memory,
-    /// Where in `held` a partition is.
+    /// Each partition's index in `held`.
     places: Vec<u16>,
     held: Vec<(PartitionId, Partition)>,
-    /// Last counters of partitions that were held before in this incarnation, so that no dot is given twice.
+    /// The last dot counters of partitions that this incarnation released, so that no dot is issued twice.
     retired: Vec<(PartitionId, u64)>,
-    /// The present incarnation of each node that was met, by its number.
+    /// The current incarnation of each known node, by node id.
     incarnations: Vec<Incarnation>,
-    /// The last change of the membership that this node was told of.
+    /// The membership epoch: the sequence number of the last membership change that this node received.
     epoch: u64,
-    /// How often there was a reason to audit.
+    /// The sequence number of the latest audit trigger.
     audit_reasons: u64,
-    /// The number of the last pull.
+    /// The id of the latest pull.
     pulls: u64,
-    /// Over all partitions held, how many nodes hold each, as this node was told.
+    /// The number of known holders, summed over all held partitions.
     holders: usize,
-    /// The most that an entry may take.
+    /// The size limit of one entry, in bytes.
     fitting_max: u64,
-    /// Everything was cleared then, by the clock, before this node began.
+    /// The clock timestamp of the last `clear` before this node started.
     cleared: Timestamp,
-    /// This node had more to know than fits: its incarnation is over.
+    /// The node's metadata exceeded its capacity, which ended this incarnation.
     is_outgrown: bool,
     /// Space that writes keep free, because the decoded values of hot entries take it outside the node.
     lent_kib: u32,
-    /// What values here may need to be unpacked.
+    /// The compression dictionaries that stored values may need.
     dictionaries: Vec<Dictionary>,
-    /// Where to mark what is forgotten, beside this node's memory.
+    /// The log of why keys were dropped. It is outside this node's memory budget.
     forgotten: Option<Arc<RemovalLog>>,
     stats: NodeStats,
 }
@@ -123,22 +122,22 @@ impl Node {
             forgotten: None,
             stats: NodeStats::default(),
         };
-        // Its own earlier incarnations are over, too.
+        // This marks the node's own earlier incarnations as ended.
         node.meet(peer);
         node
     }
 
-    /// What it forgets from now on, it marks there.
+    /// Sets the log in which the node records why it drops keys.
     pub fn mark_forgotten(&mut self, forgotten: &Arc<RemovalLog>) {
         self.forgotten = Some(Arc::clone(forgotten));
     }
 
-    /// Everything was cleared at this time, before it began: a write by the clock that is not newer is late.
+    /// Records a `clear` from before this node started. Clock-stamped writes that are not newer are rejected as late.
     pub const fn was_cleared(&mut self, cleared: Timestamp) {
         self.cleared = cleared;
     }
 
-    /// Which incarnation of which node this is.
+    /// This node's id and incarnation.
     #[inline]
     pub const fn peer(&self) -> Peer {
         self.peer
@@ -149,19 +148,19 @@ impl Node {
         self.places.len() as u16
     }
 
-    /// Tells the time, in milliseconds since 1970, before a question is asked. It does not go back.
+    /// Advances the node's time before a request, in milliseconds since 1970. An earlier time is ignored.
     #[inline]
     pub const fn tell_time(&mut self, now_ms: u64) {
         self.memory.tell_time(now_ms);
     }
 
-    /// The latest time that this node was told; 0 when it was told none.
+    /// The latest time passed to [`Node::tell_time`]; 0 before the first call.
     #[inline]
     pub const fn now_ms(&self) -> u64 {
         self.memory.now_ms()
     }
 
-    /// Does what is asked and answers. Reads have a verb of their own, [`Node::get`].
+    /// Handles a request. Reads have their own method, [`Node::get`].
     ///
     /// # Errors
     /// [`Error::ValueTooLarge`] for a write that can never fit; [`Error::OutOfMemory`], and nothing changed.
@@ -241,9 +240,9 @@ impl Node {
         })
     }
 
-    /// What is known of a key; a live value is lent to `visit` and, with `promote`, becomes the most recently used.
-    /// Whether it has expired is for the caller to see: a node has no clock.
-    // Into both of its callers: a call takes 4 % of a read.
+    /// Reads a key. A live value is lent to `visit` and, with `promote`, becomes the most recently used. The caller
+    /// must check for expiry, because a node has no clock.
+    // Inlined into both callers: a call costs 4 % of a read.
     #[inline(always)]
     pub fn get(&mut self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Read {
         let place = self.places[usize::from(self.partition_of(key))];
@@ -269,14 +268,14 @@ impl Node {
         read
     }
 
-    /// What a slot says of its key.
+    /// The state and version in a slot.
     #[inline]
     fn known(&self, at: At) -> Known {
         let version = self.memory.version(at);
         if self.memory.state(at) == State::Live { Known::Live(version) } else { Known::Marker(version) }
     }
 
-    /// Brings the count of bytes up to date with what a partition's version vectors take.
+    /// Updates the byte count after a partition's version vectors changed size.
     #[inline]
     fn account(&mut self, place: usize) {
         let partition = &mut self.held[place].1;
@@ -305,12 +304,12 @@ impl Node {
         }
     }
 
-    /// What it takes from the operating system for slots, keys and values.
+    /// Bytes taken from the operating system for slots, keys and values.
     pub fn bytes_held(&self) -> usize {
         self.memory.bytes_held()
     }
 
-    /// What this node counts.
+    /// This node's counters and gauges.
     pub fn stats(&self) -> NodeStats {
         NodeStats {
             entries: self.memory.count(State::Live) as u64,
@@ -329,22 +328,22 @@ impl Node {
         }
     }
 
-    /// Fails unless the whole structure agrees with itself. For tests, fuzzing and the simulator.
+    /// Panics unless all internal invariants hold. For tests, fuzzing and the simulator.
     pub fn check(&self) {
         let fixed = size_of::<Self>() + self.places.capacity() * size_of::<u16>();
         let tables = self.held.iter().map(|(id, partition)| (*id, &partition.table));
         let beside =
             self.held.iter().map(|(_, partition)| partition.bytes() + partition.table.allocation_size()).sum::<usize>();
         self.memory.check(tables, fixed + beside + self.remembered_bytes() + self.dictionary_bytes());
-        assert!(self.memory.bytes_used() <= self.bytes_max, "more bytes are used than the node has");
+        assert!(self.memory.bytes_used() <= self.bytes_max, "the node exceeds its capacity");
         assert!(self.memory.marker_bytes() <= self.marker_bytes_max(), "markers are over their budget");
         for (place, (id, partition)) in self.held.iter().enumerate() {
-            assert_eq!(usize::from(self.places[usize::from(*id)]), place, "a partition is not where it should be");
+            assert_eq!(usize::from(self.places[usize::from(*id)]), place, "a partition's index is wrong");
             assert_eq!(partition.accounted, partition.bytes(), "a vector grew unaccounted");
             let mut tally = Tally::NONE;
             let live = partition.table.iter().filter(|&&at| self.memory.state(at) == State::Live);
             live.for_each(|&at| tally.add(partition.lengthen(self.memory.dot(at))));
-            assert_eq!(partition.tally, tally, "what is live is not what was tallied");
+            assert_eq!(partition.tally, tally, "the tally does not match the live entries");
         }
     }
 

@@ -1,11 +1,10 @@
+//! LRU order: doubly linked lists through the slots of a node.
 //! ```text
 //!   live     newest <-> .. <-> oldest      a use moves an entry to the front; the oldest is evicted first
 //!   removed  newest <-> .. <-> oldest      tombstones
 //!   evicted  newest <-> .. <-> oldest      ghosts
 //! ```
-//! The order in which entries were used: doubly linked lists through the slots of a node.
-//!
-//! Promise: exact least recently used: every use moves its entry, no sampling and no second chance.
+//! Invariant: the order is exact. Every use moves its entry, with no sampling and no second chance.
 
 use super::last_use::Uses;
 use super::memory::{Memory, Page};
@@ -13,7 +12,7 @@ use super::slot::{At, NONE, State};
 use super::store::PAGE;
 
 impl Memory {
-    /// Counts as a use: moves a live entry to the front. False if it was there.
+    /// Records a use: moves a live entry to the front. False if it was already there.
     #[inline]
     pub(super) fn promote(&mut self, at: At) -> bool {
         self.note_use(at, self.now_ms);
@@ -35,7 +34,7 @@ impl Memory {
         true
     }
 
-    /// Writes down when a slot was last used. Another time for the same use does no harm.
+    /// Records a slot's last-use time. Recording the same use again with another time is harmless.
     #[inline]
     pub(super) fn note_use(&mut self, at: At, used_ms: u64) {
         let Page { slots, uses } = &mut self.pages[at as usize / PAGE];
@@ -46,7 +45,7 @@ impl Memory {
         }
     }
 
-    /// The same for a time that is too far from the others of its page: the times of all its slots are written again.
+    /// Records a last-use time outside the page's range, by re-encoding the times of all the page's slots.
     #[cold]
     pub(super) fn note_use_far_off(&mut self, at: At, used_ms: u64) {
         let (len, first) = (self.len as usize, at as usize / PAGE * PAGE);
@@ -62,14 +61,14 @@ impl Memory {
         }
     }
 
-    /// When a live entry was used last, in milliseconds since 1970: to a second, or to a thousandth of the time over which
-    /// the entries of its page were last used, if that is longer. 0 if no time was told then.
+    /// A live entry's last use, in milliseconds since 1970; 0 if the node's time was not set then. Accurate to a
+    /// second, or to a thousandth of the span of its page's last uses if that is longer.
     pub(super) fn last_use_ms(&self, at: At) -> u64 {
         self.pages[at as usize / PAGE].uses.time_ms(self.slot(at).last_use())
     }
 
-    /// Turns a live entry into a ghost, the newest of them, and gives its value's memory back. False when there is no
-    /// memory for the ghost, and then nothing changed.
+    /// Turns a live entry into the newest ghost and frees its value. Returns false, and changes nothing, if the ghost
+    /// cannot be allocated.
     pub(super) fn forget_value(&mut self, at: At) -> bool {
         let state = self.state(at);
         self.unlink(at);
@@ -90,7 +89,7 @@ impl Memory {
         }
     }
 
-    /// The one that was used next after `at`.
+    /// The next more recently used slot after `at`.
     pub(super) fn next_newer(&self, at: At) -> Option<At> {
         match self.slot(at).newer {
             NONE => None,
@@ -130,7 +129,7 @@ impl Memory {
         }
     }
 
-    /// What is to be noted of a marker, and of a live entry with a lifetime.
+    /// The extra bookkeeping of `link` for a marker or a live entry with a TTL.
     pub(super) fn link_more(&mut self, at: At, state: State) {
         if state != State::Live {
             self.marker_bytes += self.bytes_of(at);

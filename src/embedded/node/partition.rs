@@ -1,15 +1,15 @@
+//! A node's replication state for one partition.
 //! ```text
-//!   partition 17:  keys    -> slots      what is here
-//!                  tally                 how many of them are live, and which
-//!                  vector                what was ever seen
-//!                  stable                what every holder has seen
-//!                  peers                 who holds it too
-//!                  round                 which of them have seen what was seen here at some moment
-//!                  pull                  the question whose answer is awaited
+//!   partition 17:  keys    -> slots      the stored entries and markers
+//!                  tally                 count and checksum of the live entries
+//!                  vector                every dot seen
+//!                  stable                the dots that every holder has seen
+//!                  peers                 the other holders
+//!                  round                 the peers that have seen a snapshot of the vector
+//!                  pull                  the pull in flight
 //!                  lost                  markers that had to be dropped before they were stable
 //! ```
-//! What a node knows of one partition beside its entries. A write is *stable* (causally stable) once every node that
-//! holds the partition has seen it.
+//! A write is *stable* (causally stable) once every node that holds the partition has seen it.
 
 use super::slot::ShortDot;
 use super::store::Table;
@@ -21,8 +21,8 @@ use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector}
 use crate::model::ids::PartitionId;
 use crate::model::node_set::NodeSet;
 
-/// What a partition takes of a node beside its entries, if its version vector takes this many bytes: there is one of
-/// what was seen, one of what is stable, and one in a stability round.
+/// A partition's overhead in bytes, excluding entries, given the size of one version vector. There are three vectors:
+/// seen, stable, and that of a stability round.
 pub const fn partition_bytes(vector_bytes: usize) -> usize {
     size_of::<(PartitionId, Partition)>() + TABLE_BYTES_LEAST + size_of::<Unsettled>() + 3 * vector_bytes
 }
@@ -36,64 +36,64 @@ pub(super) struct Partition {
     pub(super) tally: Tally,
     pub(super) vector: VersionVector,
     pub(super) stable: VersionVector,
-    /// What this node has is complete, as far as anybody could tell it.
+    /// The node has pulled every missed write that a peer could supply.
     pub(super) synced: bool,
-    /// This node is told of every write: it owns the partition, or serves it on until the owners have pulled.
+    /// The node receives every write: it owns the partition, or serves it until the new owners have pulled.
     pub(super) serves: bool,
-    /// Markers were lost here since all last knew the same: a marker that is here may be older than one that was lost.
+    /// Markers were lost since the replicas last converged, so a stored marker may be older than a lost one.
     pub(super) maybe_stale: bool,
-    /// Part of an answer to a pull was applied: what is here may not be noted as seen.
+    /// A pull is partly applied, so the version vector may not cover all stored items.
     pub(super) is_partial: bool,
-    /// The change of the membership with which this node came to hold it or to own it again, of the first four billion.
+    /// The membership epoch in which the node came to hold the partition or to own it again. Saturates at `u32::MAX`.
     pub(super) since: u32,
-    /// What was read here lately, until others are told.
+    /// Recently read keys that have not been sent to a peer yet.
     pub(super) recency: RecencyHint,
     /// Every other node that holds this partition.
     pub(super) peers: NodeSet,
-    /// What is there only while nodes do not agree.
+    /// State that exists only until the replicas converge.
     pub(super) unsettled: Option<Box<Unsettled>>,
-    /// The incarnations that dots in slots belong to, by the number they have there.
+    /// The incarnations that the slots' short dots refer to, by index.
     pub(super) names: Vec<Incarnation>,
     /// Bytes counted for this partition so far.
     pub(super) accounted: usize,
 }
 
-/// What is there while something is not stable, not synced, awaited or lost.
+/// State that exists only while a partition has unstable writes, is unsynced, awaits a pull or has lost markers.
 #[derive(Default)]
 pub(super) struct Unsettled {
-    /// Peers that have said that they are not synced either.
+    /// Peers that reported that they are not synced either.
     pub(super) unsynced: NodeSet,
     pub(super) round: Option<Box<StabilityRound>>,
     pub(super) pull: Option<Box<Pull>>,
     pub(super) lost: Option<Box<Lost>>,
-    /// The dots of what was lost are not kept: all that was seen counts as lost.
+    /// The dots of the lost markers were discarded, so every seen dot counts as lost.
     pub(super) lost_is_all: bool,
-    /// Peers that are known to have seen what was lost.
+    /// Peers that are known to have seen the lost markers.
     pub(super) lost_known: NodeSet,
-    /// Peers with which this partition is to be audited, and the last reason for it.
+    /// The peers with which an audit is due; `audits_since` is the latest trigger.
     pub(super) audits: NodeSet,
     pub(super) audits_since: u64,
 }
 
-/// Finds out who has seen all that was seen here at one moment; then it is stable. A peer is counted when each of the
-/// two has seen what the other had seen: from then on nothing can come from it that is older than what was forgotten
-/// here.
+/// Tracks which peers have seen a snapshot of the version vector; once all have, the snapshot is stable. A peer counts
+/// when each of the two nodes has seen the other's writes. From then on it cannot send anything older than an entry
+/// that this node has dropped.
 pub(super) struct StabilityRound {
     pub(super) vector: VersionVector,
     pub(super) counted: NodeSet,
 }
 
-/// A pull on its way. Its answer is true for the moment when it was sent. A write that arrived after the question and
-/// was forgotten before the answer may be newer than what the answer has of that key, and nothing here would show it.
+/// A pull in flight. Its reply is valid as of the time it was sent. A write that arrives after the request and is
+/// dropped before the reply may be newer than the reply's version of that key, and would leave no trace.
 pub(super) struct Pull {
     pub(super) ticket: u64,
-    /// What was seen when it was asked.
+    /// The version vector at the time of the request.
     pub(super) seen: VersionVector,
-    /// A write that came later was forgotten: the answer is not to be believed.
+    /// A later write was dropped, so the reply must be ignored.
     pub(super) outdated: bool,
 }
 
-// What each partition takes of its node is counted: two words more are twenty entries fewer in the smallest nodes.
+// This size counts against the node's capacity: two more words mean twenty fewer entries in the smallest nodes.
 const _: () = assert!(size_of::<(PartitionId, Partition)>() == 200);
 
 impl Partition {
@@ -116,7 +116,7 @@ impl Partition {
         }
     }
 
-    /// What this takes beside its entries and their table.
+    /// The bytes that the partition takes, excluding its entries and their table.
     pub(super) fn bytes(&self) -> usize {
         let unsettled = self.unsettled.as_ref().map_or(0, |unsettled| {
             size_of::<Unsettled>()
@@ -131,28 +131,28 @@ impl Partition {
             + unsettled
     }
 
-    /// What this node has is complete, as far as anybody could tell it.
+    /// Whether the node has pulled every missed write that a peer could supply.
     pub(super) const fn is_synced(&self) -> bool {
         self.synced
     }
 
-    /// Says whether it is.
+    /// Marks the partition as synced or unsynced.
     pub(super) const fn set_synced(&mut self, synced: bool) {
         self.synced = synced;
     }
 
-    /// Whether this node is told of every write.
+    /// Sets whether this node receives every write.
     pub(super) const fn set_serves(&mut self, serves: bool) {
         self.serves = serves;
     }
 
-    /// It is complete, and this node is told of every write: it speaks with authority.
+    /// Whether the node is authoritative: it is synced and receives every write.
     #[inline]
     pub(super) const fn has_authority(&self) -> bool {
         self.synced && self.serves
     }
 
-    /// A dot as a slot keeps it: the number of its incarnation here, and its counter.
+    /// Encodes a dot for a slot: the index of its incarnation in `names`, and its counter.
     #[inline]
     pub(super) fn shorten(&mut self, dot: Dot) -> ShortDot {
         let known = self.names.iter().position(|&name| name == dot.incarnation);
@@ -170,24 +170,24 @@ impl Partition {
         Dot { incarnation, counter: dot.0 & ((1 << COUNTER_BITS) - 1) }
     }
 
-    /// How many incarnations have a number here.
+    /// The number of incarnations in `names`.
     pub(super) const fn names_len(&self) -> usize {
         self.names.len()
     }
 
-    /// Forgets the numbers of incarnations. `shorten` gives new ones to those that slots still name.
+    /// Clears the incarnation indexes. `shorten` assigns new ones to the incarnations that slots still refer to.
     pub(super) fn forget_names(&mut self) -> Vec<Incarnation> {
         std::mem::take(&mut self.names)
     }
 
-    /// Every holder has seen this dot, or there is no other. While this node is not synced it has not seen what they have
-    /// seen before it, and must forget nothing.
+    /// Whether every holder has seen this dot, or there is no other holder. With peers, an unsynced node treats nothing
+    /// as stable: it may lack earlier writes that they have seen, so it must keep its markers.
     #[inline]
     pub(super) fn is_stable(&self, dot: Dot) -> bool {
         self.peers.is_empty() || (self.synced && self.stable.has(dot))
     }
 
-    /// The change of the membership with which this node came to hold it.
+    /// The membership epoch in which this node came to hold the partition.
     #[inline]
     pub(super) const fn since(&self) -> u64 {
         self.since as u64
@@ -198,7 +198,7 @@ impl Partition {
         self.maybe_stale
     }
 
-    /// This incarnation accepted something that a peer may not have seen.
+    /// Whether this incarnation accepted a write that a peer may not have seen.
     pub(super) fn has_unseen(&self, incarnation: Incarnation) -> bool {
         !self.peers.is_empty() && self.stable.upto_of(incarnation) < self.vector.last_of(incarnation)
     }
@@ -208,15 +208,15 @@ impl Partition {
         self.peers
     }
 
-    /// All that was seen from others than this incarnation is stable: whoever has seen what this incarnation accepted
-    /// has seen all that this node has.
+    /// Whether all dots of other incarnations are stable. If so, a peer that has seen this incarnation's writes has
+    /// seen everything that this node has.
     #[inline]
     pub(super) fn is_stable_but_for(&self, incarnation: Incarnation) -> bool {
         self.vector.is_of(incarnation, &self.stable)
     }
 
-    /// Who holds this partition beside this node. With other peers, or other memory of theirs, a stability round starts
-    /// over. True when that is a reason to audit.
+    /// Sets the other holders of this partition. A stability round restarts when the peers change, as it does when one
+    /// restarts. True when the change calls for an audit.
     pub(super) fn set_peers(&mut self, peers: NodeSet) -> bool {
         let is_changed = peers != self.peers;
         if is_changed {
@@ -230,9 +230,8 @@ impl Partition {
         is_changed && !self.vector.is_empty() && !peers.is_empty()
     }
 
-    /// The last write of this incarnation of which it can say that all peers have seen it, and everything before it. 0
-    /// while it has seen something from others that not all have: that may be older than this incarnation's writes, and
-    /// on its way to a peer that would forget them because of this number.
+    /// The counter up to which all peers have seen this incarnation's writes. 0 while a write of another incarnation is
+    /// unstable: that write may be older, and in flight to a peer that this number would allow to drop the newer one.
     #[inline]
     pub(super) fn stable_upto(&self, incarnation: Incarnation) -> u64 {
         if self.is_stable_but_for(incarnation) { self.stable.upto_of(incarnation) } else { 0 }

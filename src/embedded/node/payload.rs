@@ -1,14 +1,13 @@
+//! A slot's payload: one allocation with the key, the value and an optional TTL.
 //! ```text
-//!   small   [ key | lifetime | value ]           a block of the node's heap, which may move
-//!   large   [ counts | key | lifetime | value ]  a block of its vault: a reader takes a share and copies later
+//!   small   [ key | TTL | value ]           a block of the node's heap, which may move
+//!   large   [ counts | key | TTL | value ]  a block of its vault: a reader takes a reference and copies later
 //!           16 bytes here: pointer, length, and a word with the key's length and 15 bits of label
 //! ```
-//! The memory of one key and its value, and of its lifetime if it has one.
+//! Invariant: it takes 16 bytes in the slot. A slice plus key length and label would take 24, so that 4 % fewer entries
+//! would fit, and a reference-counted slice would take another 16.
 //!
-//! Promise: one allocation, 16 bytes in the slot. A slice with the key's length and the label beside it would take 24, which
-//! is 4 % of the entries that fit in a node, and a counted slice 16 more for each.
-//!
-//! It does not free itself: its memory is the node's, which gives it back (`Memory::release`).
+//! It does not free itself: the node owns the memory and frees it (`Memory::release`).
 
 use std::ptr::NonNull;
 
@@ -18,21 +17,21 @@ use crate::model::value::{Form, Value};
 use crate::system::shared::{HEAD_BYTES, Vault};
 use crate::values::lent::SharedValue;
 
-/// From this many bytes on, key and value together, a reader takes a share instead of copying while the node is held.
+/// From this size of key plus value, a reader takes a counted reference instead of copying under the node's lock.
 pub(super) const SHARED_FROM_BYTES: usize = 16 * 1024;
 
 const KEY_BITS: u32 = 17;
 const KEY_MASK: u32 = (1 << KEY_BITS) - 1;
 const _: () = assert!(KEY_BYTES_MAX <= KEY_MASK as usize);
 
-/// What a heap adds to each piece of memory: a header, and rounding to 16.
+/// The heap's overhead for each block: a header. Blocks are also rounded up to 16 bytes.
 const ALLOCATION_BYTES: usize = crate::system::heap::HEADER_BYTES;
 const _: () = assert!(SHARED_FROM_BYTES <= crate::system::heap::MOVING_BYTES_MAX);
 
-/// A lifetime as it is kept.
+/// The stored form of a TTL.
 pub(super) type LifetimeBytes = [u8; LIFETIME_BYTES];
 
-/// What a payload is made of.
+/// The contents of a payload.
 #[derive(Clone, Copy)]
 pub(super) struct Parts<'a> {
     pub(super) key: &'a [u8],
@@ -41,27 +40,27 @@ pub(super) struct Parts<'a> {
 }
 
 impl Parts<'_> {
-    /// Bytes of all.
+    /// The total length in bytes.
     #[inline]
     pub(super) const fn len(&self) -> usize {
         self.key.len() + self.value.len() + if self.lifetime.is_some() { LIFETIME_BYTES } else { 0 }
     }
 
-    /// A large one is for the vault.
+    /// Whether the payload belongs in the vault.
     #[inline]
     pub(super) const fn is_large(&self) -> bool {
         self.len() >= SHARED_FROM_BYTES
     }
 }
 
-/// A key, a value, perhaps a lifetime, and a label of 15 bits that is the owner's to use.
+/// A key, a value, an optional TTL, and a 15-bit label for the slot's own use.
 pub(super) struct Payload {
     bytes: NonNull<u8>,
     len: u32,
     word: u32,
 }
 
-// Safety: a payload's bytes are its node's (small), or shared immutably (large).
+// Safety: a payload's bytes are owned by its node (small), or shared immutably (large).
 #[expect(unsafe_code, reason = "the bytes are owned or immutable")]
 unsafe impl Send for Payload {}
 
@@ -73,14 +72,14 @@ impl Payload {
     /// No key, no value, no memory.
     pub(super) const EMPTY: Self = Self { bytes: NonNull::dangling(), len: 0, word: 0 };
 
-    /// Copies key, lifetime and value into memory of the node.
+    /// Copies the key, TTL and value into a block of the node.
     ///
     /// # Safety
-    /// `bytes` has room for them, and is nobody's who looks at it.
+    /// `bytes` must have room for them, and nothing else may reference that memory.
     #[expect(unsafe_code, reason = "memory that is filled once")]
     #[inline]
     pub(super) unsafe fn fill(bytes: NonNull<u8>, parts: &Parts<'_>, label: u16) -> Self {
-        // Safety: as the caller says; what is copied is not in that memory, since it came with a request.
+        // Safety: guaranteed by the caller. The source came with a request, so it does not overlap the block.
         unsafe {
             let start = bytes.as_ptr();
             std::ptr::copy_nonoverlapping(parts.key.as_ptr(), start, parts.key.len());
@@ -91,11 +90,11 @@ impl Payload {
             }
             std::ptr::copy_nonoverlapping(parts.value.as_ptr(), start.add(at), parts.value.len());
         }
-        // `Key` and `Value` bound both lengths so that their sum fits 32 bits, with a lifetime too.
+        // `Key` and `Value` bound both lengths so that their sum, plus a TTL, fits in 32 bits.
         Self { bytes, len: parts.len() as u32, word: parts.key.len() as u32 | u32::from(label) << KEY_BITS }
     }
 
-    /// Where its memory is, if it has any, and whether that is in the vault.
+    /// The address of its block, if it has one, and whether the block is in the vault.
     #[inline]
     pub(super) fn memory(&self) -> Option<(NonNull<u8>, bool)> {
         (self.bytes != NonNull::dangling()).then_some((self.bytes, self.is_large()))
@@ -106,23 +105,23 @@ impl Payload {
         self.len as usize >= SHARED_FROM_BYTES
     }
 
-    /// Bytes of all that it has.
+    /// The total length in bytes.
     pub(super) const fn len(&self) -> usize {
         self.len as usize
     }
 
-    /// Its memory was moved.
+    /// Updates the pointer after compaction moved the block.
     #[inline]
     pub(super) const fn moved_to(&mut self, bytes: NonNull<u8>) {
         self.bytes = bytes;
     }
 
-    /// Forgets what follows the key, but for a lifetime. Its memory is as long as before.
+    /// Truncates the payload to its key and TTL. The block keeps its size.
     pub(super) const fn cut(&mut self, has_lifetime: bool) {
         self.len = (self.key_len() + if has_lifetime { LIFETIME_BYTES } else { 0 }) as u32;
     }
 
-    /// What an allocation of `len` bytes takes of a node's memory.
+    /// The bytes that an allocation of `len` bytes counts against a node's memory.
     #[inline]
     pub(super) const fn bytes_for(len: usize) -> usize {
         let counts = if len < SHARED_FROM_BYTES { 0 } else { HEAD_BYTES };
@@ -130,7 +129,7 @@ impl Payload {
         if bytes < 32 { 32 } else { bytes }
     }
 
-    /// What this takes of a node's memory, its slot aside.
+    /// The bytes that this payload counts against a node's memory, excluding its slot.
     #[inline]
     pub(super) const fn bytes_held(&self) -> usize {
         Self::bytes_for(self.len as usize)
@@ -141,7 +140,7 @@ impl Payload {
         &self.all()[..self.key_len()]
     }
 
-    /// What follows the key: the value, after `skipped` bytes of a lifetime.
+    /// The value, which follows the key and `skipped` bytes of TTL.
     #[inline]
     fn value(&self, skipped: usize) -> &[u8] {
         &self.all()[self.key_len() + skipped..]
@@ -153,18 +152,18 @@ impl Payload {
         self.len as usize - self.key_len()
     }
 
-    /// The lifetime, in a payload that was made with one.
+    /// The TTL. Only meaningful if the payload was created with one.
     pub(super) fn lifetime(&self) -> Option<&LifetimeBytes> {
         self.value(0).first_chunk()
     }
 
-    /// A share of a large value's memory; a small one is to be copied at once.
+    /// A counted reference to a large value. `None` for a small one, which the caller must copy at once.
     #[inline]
     pub(super) fn share(&self, skipped: usize, form: Form) -> Option<SharedValue> {
         if !self.is_large() {
             return None;
         }
-        // Safety: a large payload's bytes are a block of the vault that was filled, of which the node has a share.
+        // Safety: a large payload's bytes are a filled block of the vault, to which the node holds a reference.
         #[expect(unsafe_code, reason = "one more share of a block")]
         let bytes = unsafe { Vault::share(self.bytes, self.len as usize) };
         Some(SharedValue::new(bytes, self.key_len() + skipped, form))
@@ -187,7 +186,7 @@ impl Payload {
 
     #[inline]
     fn all(&self) -> &[u8] {
-        // Safety: `bytes` points to `len` bytes that were written when this was made, live as long as this, and do not change.
+        // Safety: `bytes` points to `len` bytes that `fill` wrote, which live as long as `self` and do not change.
         #[expect(unsafe_code, reason = "a slice kept as pointer and 32-bit length")]
         unsafe {
             std::slice::from_raw_parts(self.bytes.as_ptr(), self.len as usize)
@@ -196,7 +195,7 @@ impl Payload {
 }
 
 impl Payload {
-    /// The value as it came, after `skipped` bytes of a lifetime.
+    /// The value with its form, after `skipped` bytes of TTL.
     #[inline]
     pub(super) fn value_as(&self, skipped: usize, form: Form) -> Value<'_> {
         Value::stored(self.value(skipped), form)

@@ -1,13 +1,12 @@
+//! Anti-entropy pull, both sides: how a node fetches the writes that it missed in a partition.
 //! ```text
-//!   asker                                     answerer
-//!   begin_pull: ticket, version vector  --->  delta: what the asker has not seen, in chunks
+//!   requester                                 responder
+//!   begin_pull: ticket, version vector  --->  delta: the missing writes, in chunks
 //!   apply       each chunk's items      <---
-//!               after the last chunk: what the answerer has seen, the asker has seen
+//!               after the last chunk: join the responder's version vector
 //! ```
-//! A pull, on both sides: how a node gets what it has missed of a partition.
-//!
-//! Promise: a lost chunk loses nothing; and an answer counts only for the pull that asked, and only if nothing newer was
-//! forgotten since.
+//! Invariant: a lost chunk loses no data. A reply is applied only for the pull that requested it, and only if no newer
+//! write has been dropped since.
 
 use super::Node;
 use super::slot::State;
@@ -22,7 +21,7 @@ use crate::model::key::Key;
 use super::replicate::{Heard, Via};
 
 impl Node {
-    /// What a node with this vector has not seen, in the order of the keys' hashes from `after` on.
+    /// The writes missing from `vector`, in key hash order, starting after the hash `after`.
     pub(super) fn delta(
         &mut self,
         (to, epoch): Heard,
@@ -57,12 +56,12 @@ impl Node {
         missing.sort_unstable();
         let mut last = None;
         for (hash, at) in missing {
-            // A chunk ends between two hashes: the next one begins after a hash, not after a key.
+            // End a chunk only between two hashes, because the cursor is a hash and not a key.
             if delta.items.message_bytes() > chunk_bytes && last != Some(hash) {
                 delta.next = last.map(|last: KeyHash| last.0);
                 break;
             }
-            // An answer that was not told whole is none: it is asked for again in the next round.
+            // Fail rather than send an incomplete chunk. The requester retries in the next round.
             delta.items.try_push(self.item_at(place, at))?;
             last = Some(hash);
         }
@@ -81,7 +80,7 @@ impl Node {
         Ok(Box::new(delta))
     }
 
-    /// Begins a pull of a partition: its ticket, and what was seen so far. `None` when it is not held.
+    /// Starts a pull of a partition, and returns its id and the version vector. `None` when the partition is not held.
     pub(super) fn begin_pull(&mut self, id: PartitionId) -> Option<Begun> {
         let place = self.place(id)?;
         self.pulls += 1;
@@ -91,8 +90,8 @@ impl Node {
         Some(Begun { ticket: self.pulls, vector: self.held[place].1.vector.clone(), epoch: self.epoch })
     }
 
-    /// Applies an answer to a pull. False for an answer that does not count: to an earlier incarnation, to another
-    /// pull, or overtaken by what was forgotten since.
+    /// Applies one chunk of a pull. Returns false and ignores it if it is for an earlier incarnation or another pull,
+    /// or if a newer write has been dropped since.
     pub(super) fn apply(&mut self, id: PartitionId, delta: &Delta) -> bool {
         let Some(place) = self.place(id).filter(|_| delta.to == self.peer) else { return false };
         if !self.held[place].1.awaits(delta.ticket) || !self.is_peer(place, delta.from) {
@@ -104,9 +103,9 @@ impl Node {
         }
         let partition = &mut self.held[place].1;
         partition.answers(&delta.vector);
-        // What is stable elsewhere needs no marker here either, so it is noted before the items are applied. But only
-        // with the last chunk, when this node notes all that the answerer has seen: else a late message would find
-        // neither marker nor dot.
+        // A write that is stable elsewhere needs no marker here, so join the stable vector before applying the items.
+        // Do so only with the last chunk, when the responder's version vector is joined too: otherwise a late message
+        // would find neither a marker nor a dot.
         if delta.next.is_none() {
             partition.stable.join(&delta.stable);
         }
@@ -118,7 +117,7 @@ impl Node {
         if delta.next.is_none() {
             self.conclude(place, delta);
         }
-        // What arrived at the answerer after the first chunk is not in the vector that comes with the last.
+        // Writes that reached the responder after the first chunk are not in the vector that comes with the last.
         let partition = &mut self.held[place].1;
         partition.is_partial |= delta.items.iter().any(|item| !partition.vector.has(item.dot));
         self.account(place);
@@ -127,8 +126,8 @@ impl Node {
         true
     }
 
-    /// Whether this answer makes something count as seen that did not come with it: then it was not compared with what
-    /// is known here.
+    /// Whether this delta marks writes as seen without delivering them. Such writes were never compared with the local
+    /// versions.
     pub(super) fn tells_more_than_it_brings(&self, place: usize, delta: &Delta) -> bool {
         let vector = &self.held[place].1.vector;
         if vector.covers(&delta.vector) {
@@ -139,7 +138,7 @@ impl Node {
         !brought.covers(&delta.vector)
     }
 
-    /// The last chunk is in: what the answerer has seen, this node has seen.
+    /// Finishes a pull after its last chunk, by joining the responder's version vector.
     pub(super) fn conclude(&mut self, place: usize, delta: &Delta) {
         if let Some(loss) = delta.lost.as_ref().filter(|loss| !self.held[place].1.vector.covers(&loss.lost.dots)) {
             self.drop_unconfirmed(place, loss);
@@ -148,8 +147,8 @@ impl Node {
         self.hear(place, (delta.from, delta.epoch), &delta.vector);
     }
 
-    /// The answerer had to drop markers that this node has not seen. Every live entry here that it does not vouch for
-    /// may have been removed, and is dropped.
+    /// Drops the live entries that the responder does not confirm. The responder lost markers that this node has not
+    /// seen, so each of those entries may have been removed.
     pub(super) fn drop_unconfirmed(&mut self, place: usize, loss: &Loss) {
         let partition = &self.held[place].1;
         let hash = |number: usize| loss.confirmed[number].0.0 as u64;
@@ -182,9 +181,9 @@ impl Node {
         self.held[place].1.join_lost(&lost);
     }
 
-    /// Notes as seen all that is here. Some of it may not be noted yet: it came in a part of an answer whose end never
-    /// came, or arrived at the answerer while it answered. Noted one by one, in the order in which they came, the dots
-    /// would make many gaps.
+    /// Adds the dots of all stored items to the version vector. A dot can be missing because its pull never finished,
+    /// or because its write reached the responder during the pull. Adding them one by one on arrival would create many
+    /// gaps.
     pub fn note_held(&mut self, id: PartitionId) {
         self.note(id);
         if self.memory.bytes_used() > self.bytes_max {

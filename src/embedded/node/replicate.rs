@@ -1,14 +1,13 @@
+//! Replication on a node: which items it accepts from its peers, and what it replies.
 //! ```text
 //!   an item arrives          its dot is in the vector  ->  ignored: seen before, perhaps evicted since
-//!        |                   older than what is known  ->  dropped, and answered with what is newer
-//!        |                   the same version          ->  what is here stays
+//!        |                   older than the local one  ->  dropped; the reply carries the newer version
+//!        |                   the same version          ->  the local item stays
 //!        v                   newer                     ->  installed, or kept as a marker
-//!   Update: a user's write, may evict                 Delta: repair, takes free space only
+//!   Update: a client write, may evict                 Delta: repair, takes free space only
 //! ```
-//! How a node takes part in replication: what it accepts from others, and what it tells them.
-//!
-//! Promise: what was evicted here does not come back by repair, what was removed does not come back at all, and when it
-//! is not known whether something was removed, it is treated as if it had been: a miss, never a stale value.
+//! Invariant: repair never restores an entry that was evicted here, and nothing restores a removed one. A key that may
+//! have been removed is treated as removed: a miss, never a stale value.
 
 use super::Node;
 use super::install::next_dot;
@@ -24,24 +23,22 @@ use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::model::node_set::NodeSet;
 
-/// With more gaps than this, a commit notice is not noted: gossip will tell, and close them all. When a thread is
-/// stopped for a time slice of 4 ms between a write and its commit notice, others commit a hundred writes of its
-/// partition.
+/// With more gaps than this, commit notices are ignored; gossip closes all the gaps later. A thread that is descheduled
+/// for 4 ms between a write and its commit notice lets others commit a hundred writes in its partition.
 const GAPS_MAX: usize = 512;
 
-/// Who said something, and which change of the membership was the last it knew of.
+/// The sender of a message, and its membership epoch.
 pub(super) type Heard = (Peer, u64);
 
 impl Node {
-    /// A coordinator passes a write on.
+    /// Handles a write that a coordinator replicates.
     pub(super) fn update(&mut self, (from, epoch): Heard, item: Item<'_>, stable_upto: u64) -> Reply {
-        // An incarnation that this node does not know as a peer's is over, or not yet introduced: its writes come by
-        // gossip.
+        // An incarnation that is not a known peer has ended or is not announced yet. Its writes arrive by gossip.
         let Some(place) = self.place(self.partition_of(item.key)).filter(|&place| self.is_peer(place, from)) else {
             return Reply::Unknown;
         };
-        // It may be from an earlier time when this node held the partition: by now all may have forgotten what was
-        // newer then.
+        // The update may date from an earlier period in which this node held the partition. By now every replica may
+        // have dropped the versions that superseded it.
         if epoch < self.held[place].1.since() {
             return Reply::Unknown;
         }
@@ -59,9 +56,8 @@ impl Node {
 
     fn receive_update(&mut self, place: usize, from: Peer, item: Item<'_>) -> Received {
         if self.held[place].1.vector.has(item.dot) {
-            // A repair that was quicker, and found no room, has left a ghost. The user's write itself may evict to have
-            // room for its value. If all have seen the ghost, it may be there for another reason, which is over: then
-            // it stays.
+            // A repair that arrived first and did not fit has left a ghost. The client's write itself may evict to make
+            // room, so apply it. A stable ghost may have had another cause, which no longer applies: keep that one.
             let partition = &self.held[place].1;
             let is_marked = !partition.is_maybe_stale()
                 && !partition.is_stable(item.dot)
@@ -76,9 +72,9 @@ impl Node {
         self.receive(place, item, Via::Update(from))
     }
 
-    /// A peer sent an older version than what is known here, though it may have seen the newer one: so it has forgotten
-    /// that, and others may have, too. What is known here gets a new dot of this incarnation, and spreads like a new
-    /// write.
+    /// Gives a stored item a new dot of this incarnation, so that it replicates like a new write. Used when a peer
+    /// sends an older version although it may have seen the newer one: that peer has dropped it, and others may have
+    /// too.
     pub(super) fn redot(&mut self, place: usize, at: At) {
         let (id, partition) = &mut self.held[place];
         let dot = next_dot(self.peer.incarnation, &partition.vector, &self.retired, *id);
@@ -87,7 +83,7 @@ impl Node {
         self.account(place);
     }
 
-    /// Gives what is in a slot another dot.
+    /// Changes the dot of a slot.
     pub(super) fn rename(&mut self, place: usize, at: At, dot: Dot) {
         self.tally_gone(place, at);
         let partition = &mut self.held[place].1;
@@ -97,7 +93,7 @@ impl Node {
         }
     }
 
-    /// What was read here lately, to be told to a partner. Told once: what is read often comes up again.
+    /// Takes the recency hints for a partner. Each is sent only once, because a hot key soon appears again.
     pub(super) fn recency(&mut self, partitions: &[PartitionId]) -> Vec<(PartitionId, RecencyHint)> {
         let take = |&id: &PartitionId| {
             let place = self.place(id)?;
@@ -107,7 +103,7 @@ impl Node {
         partitions.iter().filter_map(take).collect()
     }
 
-    /// Keys were read at a partner: they are used here too, so that this copy keeps what is read when it takes over.
+    /// Promotes keys that were read on a partner, so that this replica still has the hot keys after a failover.
     #[inline(always)]
     pub(super) fn promote(&mut self, partition: PartitionId, recency: &RecencyHint) {
         let Some(place) = self.place(partition).filter(|_| !recency.is_empty()) else { return };
@@ -119,7 +115,7 @@ impl Node {
         }
     }
 
-    /// Every peer has seen a dot of mine, if `seen_by` names all of them.
+    /// Marks one of this node's dots as stable, if `seen_by` includes every peer.
     pub(super) fn note_commit(&mut self, partition: PartitionId, dot: Dot, seen_by: NodeSet) {
         let Some(place) = self.place(partition) else { return };
         let partition = &mut self.held[place].1;
@@ -131,7 +127,7 @@ impl Node {
         }
     }
 
-    /// Forgets ghosts that have become stable, looking at this many of the oldest.
+    /// Drops ghosts that have become stable, checking at most `looked_at` of the oldest.
     #[inline(always)]
     pub(super) fn forget_stable(&mut self, looked_at: usize) {
         for _ in 0..looked_at {
@@ -144,7 +140,7 @@ impl Node {
         }
     }
 
-    /// Decides what becomes of an item whose dot is new here.
+    /// Installs or rejects an item whose dot is new here.
     pub(super) fn receive(&mut self, place: usize, item: Item<'_>, via: Via<'_>) -> Received {
         let at = self.memory.find(&self.held[place].1.table, item.key);
         let state = at.map(|at| self.memory.state(at));
@@ -155,9 +151,9 @@ impl Node {
             if known > item.version {
                 let named = self.held[place].1.lengthen(self.memory.dot(at));
                 let is_forgotten = match via {
-                    // What its coordinator accepted later, it accepted knowing this version.
+                    // If the same coordinator accepted the local version later, it did so knowing this one.
                     Via::Update(_) => named.incarnation != item.dot.incarnation || named.counter < item.dot.counter,
-                    // If the answerer has not seen it, it will pull it.
+                    // If the responder has not seen the local version, it will pull it.
                     Via::Delta(vector) => vector.has(named),
                 };
                 if is_forgotten {
@@ -181,10 +177,10 @@ impl Node {
         };
         let may_be_old = partition.may_be_old(item.version.timestamp);
         let may_be_removed = !was_live && may_be_old && !partition.knows_lost(sender);
-        // Nobody needs an expired value, and nothing is evicted for it.
+        // Do not store an expired value, or evict for it.
         let is_unfit = may_be_removed || item.version.lifetime.is_expired(self.now_ms());
         let held = if is_unfit && matches!(item.held, Held::Live(_)) { Held::Evicted } else { item.held };
-        // Another owner may hold what was lost here. The sender may stay away, and never find that out.
+        // Another replica may hold the version that was lost here, and the sender may never connect to it.
         if may_be_old && matches!(held, Held::Live(_)) {
             self.fall_due(place);
         }
@@ -193,11 +189,11 @@ impl Node {
         Received::Taken { before }
     }
 
-    /// Installs an item; if there is no room, a marker of it.
+    /// Installs an item, or its marker if the item does not fit.
     pub(super) fn install_or_mark(&mut self, place: usize, item: Item<'_>, held: Held<'_>, room: Room) {
         let at = self.memory.find(&self.held[place].1.table, item.key);
         let is_stable = self.held[place].1.is_stable(item.dot);
-        // A stable ghost that arrives is news only if something older is here.
+        // A stable ghost matters only if it replaces an older version.
         if held == Held::Evicted && is_stable && at.is_none() {
             return;
         }
@@ -207,7 +203,7 @@ impl Node {
         }
     }
 
-    /// Keeps a marker of an item that found no room; if there is none for that either, remembers that it is lost.
+    /// Stores the marker of an item that did not fit. If the marker does not fit either, records it as lost.
     pub(super) fn mark(&mut self, place: usize, item: Item<'_>, room: Room) {
         let at = self.memory.find(&self.held[place].1.table, item.key);
         let marker = if matches!(item.held, Held::Live(_)) { Held::Evicted } else { item.held };
@@ -221,20 +217,19 @@ impl Node {
         }
     }
 
-    /// Another owner knew these items, which are newer than what this node was sent. They replace older values at
-    /// once; all else is left to anti-entropy.
+    /// Applies items from another replica that are newer than a write which this node received. They overwrite older
+    /// live values at once; everything else is left to anti-entropy.
     pub(super) fn repair(&mut self, items: &Items) {
         for item in items.iter() {
             let Some(place) = self.place(self.partition_of(item.key)) else { continue };
             let at = self.memory.find(&self.held[place].1.table, item.key);
-            // Only a value tells that this is news. A marker may have come after a newer version was forgotten.
+            // Only an older live value proves that the item is new. A marker may postdate a dropped newer version.
             if !at.is_some_and(|at| self.memory.state(at) == State::Live && self.memory.version(at) < item.version) {
                 continue;
             }
             let (id, partition) = &mut self.held[place];
             let low = partition.may_be_old(item.version.timestamp);
-            // It gets a dot of this incarnation: the one it came with may be of an ended incarnation that counts as
-            // seen whole.
+            // Issue a local dot: the item's own may belong to a closed incarnation, whose dots all count as seen.
             let dot = next_dot(self.peer.incarnation, &partition.vector, &self.retired, *id);
             partition.vector.see(dot);
             let item = Item { dot, ..item };
@@ -247,12 +242,12 @@ impl Node {
         self.keep_bound();
     }
 
-    /// What is known of a key, as a message.
+    /// The key's entry or marker, as a message.
     fn known_items(&self, key: Key<'_>) -> Option<Box<Items>> {
         let item = self.known_item(key)?;
         let mut items = Items::default();
         if items.try_push(item).is_err() {
-            // There is no memory for the value. What matters is to say that it is newer.
+            // There is no memory to copy the value. Reporting the newer version is what matters.
             let held = if item.held == Held::Removed { Held::Removed } else { Held::Evicted };
             items.push(Item { held, ..item });
         }
@@ -269,19 +264,19 @@ impl Node {
         let key = Key::stored(self.memory.key(at));
         let dot = self.held[place].1.lengthen(self.memory.dot(at));
         let version = self.memory.version(at);
-        // An expired value stays here. But all must hear of its version, so that nothing older takes its place.
+        // An expired value is not sent. Its version still is, so that no older value takes its place.
         let is_expired = version.lifetime.is_expired(self.now_ms());
         let held = if is_expired { Held::Evicted } else { self.memory.held(at) };
         Item { key, version, dot, held }
     }
 }
 
-/// How an item came.
+/// How an item arrived.
 #[derive(Clone, Copy)]
 pub(super) enum Via<'a> {
-    /// From the coordinator of a user's write.
+    /// From the coordinator of a client write.
     Update(Peer),
-    /// In the answer to a pull, with the answerer's vector.
+    /// In the reply to a pull, with the responder's version vector.
     Delta(&'a VersionVector),
 }
 
@@ -295,13 +290,13 @@ impl Via<'_> {
     }
 }
 
-/// What became of an item.
+/// The outcome of receiving an item.
 pub(super) enum Received {
-    /// Something newer is known.
+    /// A newer version is known.
     Older,
-    /// It is in memory, or known already.
+    /// The item was stored, or was already known.
     Taken {
-        /// What was known before.
+        /// The key's previous state.
         before: Known,
     },
 }

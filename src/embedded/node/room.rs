@@ -1,12 +1,11 @@
+//! LRU eviction, and the markers that it leaves. Used by the write path, and whenever metadata grows.
 //! ```text
-//!   a new entry does not fit  ->  what has expired goes, then what was used least recently, then markers
+//!   a new entry does not fit  ->  free expired entries, then evict in LRU order, then drop markers
 //!                                      |
-//!                           stable?  forgotten  :  a marker stays  ->  too many of them: stable ones go, then the oldest
+//!                           stable?  no trace  :  a marker stays  ->  too many: drop stable ones, then the oldest
 //! ```
-//! What falls off the shelf when something else is to fit, and what is left of it.
-//!
-//! Promise: when an entry goes of which an older version may still arrive, a marker stays. When even the marker has to
-//! go, the node remembers that something was lost.
+//! Invariant: an evicted entry leaves a marker if an older version may still arrive. If the marker must be dropped too,
+//! the node records the loss.
 
 use super::holders::is_over;
 use super::memory::PAGE_BYTES;
@@ -26,42 +25,42 @@ use crate::telemetry::counters::RemovalReason;
 /// Markers may take an eighth of a node's memory.
 const MARKER_PART: usize = 8;
 
-/// When more than a quarter of a node's memory is not entries, entries give way to a stability round.
+/// When metadata takes more than a quarter of a node's memory, entries are evicted to keep one stability round.
 const MUCH_PART: usize = 4;
 
-/// Kept free of entries for each partition, up to a sixteenth of the node: for what nodes note while they do not agree,
-/// so that repair pushes nothing out.
+/// Bytes reserved per partition, up to a sixteenth of the node, for the metadata of replicas that have not converged.
+/// With this reserve, repair evicts nothing.
 const RESERVE_BYTES: usize = 112;
 
-/// How many markers are looked at for a stable one before an unstable one is given up.
+/// How many markers are searched for a stable one before an unstable one is dropped.
 const MARKERS_LOOKED_AT: usize = 64;
 
-/// How many expired entries are given back in a round of gossip, at most: a tenth of a millisecond.
+/// The most expired entries freed in one gossip round: a tenth of a millisecond of work.
 const RECLAIMED_MAX: usize = 1024;
 
-/// What an entry of these lengths takes in a node, its share of a table (6 to 12 bytes) aside: a slot of 48, and key and
-/// value in one allocation, rounded to 16. One that ends takes 8 bytes more for its lifetime, which count as the value's,
-/// and 36 for its place in the order in which entries end.
+/// The bytes that an entry takes in a node: a 48-byte slot, and one allocation for key and value, rounded up to 16.
+/// Excludes its share of the hash table (6 to 12 bytes). A TTL adds 8 bytes, which count as part of the value, and 36
+/// bytes in the expiry index.
 pub const fn entry_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
     (SLOT_BYTES + Payload::bytes_for(key_bytes + value_bytes)) as u64
 }
 
-/// The most that one entry may take in a node of `bytes_max`: what is left when everything else has been evicted.
+/// The size limit of one entry in a node of `bytes_max`: the space left when everything else is evicted.
 pub const fn entry_bytes_max(bytes_max: u64) -> u64 {
     (bytes_max - bytes_max / 8).saturating_sub(2 * PAGE_BYTES as u64)
 }
 
-/// How much may be done to get an entry in.
+/// How an insert may find space.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Room {
-    /// A user's write pushes out what was used least recently.
+    /// A client write evicts the least recently used entries.
     ByEvicting,
-    /// Repair takes free space, at the cold end, and pushes nothing out.
+    /// A repair uses only free space, inserts at the LRU end, and evicts nothing.
     Free,
 }
 
 impl Node {
-    /// A write that can never fit is refused before anything is pushed out for it.
+    /// Rejects a write that can never fit, before anything is evicted for it.
     #[inline]
     pub(super) fn check_fits(&self, write: &Write<'_>) -> Result<(), Error> {
         let expires = write.version.lifetime.expires();
@@ -74,13 +73,13 @@ impl Node {
         Ok(())
     }
 
-    /// Finds the largest entry that fits when everything else is evicted, after partitions, their holders or
-    /// dictionaries came or went. It counts what the node may have to know, not what it does know: what fits in a fresh
-    /// node fits in an old one.
+    /// Recomputes the size limit of one entry after partitions, holders or dictionaries changed. It budgets for the
+    /// metadata that the node may need, not for what it has now, so an entry that fits in a fresh node fits in an old
+    /// one.
     pub(super) fn weigh_anew(&mut self) {
         let fixed = size_of::<Self>() + self.places.capacity() * size_of::<u16>() + size_of_val(&*self.incarnations);
-        // For each partition a table, which shrinks with its entries; for each holder one current and two ended
-        // incarnations in what was seen, and one in what is stable.
+        // Per partition: a table, which shrinks with its entries. Per holder: one current and two ended incarnations in
+        // the seen vector, and one in the stable vector.
         let of_partition =
             size_of::<(PartitionId, Partition)>() + super::table::TABLE_BYTES_LEAST + VersionVector::REST_BYTES;
         let vectors = self.held.len() * of_partition + 48 * self.holders;
@@ -88,8 +87,8 @@ impl Node {
         self.fitting_max = entry_bytes_max(self.bytes_max as u64).min(self.bytes_soft().saturating_sub(beside) as u64);
     }
 
-    /// After this node came to know more: if that does not fit even when all else has given way, this incarnation ends,
-    /// as by a crash.
+    /// Ends this incarnation, as a crash would, if its metadata exceeds the capacity even after everything else has
+    /// been freed.
     #[cold]
     pub(super) fn end_if_outgrown(&mut self) {
         self.keep_bound();
@@ -103,22 +102,21 @@ impl Node {
         (self.stats, self.forgotten, self.is_outgrown) = (stats, forgotten, true);
     }
 
-    /// Whether it had more to know than fits. Then it has nothing, and no message is addressed to it until it is
+    /// Whether the node's metadata exceeded its capacity. Such a node is empty, and receives no messages until it is
     /// restarted.
     #[inline]
     pub const fn is_outgrown(&self) -> bool {
         self.is_outgrown
     }
 
-    /// Whether this many more bytes, and the longer table that a new entry may need, fit below a limit as things are.
+    /// Whether `bytes` more, plus any table growth for a new entry, fit below `bytes_max` without eviction.
     #[inline]
     pub(super) fn fits_below(&self, bytes_max: usize, place: usize, bytes: usize, expires: bool) -> bool {
         let growth = self.memory.growth_bytes(&self.held[place].1.table, expires);
         self.memory.bytes_used() + bytes + growth <= bytes_max
     }
 
-    /// Gives back what has ended, and then evicts, least recently used first, until that fits. When no entry is left,
-    /// markers go too.
+    /// Frees expired entries, then evicts in LRU order, until `bytes` fit. When no entry is left, it drops markers.
     pub(super) fn make_room(&mut self, place: usize, bytes: usize, expires: bool) -> bool {
         while !self.fits_below(self.bytes_for_entries(), place, bytes, expires) {
             if self.reclaim_first() {
@@ -126,10 +124,10 @@ impl Node {
             }
             match self.memory.oldest(State::Live) {
                 Some(at) => self.evict(at),
-                // An entry that fits in the node takes back what was lent.
+                // An entry that fits in the node reclaims the lent space.
                 None if self.lent_kib > 0 => self.lent_kib = 0,
                 None if self.drop_marker() => {}
-                // What was found to fit does fit, once what is known of others gives way.
+                // An entry within the size limit fits once the state kept about peers is freed.
                 None if bytes as u64 <= self.fitting_max && self.spare_notes() => {}
                 None => return false,
             }
@@ -137,7 +135,7 @@ impl Node {
         true
     }
 
-    /// Gives back what the node knows beside what it has seen. False when there is nothing to give.
+    /// Frees all replication state except the version vectors of seen dots. False when nothing was freed.
     fn spare_notes(&mut self) -> bool {
         let before = self.memory.bytes_used();
         for place in 0..self.held.len() {
@@ -155,8 +153,8 @@ impl Node {
         self.let_fall(at);
     }
 
-    /// Gives back the space of the entry that expired first, if one has expired. It leaves a ghost, as an evicted one
-    /// does, so that nothing older takes its place.
+    /// Frees the entry that expired first, if any. Like an eviction, this leaves a ghost, so that no older version
+    /// takes its place.
     #[inline]
     pub(super) fn reclaim_first(&mut self) -> bool {
         let Some(at) = self.memory.first_ended(self.now_ms()) else { return false };
@@ -165,7 +163,7 @@ impl Node {
         true
     }
 
-    /// Gives back the space of entries that have ended, this many at most that others need not wait for long.
+    /// Frees expired entries, at most `RECLAIMED_MAX`, so that other callers do not wait long.
     pub(super) fn reclaim_some(&mut self) {
         for _ in 0..RECLAIMED_MAX {
             if !self.reclaim_first() {
@@ -174,7 +172,7 @@ impl Node {
         }
     }
 
-    /// Lets an entry fall off. What every owner has seen needs no marker: nobody can bring back anything older.
+    /// Drops an entry's value. A stable entry needs no marker, because no replica can bring back an older version.
     pub(super) fn let_fall(&mut self, at: At) {
         let place = usize::from(self.places[usize::from(self.memory.partition(at))]);
         let partition = &mut self.held[place].1;
@@ -189,7 +187,7 @@ impl Node {
         }
     }
 
-    /// Forgets what it has of a key, as if it was evicted: whether that was a value. For a node that holds its partitions alone.
+    /// Drops a key as an eviction would, and returns whether it had a value. Only for a node without peers.
     pub fn let_go(&mut self, key: Key<'_>) -> bool {
         let place = self.places[usize::from(self.partition_of(key))];
         let found =
@@ -200,12 +198,12 @@ impl Node {
         was_live
     }
 
-    /// Keeps markers within their part of the memory.
+    /// Keeps markers within their memory budget.
     pub(super) fn trim_markers(&mut self) {
         while self.memory.marker_bytes() > self.marker_bytes_max() && self.drop_marker() {}
     }
 
-    /// Drops the oldest stable marker; if there is none, the oldest of all, and remembers that knowledge was lost.
+    /// Drops the oldest stable marker. If there is none, drops the oldest marker and records the loss.
     pub(super) fn drop_marker(&mut self) -> bool {
         let stable = [State::Evicted, State::Removed].into_iter().find_map(|state| self.oldest_stable(state));
         if let Some(at) = stable {
@@ -218,7 +216,7 @@ impl Node {
         true
     }
 
-    /// Gives up an entry or marker that not every owner has seen, and remembers that knowledge was lost.
+    /// Drops an entry or marker that not every replica has seen, and records the loss.
     fn lose(&mut self, at: At) {
         let (short, timestamp) = (self.memory.dot(at), self.memory.version(at).timestamp);
         let place = usize::from(self.places[usize::from(self.memory.partition(at))]);
@@ -238,7 +236,7 @@ impl Node {
         })
     }
 
-    /// Forgets an entry or marker that every owner has seen. An answer that is on its way may be older than it.
+    /// Drops an entry or marker that every replica has seen. The reply to a pull in flight may be older than it.
     pub(super) fn forget(&mut self, at: At) {
         let place = usize::from(self.places[usize::from(self.memory.partition(at))]);
         let partition = &mut self.held[place].1;
@@ -247,7 +245,7 @@ impl Node {
         self.remove(at);
     }
 
-    /// Nothing will be left of this key here. The reason is kept, for whoever asks why the key was not found.
+    /// Logs why a key is about to be dropped without a trace, so that a later miss can be explained.
     #[inline]
     pub(super) fn mark_gone(&self, at: At) {
         if let Some(forgotten) = &self.forgotten {
@@ -260,10 +258,10 @@ impl Node {
         }
     }
 
-    /// After version vectors grew: if the reserve is used up, these give way, in this order: stability rounds, expired
-    /// entries, other entries, markers, and what is known of others. Where much is known, one stability round stays: it
-    /// closes ended incarnations, and without it the lack of room would stay, too. If there is still too much, this
-    /// incarnation ends once it has answered.
+    /// Restores the memory bound after version vectors grew beyond the reserve. Frees, in this order: stability rounds,
+    /// expired entries, other entries, markers, and the state kept about peers. With much metadata, one stability round
+    /// is kept: it closes ended incarnations, and without it the shortage would last. If the node is still too large,
+    /// this incarnation ends after its reply.
     #[inline(always)]
     pub(super) fn keep_bound(&mut self) {
         if self.memory.bytes_used() > self.bytes_max {
@@ -273,7 +271,7 @@ impl Node {
 
     #[cold]
     fn give_way(&mut self) {
-        // From the last one on: the first round can come to its end, and make room for the others.
+        // Go from last to first, so that the first round can finish and make room for the others.
         let knows_much = self.memory.bytes_beside_entries() > self.bytes_max / MUCH_PART;
         let kept = self.held.iter().position(|(_, partition)| knows_much && partition.has_stability_round());
         for place in (0..self.held.len()).rev() {
@@ -302,8 +300,8 @@ impl Node {
                 None => break,
             }
         }
-        // Only version vectors are left, and numbers of incarnations that no slot names any more. What was seen does
-        // not give way.
+        // Only version vectors are left, and incarnation indexes that no slot refers to. The vector of seen dots is
+        // never freed.
         for place in 0..self.held.len() {
             if self.memory.bytes_used() <= self.bytes_max {
                 return;
@@ -317,7 +315,7 @@ impl Node {
         }
     }
 
-    /// Entries end here: what is left is the reserve.
+    /// The limit for entries. The rest of the capacity is the reserve.
     #[inline]
     pub(super) const fn bytes_soft(&self) -> usize {
         let reserve = RESERVE_BYTES * self.held.len();
@@ -330,8 +328,8 @@ impl Node {
         self.bytes_soft() - self.lent_kib as usize * 1024
     }
 
-    /// Lends this many bytes, at most an eighth of the node, and returns how many of them are free now. It evicts nothing,
-    /// so that a read never costs an entry: later writes free the rest.
+    /// Lends this many bytes, at most an eighth of the node, and returns how many of them are free now. It evicts
+    /// nothing, so that a read never costs an entry: later writes free the rest.
     pub fn lend(&mut self, bytes: usize) -> usize {
         self.lent_kib = u32::try_from(bytes.min(self.bytes_max / 8).div_ceil(1024)).unwrap_or(u32::MAX);
         self.bytes_lent()
@@ -354,7 +352,7 @@ mod tests {
     use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
 
     #[test]
-    fn where_much_is_known_one_stability_round_stays_so_that_knowledge_can_shrink() {
+    fn one_stability_round_is_kept_under_memory_pressure_so_metadata_can_shrink() {
         let [own, other] = [0, 1].map(|node| Peer { node, incarnation: Incarnation::new(1, node) });
         let mut node = Node::new(own, 16 * 1024, 2);
         let mut with_one_round = 0;
@@ -369,7 +367,7 @@ mod tests {
         }
         let rounds = |node: &Node| [0, 1].map(|place| node.held[place].1.has_stability_round());
         assert_eq!(rounds(&node), [true, true]);
-        // Something else of the first can give way: what is stable above a gap.
+        // Give the first partition something else to free: stable dots above a gap.
         for counter in 1..20 {
             node.held[0].1.stable.see(Dot { incarnation: other.incarnation, counter: 2 * counter });
         }

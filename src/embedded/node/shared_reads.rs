@@ -1,5 +1,5 @@
-//! Reads that leave the node unchanged, so that threads can make them in parallel. `system/read_mostly.rs` logs their hits
-//! and replays them here.
+//! Shared reads, which leave the node unchanged so that threads can run them in parallel. `system/read_mostly.rs` logs
+//! their hits and replays them here.
 //!
 //! Invariant: a shared read and the replay of its hit have the same effect as [`Node::get`].
 

@@ -1,11 +1,10 @@
+//! Slots: the fixed-size record of one key, with its entry or marker, its LRU links and its partition.
 //! ```text
 //!   48 bytes:  timestamp | digest, last use | dot | payload: key, value, label | newer, older
 //!                          48 bits  16 bits                              |       neighbours in its list
 //!                                                            partition, state, form of the value
 //! ```
-//! What is kept of one key: an entry or a marker, its place in the order of use, and its partition.
-//!
-//! Promise: what was written is read back, and a slot is never longer than 48 bytes, or fewer entries fit.
+//! Invariant: every packed field reads back as written, and a slot stays at 48 bytes, because fewer larger ones fit.
 
 use super::payload::{Parts, Payload};
 use crate::embedded::protocol::item::Held;
@@ -23,14 +22,14 @@ const _: () = assert!(SLOT_BYTES == 48);
 /// No slot.
 pub(super) const NONE: u32 = u32::MAX;
 
-/// The number of a slot. Valid until the next `remove`.
+/// The index of a slot. Valid until the next `remove`.
 pub(super) type At = u32;
 
-/// The last use takes what a digest leaves of 64 bits.
+/// The last-use time takes the bits of a word that the digest leaves.
 const USE_BITS: u32 = u64::BITS - DIGEST_BITS;
 const _: () = assert!(USE_BITS == u16::BITS);
 
-/// What a slot holds, and so in which list it is.
+/// The kind of a slot's contents, which also selects its list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Live,
@@ -38,15 +37,15 @@ pub(super) enum State {
     Evicted,
 }
 
-/// A dot as a slot keeps it: the number that the partition gave its incarnation (16 bits) and its counter (48 bits).
-/// 2^48 writes of one partition in one incarnation of a node take nine years at a million a second.
+/// A dot as a slot stores it: the partition's index of its incarnation (16 bits) and its counter (48 bits). At a
+/// million writes a second to one partition, one incarnation takes nine years to reach 2^48.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ShortDot(pub(super) u64);
 
 /// An entry or a marker.
 pub(super) struct Slot {
     timestamp: u64,
-    /// The digest of the version above the time of the last use, as the page counts it.
+    /// The version's digest in the high bits, and the last-use time, encoded for the page, in the low bits.
     digest_and_use: u64,
     dot: ShortDot,
     payload: Payload,
@@ -55,7 +54,7 @@ pub(super) struct Slot {
     pub(super) older: u32,
 }
 
-/// What is written to a slot.
+/// The contents to write to a slot.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'a> {
     pub(super) key: Key<'a>,
@@ -65,7 +64,7 @@ pub(super) struct Entry<'a> {
 }
 
 impl Slot {
-    /// Of nothing.
+    /// An unused slot.
     pub(super) const VACANT: Self =
         Self { timestamp: 0, digest_and_use: 0, dot: ShortDot(0), payload: Payload::EMPTY, newer: NONE, older: NONE };
 
@@ -82,14 +81,14 @@ impl Slot {
         }
     }
 
-    /// Another version in place of this one; its payload was written already.
+    /// Overwrites the version and dot. The payload has already been written.
     #[inline]
     pub(super) const fn rewrite(&mut self, entry: &Entry<'_>) {
         (self.timestamp, self.dot) = (entry.version.timestamp.get(), entry.dot);
         self.digest_and_use = entry.version.digest << USE_BITS;
     }
 
-    /// Says that it is a marker now.
+    /// Relabels the slot as a marker.
     pub(super) fn label_marker(&mut self, partition: PartitionId, state: State, has_lifetime: bool) {
         self.payload.set_label(label(partition, state, None, has_lifetime));
     }
@@ -119,13 +118,13 @@ impl Slot {
         self.dot = dot;
     }
 
-    /// What key, lifetime and value take.
+    /// The bytes that the key, TTL and value take.
     #[inline]
     pub(super) const fn payload_bytes(&self) -> usize {
         self.payload.bytes_held()
     }
 
-    /// What it holds, as it travels.
+    /// The value or marker, as it is sent to other nodes.
     pub(super) fn held(&self) -> Held<'_> {
         match self.state() {
             State::Live => Held::Live(self.value(self.lifetime_bytes())),
@@ -139,13 +138,13 @@ impl Slot {
         self.version_with(self.lifetime())
     }
 
-    /// The version, whose lifetime is known to be this.
+    /// The version, with a TTL that the caller has already read.
     #[inline]
     pub(super) fn version_with(&self, lifetime: Lifetime) -> Version {
         Version { timestamp: timestamp(self.timestamp), digest: self.digest_and_use >> USE_BITS, lifetime }
     }
 
-    /// The number of its last use.
+    /// The encoded last-use time.
     #[inline]
     pub(super) const fn last_use(&self) -> u16 {
         self.digest_and_use as u16
@@ -166,20 +165,20 @@ impl Slot {
         self.payload.lifetime().map_or(Lifetime::NONE, |&bytes| Lifetime::from_bytes(bytes))
     }
 
-    /// When a live entry ends, if it does.
+    /// The expiry time of a live entry, if it has one.
     #[inline]
     pub(super) fn expires_at_ms(&self) -> Option<u64> {
         let lifetime = if self.kind() == LIVE_WITH_LIFETIME { self.lifetime_kept() } else { return None };
         lifetime.expires().then_some(lifetime.expires_at_ms())
     }
 
-    /// The value of a live entry, after this many bytes of a lifetime.
+    /// The value of a live entry, after `skipped` bytes of TTL.
     #[inline(always)]
     pub(super) fn value(&self, skipped: usize) -> Value<'_> {
         self.payload.value_as(skipped, self.form())
     }
 
-    /// A share of the value of a live entry, if it is large, after this many bytes of a lifetime.
+    /// A counted reference to a live entry's value, after `skipped` bytes of TTL. `None` if the value is small.
     #[inline(always)]
     pub(super) fn share(&self, skipped: usize) -> Option<SharedValue> {
         self.payload.share(skipped, self.form())
@@ -193,13 +192,13 @@ impl Slot {
         (self.version_with(lifetime), offset)
     }
 
-    /// Bytes of the key, and what is kept beside it.
+    /// The length of the key, and of the TTL and value together.
     #[inline]
     pub(super) fn bytes_apart(&self) -> [usize; 2] {
         [self.payload.key_len(), self.payload.kept_bytes()]
     }
 
-    /// Bytes that are kept beside the key.
+    /// The length of the TTL and value together.
     #[inline]
     pub(super) fn kept_bytes(&self) -> usize {
         self.payload.kept_bytes()
@@ -229,7 +228,7 @@ impl Slot {
         }
     }
 
-    /// It is live, and has no lifetime.
+    /// Whether the slot is live and has no TTL.
     #[inline]
     pub(super) const fn is_plain(&self) -> bool {
         self.kind() == LIVE
@@ -246,13 +245,13 @@ impl Slot {
     }
 }
 
-/// A label: 11 bits of partition; 2 of kind: that of a [`State`], or a live entry with a lifetime; and 2 of a live
-/// value's form, which are not 0 for a ghost that has a lifetime.
+/// A label has 11 bits of partition; 2 bits of kind, which is a [`State`] or a live entry with a TTL; and 2 bits for a
+/// live value's form, which are nonzero for a ghost with a TTL.
 const LIVE: u16 = 0;
 const LIVE_WITH_LIFETIME: u16 = 1;
 const REMOVED: u16 = 2;
 const EVICTED: u16 = 3;
-/// Of the sixteen pairs of form and kind those with a lifetime: a bit for each, four kinds to a form.
+/// A bit for each of the sixteen pairs of form and kind, four kinds per form: set if that pair has a TTL.
 const WITH_LIFETIME: u16 = 0x1111 << LIVE_WITH_LIFETIME | 0x1110 << EVICTED;
 const PARTITION_BITS: u32 = 11;
 const FORM_SHIFT: u32 = PARTITION_BITS + 2;
@@ -268,7 +267,7 @@ fn label(partition: PartitionId, state: State, value: Option<Value<'_>>, has_lif
     partition | kind << PARTITION_BITS | form << FORM_SHIFT
 }
 
-/// What the payload of an entry is made of, and its label.
+/// The payload contents and the label for an entry.
 #[inline]
 pub(super) fn parts<'a>(partition: PartitionId, entry: &Entry<'a>) -> (Parts<'a>, u16) {
     let (state, value) = match entry.held {

@@ -1,8 +1,8 @@
+//! A node's allocators for slots, keys and values, and the reservation for the next entry.
 //! ```text
 //!   slots, 32 a page   small payloads     large payloads
-//!   [ heap ]           [ heap ]           [ vault ]            of this node alone: they go with it
+//!   [ heap ]           [ heap ]           [ vault ]            private to the node, and freed with it
 //! ```
-//! Where a node's slots, keys and values get their memory from, and what is reserved there for the next entry.
 
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
@@ -13,15 +13,15 @@ use super::slot::Slot;
 use crate::system::heap::Heap;
 use crate::system::shared::Vault;
 
-/// Slots in a page: the slots that are free take at most 1.5 KiB, and a page's allocation costs a byte a slot.
+/// Slots per page: unused slots take at most 1.5 KiB, and a page's allocation overhead is one byte per slot.
 pub(super) const PAGE: usize = 32;
-/// The keys of one partition: numbers of slots by hash.
+/// The hash table of one partition, which maps keys to slot indexes.
 pub(super) type Table = HashTable<u32>;
 
 /// The slots of a page, in a heap of the node.
 pub(super) struct Slots(NonNull<[Slot; PAGE]>);
 
-// Safety: the slots are the page's alone.
+// Safety: the page owns its slots exclusively.
 #[expect(unsafe_code, reason = "owned memory behind a pointer")]
 unsafe impl Send for Slots {}
 
@@ -34,7 +34,7 @@ impl Deref for Slots {
 
     #[inline]
     fn deref(&self) -> &[Slot; PAGE] {
-        // Safety: they were made vacant when the page was, and live as long as its memory has the page.
+        // Safety: the slots were initialized with the page, and live as long as the node's memory has the page.
         #[expect(unsafe_code, reason = "owned memory behind a pointer")]
         unsafe {
             self.0.as_ref()
@@ -45,7 +45,7 @@ impl Deref for Slots {
 impl DerefMut for Slots {
     #[inline]
     fn deref_mut(&mut self) -> &mut [Slot; PAGE] {
-        // Safety: as above, and the page is borrowed mutably.
+        // Safety: the slots are initialized and live as long as the page, which is borrowed mutably.
         #[expect(unsafe_code, reason = "owned memory behind a pointer")]
         unsafe {
             self.0.as_mut()
@@ -53,26 +53,26 @@ impl DerefMut for Slots {
     }
 }
 
-/// Memory of a node.
+/// The allocators of a node.
 pub(super) struct Store {
     /// Small payloads.
     pub(super) heap: Heap<true>,
-    /// Large ones. Most nodes have none.
+    /// Large payloads. Most nodes have none.
     pub(super) vault: Option<Vault>,
     /// Pages of slots.
     pub(super) slots: Heap<false>,
     bytes_max: usize,
-    /// How much that is free was found not to be worth giving back.
+    /// The amount of free space that was found not worth compacting.
     pub(super) tolerated_bytes: usize,
-    /// For the next payload; whether it is in the vault.
+    /// The block reserved for the next payload, and whether it is in the vault.
     pub(super) reserved: Option<(NonNull<u8>, bool)>,
-    /// For the next slot.
+    /// The page reserved for the next slot.
     page: Option<Slots>,
-    /// For a table that is full.
+    /// The table reserved to replace a full one.
     pub(super) table: Option<Table>,
 }
 
-// Safety: what is reserved is the store's alone.
+// Safety: the store owns the reserved memory exclusively.
 #[expect(unsafe_code, reason = "owned memory behind a pointer")]
 unsafe impl Send for Store {}
 
@@ -94,7 +94,7 @@ impl Store {
         }
     }
 
-    /// What it takes from the operating system.
+    /// Bytes taken from the operating system.
     pub(super) fn bytes_held(&self) -> usize {
         self.heap.bytes_held() + self.slots.bytes_held() + self.vault.as_ref().map_or(0, Vault::bytes_held)
     }
@@ -104,7 +104,7 @@ impl Store {
         self.page.take()
     }
 
-    /// Keeps a page for the next slot, if none is kept.
+    /// Keeps a page as the spare for the next slot, or frees it if there is one already.
     pub(super) fn keep_page(&mut self, page: Slots) {
         if self.page.is_none() {
             self.page = Some(page);
@@ -147,10 +147,10 @@ impl Store {
         self.vault.get_or_insert_with(|| Vault::new(bytes_max)).allocate(len)
     }
 
-    /// Gives memory back.
+    /// Frees a payload's block.
     #[inline]
     pub(super) fn free(&mut self, bytes: NonNull<u8>, is_large: bool) {
-        // Safety: the memory was allocated here, and who had it has forgotten it.
+        // Safety: the block was allocated here, and its owner no longer refers to it.
         #[expect(unsafe_code, reason = "a payload's memory goes back to where it came from")]
         unsafe {
             match (&mut self.vault, is_large) {

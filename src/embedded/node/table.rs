@@ -1,7 +1,7 @@
+//! Key lookup: each partition of a node has a hash table of its slots.
 //! ```text
-//!   key  ->  hash  ->  half of it, spread over all bits  ->  a place in the partition's table  ->  the number of a slot
+//!   key  ->  hash  ->  half of it, spread over all bits  ->  a bucket in the partition's table  ->  a slot index
 //! ```
-//! How a key is found: each partition of a node has a table of its slots.
 
 use super::memory::Memory;
 use super::slot::At;
@@ -9,20 +9,20 @@ use super::store::Table;
 use crate::model::hash::KeyHash;
 use crate::model::key::Key;
 
-/// Dropped tables larger than this many times their entries are rebuilt smaller.
+/// A table whose capacity exceeds this many times its entries is rebuilt smaller.
 const TABLE_SPARSE: usize = 8;
-/// The least capacity a table has once it has any, and what it takes: 4 numbers and 20 bytes of tags.
+/// The smallest capacity of an allocated table, and its size: 4 indexes and 20 bytes of tags.
 const TABLE_LEAST: usize = 3;
 pub(super) const TABLE_BYTES_LEAST: usize = 36;
 
 impl Memory {
-    /// Enters the number of a new slot.
+    /// Adds the index of a new slot.
     #[inline]
     pub(super) fn enter(&self, table: &mut Table, hash: KeyHash, at: At) {
         table.insert_unique(spread(hash), at, |&at| spread(KeyHash::of(self.slot(at).key())));
     }
 
-    /// Takes the number of a slot out.
+    /// Removes the index of a slot.
     #[inline]
     pub(super) fn leave(&self, table: &mut Table, at: At) {
         let hash = spread(KeyHash::of(self.slot(at).key()));
@@ -31,7 +31,7 @@ impl Memory {
         }
     }
 
-    /// A slot has another number from now on.
+    /// Updates the index of a slot that has moved.
     #[inline]
     pub(super) fn renumber(table: &mut Table, hash: KeyHash, before: At, at: At) {
         if let Some(number) = table.find_mut(spread(hash), |&other| other == before) {
@@ -39,18 +39,18 @@ impl Memory {
         }
     }
 
-    /// Gives back memory of a table that has far more room than it needs.
+    /// Shrinks a table that is far larger than it needs to be.
     #[inline]
     pub(super) fn shrink(&mut self, table: &mut Table) {
         if table.len() * TABLE_SPARSE < table.capacity() && table.capacity() > TABLE_LEAST {
-            // One that cannot be rebuilt stays as it is.
+            // If the allocation fails, keep the table as it is.
             if let Some(smaller) = Self::table_for((table.len() * 2).max(TABLE_LEAST)) {
                 self.rebuild(table, smaller);
             }
         }
     }
 
-    /// Finds the key of a hash that something else is true of, too.
+    /// Finds a key that has this hash and satisfies the predicate.
     pub(super) fn find_hash_where(&self, table: &Table, hash: KeyHash, is: impl Fn(&[u8]) -> bool) -> Option<At> {
         let is_it = |&at: &At| KeyHash::of(self.slot(at).key()) == hash && is(self.slot(at).key());
         table.find(spread(hash), is_it).copied()
@@ -61,18 +61,18 @@ impl Memory {
         table.iter_hash(spread(hash)).copied().filter(move |&at| KeyHash::of(self.slot(at).key()) == hash)
     }
 
-    /// Finds a key of half a hash. There may be another: good enough to count as a use, and for nothing else.
+    /// Finds a key by half of its hash. It may find the wrong key, so use it only for LRU promotion.
     pub(super) fn find_half(&self, table: &Table, half: u32) -> Option<At> {
         table.find(spread_half(half), |&at| KeyHash::of(self.slot(at).key()).half() == half).copied()
     }
 
-    /// Finds a key. It does not count as a use.
+    /// Finds a key. Does not affect LRU order.
     #[inline]
     pub(super) fn find(&self, table: &Table, key: Key<'_>) -> Option<At> {
         table.find(spread(key.hash()), |&at| self.slot(at).key() == key.bytes()).copied()
     }
 
-    /// Before its table grows. False when there is no memory for a longer one.
+    /// Makes room for one more key. False when a larger table cannot be allocated.
     #[inline]
     pub(super) fn make_room_in(&mut self, table: &mut Table) -> bool {
         table.len() < table.capacity() || self.lengthen(table)
@@ -90,8 +90,7 @@ impl Memory {
         }
     }
 
-    /// How long a full table is to become. One that is full of places that were given up is rebuilt at its size, not
-    /// doubled.
+    /// The next capacity of a full table. A table that is full of deleted buckets is rebuilt at its size, not doubled.
     pub(super) fn capacity_after(table: &Table) -> usize {
         let full = table.num_buckets() * 7 / 8;
         if table.len() < full - full / 16 { full } else { table.len() + 1 }
@@ -120,8 +119,8 @@ const fn spread(hash: KeyHash) -> u64 {
     spread_half(hash.half())
 }
 
-/// The table finds a place by the low bits and tells keys apart by the top 7 first; within a partition the top bits of
-/// hashes are all the same. So half a hash is spread over all bits, and half a hash is enough to find a key.
+/// The table picks a bucket by the low bits and filters by the top 7, but within a partition all hashes have the same
+/// top bits. So half of the hash is spread over all bits, which also makes that half enough to find a key.
 #[inline]
 const fn spread_half(half: u32) -> u64 {
     (half as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15)

@@ -1,15 +1,14 @@
+//! The tally of a partition: a count and an order-independent checksum of its live entries.
 //! ```text
-//!   an entry is live here        one more,  and a number made of its dot is added
-//!   and is not any more          one less,  and that number is taken away
+//!   an entry becomes live        count + 1, add the hash of its dot
+//!   it stops being live          count - 1, subtract that hash
 //! ```
-//! What is live of a partition, in two numbers: how many entries, and a sum that says which.
-//!
-//! Promise: nodes with equal tallies of a partition have the same writes of it live. A dot names one write, so that there are
-//! two sums only where there are two sets; that two sets have one sum has odds of 2^-64.
+//! Invariant: nodes with equal tallies of a partition have the same live writes. A dot identifies one write, so
+//! different sums mean different sets; two sets have the same sum with probability 2^-64.
 
 use crate::embedded::protocol::version_vector::Dot;
 
-/// How many entries are live, and which. Aligned like its count, so that a partition is not padded for it.
+/// The count and checksum of live entries. Aligned like the count, so that a partition needs no padding for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C, packed(4))]
 pub struct Tally {
@@ -18,22 +17,22 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Of nothing.
+    /// The empty tally.
     pub(super) const NONE: Self = Self { live: 0, sum: 0 };
 
-    /// How many there are.
+    /// The number of live entries.
     pub const fn live(self) -> u64 {
         self.live as u64
     }
 
-    /// The write with this dot is live.
+    /// Adds the live write with this dot.
     #[inline]
     pub(super) const fn add(&mut self, dot: Dot) {
         self.live += 1;
         self.sum = self.sum.wrapping_add(number_of(dot));
     }
 
-    /// It is not any more.
+    /// Subtracts the write with this dot, which is no longer live.
     #[inline]
     pub(super) const fn remove(&mut self, dot: Dot) {
         self.live -= 1;
@@ -41,7 +40,7 @@ impl Tally {
     }
 }
 
-/// A number for each dot, as if it had been drawn (the finisher of splitmix64; Steele, Lea and Flood, 2014).
+/// A pseudorandom hash of a dot (the finalizer of splitmix64; Steele, Lea and Flood, 2014).
 #[inline]
 const fn number_of(dot: Dot) -> u64 {
     let mut mixed = dot.incarnation.0.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(dot.counter);
@@ -69,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_does_not_count_and_what_is_gone_leaves_nothing() {
+    fn tally_is_order_independent_and_remove_undoes_add() {
         let forth = tally(dots());
         let mut back = tally(dots().collect::<Vec<_>>().into_iter().rev());
         assert_eq!((back, back.live()), (forth, 5 * 199));
@@ -78,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_pairs_have_one_tally() {
+    fn different_pairs_of_dots_have_different_tallies() {
         let all: Vec<Dot> = dots().collect();
         let pairs = || (0..all.len()).flat_map(|one| (0..one).map(move |other| (one, other)));
         let sums: HashSet<u64> = pairs().map(|(one, other)| tally([all[one], all[other]].into_iter()).sum).collect();

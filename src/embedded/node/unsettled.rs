@@ -1,10 +1,10 @@
+//! Convergence state: what a node tracks for a partition until its replicas agree. It is freed once they do.
 //! ```text
-//!   a pull is awaited  ->  its answer counts, if nothing newer was forgotten meanwhile
-//!   a peer is heard    ->  it has seen all that was seen here  ->  all peers have?  ->  stable, and gaps are closed
-//!   a marker is lost   ->  what may be older is a miss         ->  all peers have seen it?  ->  lost no more
-//!   an audit is due    ->  with each peer once
+//!   a pull is in flight  ->  its reply is valid unless a newer write was dropped meanwhile
+//!   a peer reports       ->  it has seen all local writes   ->  all peers have?  ->  stable, and gaps are closed
+//!   a marker is lost     ->  possibly older writes miss     ->  all peers have seen it?  ->  the loss is cleared
+//!   an audit is due      ->  once with each peer
 //! ```
-//! What a node notes of a partition while the nodes that hold it do not agree. Once they do, it is given back.
 
 use super::partition::{Partition, Pull, StabilityRound, Unsettled};
 use crate::embedded::protocol::anti_entropy::Lost;
@@ -26,21 +26,21 @@ impl Partition {
         self.lost_watermark().is_some_and(|lost_watermark| timestamp <= lost_watermark)
     }
 
-    /// The dots of the markers that were dropped; perhaps more.
+    /// A superset of the dots of the dropped markers.
     pub(super) fn lost_dots(&self) -> Option<&VersionVector> {
         let unsettled = self.unsettled.as_ref()?;
         let lost = unsettled.lost.as_ref()?;
         Some(if unsettled.lost_is_all { &self.vector } else { &lost.dots })
     }
 
-    /// What had to be dropped and is not covered by this vector, as it travels.
+    /// The lost markers, as a message, unless `vector` covers them all.
     pub(super) fn lost_beyond(&self, vector: &VersionVector) -> Option<Lost> {
         let dots = self.lost_dots().filter(|&dots| !vector.covers(dots))?;
         Some(Lost { dots: dots.clone(), lost_watermark: self.lost_watermark()? })
     }
 
-    /// Gives back memory that can be spared: what is known of others, and the exact dots of what was lost. A stability
-    /// round goes on. So does a pull, but its answer counts only if nothing at all is forgotten meanwhile.
+    /// Frees optional state: the stable vector, and the exact dots of lost markers. A stability round continues. So
+    /// does a pull, but its reply is then valid only if nothing at all is dropped meanwhile.
     pub(super) fn spare(&mut self) {
         self.stable = VersionVector::new();
         if let Some(unsettled) = &mut self.unsettled {
@@ -60,7 +60,7 @@ impl Partition {
         self.unsettled.get_or_insert_default()
     }
 
-    /// Gives back what is there only while nodes do not agree, once they do.
+    /// Frees the convergence state once it is no longer needed.
     pub(super) fn shed_unsettled(&mut self) {
         let is_needed = |unsettled: &Unsettled| {
             unsettled.round.is_some()
@@ -73,8 +73,8 @@ impl Partition {
         }
     }
 
-    /// Writes may have passed this node by, until this change of the membership. What peers said before it does not
-    /// tell of those.
+    /// Marks the partition as unsynced: the node may have missed writes until this membership epoch. Earlier reports
+    /// from peers do not cover those writes.
     pub(super) fn unsync(&mut self, epoch: u64) {
         self.set_synced(false);
         self.since = u32::try_from(epoch).unwrap_or(u32::MAX);
@@ -84,13 +84,13 @@ impl Partition {
         }
     }
 
-    /// Begins a pull, in place of one that may be on its way.
+    /// Starts a pull, replacing any pull in flight.
     pub(super) fn begin_pull(&mut self, ticket: u64) {
         let seen = self.vector.clone();
         self.unsettled().pull = Some(Box::new(Pull { ticket, seen, outdated: false }));
     }
 
-    /// A write that was seen leaves no trace here any more.
+    /// Records that a write was dropped without a trace. If it is newer than the pull in flight, that pull is outdated.
     #[inline]
     pub(super) fn forgets(&mut self, dot: Dot) {
         if let Some(pull) = self.unsettled.as_mut().and_then(|unsettled| unsettled.pull.as_mut()) {
@@ -98,34 +98,34 @@ impl Partition {
         }
     }
 
-    /// The first chunk of an answer is here: what the answerer had seen then, it has told, or it knew something newer.
+    /// Records the vector of a reply's first chunk: the responder sends each of those writes, or knew a newer version.
     pub(super) fn answers(&mut self, vector: &VersionVector) {
         if let Some(pull) = self.unsettled.as_mut().and_then(|unsettled| unsettled.pull.as_mut()) {
             pull.seen.join(vector);
         }
     }
 
-    /// Whether an answer belongs to the pull that is awaited, and can be believed.
+    /// Whether a reply belongs to the pull in flight, and is still valid.
     pub(super) fn awaits(&self, ticket: u64) -> bool {
         let pull = self.unsettled.as_ref().and_then(|unsettled| unsettled.pull.as_ref());
         pull.is_some_and(|pull| pull.ticket == ticket && !pull.outdated)
     }
 
-    /// The last of a pull's answers is in: what the answerer has seen, this node has seen.
+    /// Finishes a pull after its last chunk, by joining the responder's version vector.
     pub(super) fn conclude(&mut self, from: NodeId, vector: &VersionVector, synced: bool) {
         self.unsettled().pull = None;
         self.vector.join(vector);
         if synced {
             self.set_synced(true);
         } else {
-            // When all are in that state, what they have together is all there is.
+            // If every holder is unsynced, the union of their writes is all that exists.
             self.unsettled().unsynced.insert(from);
             let is_all_there_is = self.peers.difference(self.unsettled().unsynced).is_empty();
             self.set_synced(self.synced || is_all_there_is);
         }
     }
 
-    /// From now on it is to be audited with everybody who holds it.
+    /// Schedules an audit with every other holder.
     pub(super) fn fall_due(&mut self, reason: u64) {
         let peers = self.peers;
         if !peers.is_empty() {
@@ -135,13 +135,13 @@ impl Partition {
         }
     }
 
-    /// The last reason to audit, if there is one to do so with this peer.
+    /// The latest audit trigger, if an audit with this peer is due.
     pub(super) fn audit_due(&self, with: NodeId) -> Option<u64> {
         let unsettled = self.unsettled.as_ref().filter(|unsettled| unsettled.audits.contains(with))?;
         Some(unsettled.audits_since)
     }
 
-    /// It was audited with this peer, for reasons up to this one, or for all.
+    /// Records an audit with this peer, which covers triggers up to `reason`, or all of them if that is `None`.
     pub(super) fn audited(&mut self, with: NodeId, reason: Option<u64>) {
         if let Some(unsettled) = &mut self.unsettled
             && reason.is_none_or(|reason| unsettled.audits_since <= reason)
@@ -151,7 +151,7 @@ impl Partition {
         self.shed_unsettled();
     }
 
-    /// A peer has begun a new incarnation: nothing is known of what it has seen.
+    /// Discards the state kept about a peer that has started a new incarnation.
     pub(super) fn forget_peer(&mut self, node: NodeId) {
         self.end_stability_round();
         if let Some(unsettled) = &mut self.unsettled {
@@ -165,8 +165,8 @@ impl Partition {
         self.unsettled.as_ref().is_some_and(|unsettled| unsettled.round.is_some())
     }
 
-    /// Makes a stability round smaller by the gaps of peers' own incarnations: each peer fills those itself, as soon as
-    /// it is asked.
+    /// Shrinks a stability round by dropping the gaps in peers' current incarnations. Each peer fills those itself as
+    /// soon as it is asked.
     pub(super) fn narrow_stability_round(&mut self, is_over: impl Fn(Incarnation) -> bool) {
         let peers = self.peers;
         if let Some(round) = self.unsettled.as_mut().and_then(|unsettled| unsettled.round.as_mut()) {
@@ -174,7 +174,7 @@ impl Partition {
         }
     }
 
-    /// Ends a stability round without a result. The next one begins when a peer is heard.
+    /// Aborts a stability round. The next report from a peer starts a new one.
     pub(super) fn end_stability_round(&mut self) {
         if let Some(unsettled) = &mut self.unsettled {
             unsettled.round = None;
@@ -182,9 +182,9 @@ impl Partition {
         self.shed_unsettled();
     }
 
-    /// A peer has seen all of `theirs`. `is_over` tells which incarnations are over.
+    /// Records that a peer has seen all of `theirs`. `is_over` says whether an incarnation has ended.
     pub(super) fn heard(&mut self, from: NodeId, theirs: &VersionVector, is_over: impl Fn(Incarnation) -> bool) {
-        // What it accepted before it saw what was lost here must have arrived: it may be older.
+        // Writes that the peer accepted before it saw the lost markers may be older, so they must have arrived first.
         if self.vector.covers(theirs) && self.lost_dots().is_some_and(|dots| theirs.covers(dots)) {
             self.unsettled().lost_known.insert(from);
             self.find_lost();
@@ -205,8 +205,8 @@ impl Partition {
         self.conclude_stability_round(is_over);
     }
 
-    /// When all are counted, what they all have seen is stable, and ended incarnations of which everything was seen are
-    /// closed.
+    /// Finishes a stability round once every peer is counted: its vector becomes stable, and ended incarnations whose
+    /// dots were all seen are closed.
     pub(super) fn conclude_stability_round(&mut self, is_over: impl Fn(Incarnation) -> bool) {
         let round = self.unsettled.as_ref().and_then(|unsettled| unsettled.round.as_ref());
         let all = round.is_some_and(|round| self.peers.difference(round.counted).is_empty());
@@ -217,7 +217,7 @@ impl Partition {
         self.end_stability_round();
         self.maybe_stale &= self.lost_watermark().is_some() || !seen_by_all.covers(&self.vector);
         self.stable.join(&seen_by_all);
-        // A gap that all of them have was lost with those who had its writes: nobody can fill it.
+        // A gap that all holders share can never be filled: its writes were lost with the nodes that had them.
         let mut seen_by_all = seen_by_all;
         let incarnations: Vec<Incarnation> = self.vector.open().collect();
         for incarnation in incarnations {
@@ -229,7 +229,7 @@ impl Partition {
             }
         }
         let over: Vec<Incarnation> = self.vector.open().filter(|&incarnation| is_over(incarnation)).collect();
-        // Closing an incarnation closes those of its node before it.
+        // Closing an incarnation also closes the earlier ones of its node.
         let up_to = |incarnation: Incarnation| {
             over.iter().filter(move |other| other.node() == incarnation.node() && **other <= incarnation)
         };
@@ -242,7 +242,7 @@ impl Partition {
         }
     }
 
-    /// Once all peers have seen what was lost here, it is lost no more.
+    /// Clears the record of lost markers once all peers have seen them.
     fn find_lost(&mut self) {
         let peers = self.peers;
         let unsettled = self.unsettled();
@@ -269,7 +269,7 @@ impl Partition {
         self.join_lost(&Lost { dots, lost_watermark: timestamp });
     }
 
-    /// Remembers as lost what a peer had to drop.
+    /// Adds markers that this node or a peer had to drop to the record of lost markers.
     pub(super) fn join_lost(&mut self, other: &Lost) {
         self.maybe_stale = true;
         let unsettled = self.unsettled();
@@ -286,7 +286,7 @@ impl Partition {
     }
 }
 
-/// Who vouches for an item: an answer's vector, or what is known of a peer.
+/// The evidence for what an item's sender has seen: the version vector in a reply, or the state kept about a peer.
 #[derive(Clone, Copy)]
 pub(super) enum Sender<'a> {
     VersionVector(&'a VersionVector),
