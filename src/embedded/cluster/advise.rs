@@ -1,9 +1,8 @@
+//! Sizing advice: predicts the hit rate at other cache sizes from a sampled miss-ratio curve.
 //! ```text
 //!   what the nodes hold now  ->  bytes of distinct entries  --x 0.25 .. 4-->  the sample's curve  ->  hit rates
 //! ```
-//! What other sizes of the cache would bring.
-//!
-//! Promise: nothing changes. What is said is of the reads since the cache was made, as if it had had that size all the time.
+//! Invariant: read-only. A prediction covers all reads since the cache was created, as if it had always had that size.
 
 use super::Cluster;
 use crate::embedded::node::entry_bytes;
@@ -14,40 +13,40 @@ use crate::ring::partition_count;
 use crate::store::ShouldContinue;
 use crate::telemetry::miss_ratio::Use;
 
-/// The sizes that are looked at, in parts of the present one.
+/// The sizes to predict, as multiples of the current size.
 pub const SIZES: [f64; 5] = [0.25, 0.5, 1.0, 2.0, 4.0];
 
-/// What a cache of another size would have found.
+/// The prediction for one cache size.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Size {
-    /// Its size, in parts of the present one.
+    /// The size, as a multiple of the current one.
     pub times: f64,
     /// Bytes of all its nodes together.
     pub bytes: u64,
-    /// The part of reads that it would have found.
+    /// The predicted hit rate.
     pub hit_rate: f64,
 }
 
-/// What other sizes would bring.
+/// The predicted hit rates at other sizes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Advice {
     /// One for each of [`SIZES`].
     pub sizes: Vec<Size>,
-    /// The part of reads that were found, as it is.
+    /// The measured hit rate.
     pub hit_rate: f64,
-    /// Reads since the cache was made.
+    /// Reads since the cache was created.
     pub gets: u64,
-    /// Reads and writes that were watched: what is said rests on them.
+    /// The number of sampled reads and writes that the prediction is based on.
     pub watched: u64,
 }
 
-/// The odds of a chance: infinite for 1.
+/// The odds of a probability: infinite for 1.
 fn odds(chance: f64) -> f64 {
     chance / (1.0 - chance)
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Predicts the hit rate at other sizes from a sample of what was asked for. It looks at every key of every node once.
+    /// Predicts the hit rate at other sizes from a sample of the requests. Scans every key of every node once.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -55,7 +54,7 @@ impl<R: Runtime> Cluster<R> {
         self.advise_while(&mut || true)?.ok_or(Error::Closed)
     }
 
-    /// The same; `None` when it was told not to go on.
+    /// A cancellable [`Cluster::advise`]. Returns `None` when `go_on` returns false.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -65,7 +64,7 @@ impl<R: Runtime> Cluster<R> {
         let (done, holds) = (report.total, report.holds);
         let gets = done.hits + done.misses_in_all();
         let curve = self.sample.curve(done.hits + done.puts, gets);
-        // Distinct entries, each counted once, that would fill the nodes as far as they are filled with copies when full.
+        // Estimate the bytes of distinct entries, without their replicas, that the nodes hold when they are full.
         let of_one = if holds.entries == 0 {
             0.0
         } else {
@@ -81,7 +80,7 @@ impl<R: Runtime> Cluster<R> {
         let clocks = |times: f64| holds.vector_bytes as f64 * partitions(times) / partitions(1.0);
         let for_entries = |times: f64| (holds.bytes_max as f64 * times - clocks(times)).max(0.0);
         let said = |times: f64| curve.hit_rate((room * for_entries(times) / for_entries(1.0).max(1.0)) as u64);
-        // At the present size it is known: a sample with too many popular keys has too many for all sizes.
+        // Calibrate at the current size: a sample with too many popular keys is biased at all sizes.
         let off = odds(said(1.0)) / odds(done.hit_rate());
         let off = if off.is_finite() && off > 0.0 { off } else { 1.0 };
         let size = |times: f64| Size {
@@ -93,7 +92,7 @@ impl<R: Runtime> Cluster<R> {
         Ok(Some(Advice { sizes, hit_rate: done.hit_rate(), gets, watched: curve.watched() }))
     }
 
-    /// Tells the sample of a write that is the newest.
+    /// Records in the sample a write that was not superseded.
     #[inline]
     pub(super) fn sample_write(&self, write: &Write<'_>) {
         let (key, sample) = (write.key.hash(), &self.sample);

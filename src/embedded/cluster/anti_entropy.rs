@@ -1,23 +1,22 @@
+//! The anti-entropy exchange between two nodes, as a state machine without I/O. `rounds.rs` and the simulator drive it:
+//! it yields the next request and consumes the reply.
 //! ```text
-//!   start --Digest-----> asker        what it has seen, partition by partition
-//!         --RecencyHints--> answerer    what was read at the asker lately, if anything was
-//!         --Compare--> answerer     16 bytes each way when both have seen the same   --InSync--> asker, done
+//!   start --Digest-----> asker        its version vector fingerprint of each partition
+//!         --RecencyHints--> answerer    the asker's recently read keys, if any
+//!         --Compare--> answerer     16 bytes each way when the vectors are equal   --InSync--> asker, done
 //!         for each partition that differs, first one way, then the other:
-//!         --Begin----> puller       a ticket and its version vector
-//!         --Pull-----> other        a chunk of what the puller has not seen
-//!         --Apply----> puller       takes it in; then the next chunk
-//!         at the end, if it is to audit:
-//!         --Brief----> asker        what is due: what it has seen and holds, as one number each
-//!         --CompareBriefs--> answerer   the same?  if not, part by part:
-//!         --List-----> asker        what it holds: names of keys and versions
-//!         --Audit----> answerer     holds something newer, or older?   --Mend--> asker
-//!         --Audited--> asker        so far it was audited
+//!         --Begin----> puller       the pull's id and the version vector
+//!         --Pull-----> other        a chunk of the writes that the puller lacks
+//!         --Apply----> puller       applies it; then the next chunk
+//!         at the end, if an audit is included:
+//!         --Brief----> asker        fingerprints of the partitions that are due
+//!         --CompareBriefs--> answerer   equal?  if not, page by page:
+//!         --List-----> asker        key hashes and versions
+//!         --Audit----> answerer     any newer or older version?   --Mend--> asker
+//!         --Audited--> asker        records the progress
 //! ```
-//! Anti-entropy between two nodes, as a conversation: it says what to send next and takes what comes back. Whoever
-//! drives it decides how messages travel.
-//!
-//! Promise: each step stands alone. When a message is lost or a node goes down, the conversation ends, nothing is left
-//! half done, and the next round starts over.
+//! Invariant: each step is self-contained. If a message is lost or a node fails, the exchange ends with nothing half
+//! done, and the next round starts over.
 
 use crate::embedded::gossip::Topics;
 use crate::embedded::protocol::anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
@@ -29,27 +28,27 @@ use crate::model::ids::PartitionId;
 use crate::telemetry::stats::SyncReport;
 use std::borrow::Cow;
 
-/// One answer to a pull has about this many bytes of items: a node is held no longer than copying them takes.
+/// The approximate size of one chunk of a pull. It bounds how long a node is locked to copy the items.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// An audit lists this many keys in a round. What else is due waits for the next one.
+/// The number of keys that an audit lists in one round. The remaining audits wait for the next round.
 const LISTED_MAX: usize = 256 * 1024;
 
 /// Anti-entropy between one node and another.
 pub struct AntiEntropy {
     asker: Peer,
     answerer: Peer,
-    /// What the answerer is to pull when the asker has pulled all.
+    /// The partitions that the answerer pulls once the asker has finished its pulls.
     back: Vec<PartitionId>,
-    /// Who pulls now.
+    /// The node that is pulling now.
     puller: Peer,
     shared: Vec<PartitionId>,
     topics: Topics,
     recency: Vec<(PartitionId, RecencyHint)>,
     stage: Stage,
-    /// The last change of the membership that the asker knew of when it looked, and its partner when it compared.
+    /// The membership epochs of the asker at its digest, and of the answerer at the comparison.
     epochs: (u64, u64),
-    /// An audit is part of it.
+    /// Whether the exchange ends with an audit.
     audits: bool,
     chunk_bytes: usize,
     pull: Option<Pull>,
@@ -75,35 +74,35 @@ enum Stage {
     Done,
 }
 
-/// How far an audit has come.
+/// The progress of an audit.
 #[derive(Debug, Default)]
 struct Audits {
-    /// Where both do not hold the same: to be listed, the last one first, from this part on.
+    /// The partitions whose contents differ. The last one is listed first, from page `part` on.
     differ: Vec<Brief>,
     part: u32,
     is_last_part: bool,
-    /// What was listed of it so far could be mended.
+    /// Every page of that partition so far could be repaired.
     mended: bool,
-    /// What is done.
+    /// The finished partitions, each with its audit trigger.
     done: Vec<(PartitionId, u64)>,
-    /// The partition to go on with.
+    /// The partition to resume at.
     next: Option<PartitionId>,
     /// How many keys were listed.
     listed: usize,
 }
 
-/// A pull of one partition on its way.
+/// A pull of one partition in progress.
 struct Pull {
     id: PartitionId,
     begun: Begun,
     after: Option<u64>,
-    /// What the answerer had seen at the first chunk, and whether it was synced. What arrived there between two chunks may
-    /// lie before the place where the next one begins: only this is known to be complete at the last.
+    /// The responder's vectors, epoch and sync state at the first chunk. A write that reaches it between two chunks may
+    /// sort before the cursor, so only this state is known to be complete at the last chunk.
     seen_at_first: Option<(VersionVector, VersionVector, u64, bool)>,
 }
 
 impl AntiEntropy {
-    /// Begins one about the partitions that both hold.
+    /// Starts an exchange for the partitions that both nodes hold.
     pub fn new(asker: Peer, answerer: Peer, shared: &[PartitionId]) -> Self {
         Self {
             asker,
@@ -123,30 +122,30 @@ impl AntiEntropy {
         }
     }
 
-    /// With an audit at the end, if all goes well.
+    /// Adds an audit at the end, which runs if the pulls succeed.
     pub const fn with_audit(mut self) -> Self {
         self.audits = true;
         self
     }
 
-    /// With chunks of this length, in bytes, instead of 256 KiB.
+    /// Sets the chunk size in bytes. The default is 256 KiB.
     pub const fn in_chunks_of(mut self, bytes: usize) -> Self {
         self.chunk_bytes = bytes;
         self
     }
 
-    /// Who asks.
+    /// The node that started the exchange.
     pub const fn asker(&self) -> Peer {
         self.asker
     }
 
-    /// What was moved so far.
+    /// The items and bytes transferred so far.
     pub const fn moved(&self) -> SyncReport {
         self.moved
     }
 
-    /// What to send next; `None` when it is over.
-    #[expect(clippy::should_implement_trait, reason = "what is sent borrows from the conversation")]
+    /// The next request to send; `None` when the exchange has ended.
+    #[expect(clippy::should_implement_trait, reason = "the request borrows from the exchange")]
     pub fn next(&mut self) -> Option<(Peer, Request<'_>)> {
         let other = if self.puller == self.asker { self.answerer } else { self.asker };
         Some(match &self.stage {
@@ -206,7 +205,7 @@ impl AntiEntropy {
         })
     }
 
-    /// What came back, or why nothing did.
+    /// Consumes the reply to the last request, or its failure.
     pub fn reply(&mut self, reply: Result<Reply, Unreached>) {
         let stage = std::mem::replace(&mut self.stage, Stage::Done);
         self.stage = match (stage, reply) {
@@ -238,7 +237,7 @@ impl AntiEntropy {
             (Stage::Begin(_), Ok(Reply::Begun(None))) => self.next_pull(),
             (Stage::Pull, Ok(Reply::Delta(delta))) => self.answered(delta),
             (Stage::Apply(delta), Ok(Reply::Applied(true))) => self.go_on(&delta),
-            // An answer that was overtaken is asked for again in the next round.
+            // An outdated delta is requested again in the next round.
             (Stage::Apply(_), Ok(Reply::Applied(false))) => self.next_pull(),
             (Stage::Brief(_), Ok(Reply::Briefs(Some((briefs, next))))) => {
                 self.audit.next = next;
@@ -278,7 +277,7 @@ impl AntiEntropy {
         self.moved.bytes +=
             (delta.items.message_bytes() + delta.vector.message_bytes() + delta.stable.message_bytes()) as u64;
         let Some(pull) = &mut self.pull else { return Stage::Done };
-        // Who has seen all that the puller has need not pull back.
+        // A responder that has seen all of the puller's writes need not pull back.
         if self.puller == self.asker && delta.next.is_none() && delta.vector.covers(&pull.begun.vector) {
             self.back.retain(|&id| id != pull.id);
         }
@@ -287,7 +286,7 @@ impl AntiEntropy {
         Stage::Apply(delta)
     }
 
-    /// The next chunk, or the next partition.
+    /// Continues with the next chunk, or the next partition.
     fn go_on(&mut self, delta: &Delta) -> Stage {
         match (delta.next, &mut self.pull) {
             (Some(next), Some(pull)) => {
@@ -313,13 +312,13 @@ impl AntiEntropy {
         }
     }
 
-    /// The next partition to be listed; when there is none, the asker hears how far it came.
+    /// Continues with the next partition to list. When none is left, the asker records the progress.
     fn next_listing(&mut self) -> Stage {
         (self.audit.part, self.audit.mended) = (0, true);
         if self.audit.differ.is_empty() { Stage::Audited } else { Stage::List }
     }
 
-    /// A part was audited: the next part, or the next partition.
+    /// Continues after an audited page, with the next page or the next partition.
     fn listed(&mut self, mended: bool) -> Stage {
         self.audit.mended &= mended;
         if !self.audit.is_last_part {

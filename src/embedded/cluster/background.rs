@@ -1,9 +1,9 @@
+//! Background threads: one runs gossip rounds, and one trains compression dictionaries.
 //! ```text
-//!   thread:  wait for the interval, or for the end  ->  one round of gossip, or one step of other work  ->  wait ..
+//!   thread:  wait for the interval, or for shutdown  ->  one round of gossip, or one step of other work  ->  wait ..
 //! ```
-//! What happens in the background: a thread that drives rounds of gossip, and one that trains dictionaries. Each holds
-//! the cluster only during a round, so that a cache that nobody uses any more is dropped, and ends when the cache is
-//! closed or dropped.
+//! Each holds a strong reference to the cluster only during a round, so that an unused cache is dropped. Each exits
+//! when the cache is closed or dropped.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -20,10 +20,10 @@ use crate::system::signals::begin;
 /// The pause between two steps of training.
 const TRAINING_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What [`Cluster::start_training`] was given, when it is not done in the background.
+/// The callback given to [`Cluster::start_training`], kept when there is no background thread to run it.
 pub(super) type Training<R> = Box<dyn Fn(&Cluster<R>) + Send + Sync>;
 
-/// The thread, and what ends it.
+/// A background thread and its shutdown signal.
 pub(super) struct Background {
     /// Dropping it ends the thread's wait.
     end: Sender<()>,
@@ -31,8 +31,8 @@ pub(super) struct Background {
 }
 
 impl<R: Runtime + 'static> Cluster<R> {
-    /// Starts gossip in the background, if the configuration has an interval for it. When no thread can be had, gossip is
-    /// left to [`Cluster::gossip`] and [`Cluster::sync`], and a warning is logged.
+    /// Starts background gossip, if the configuration has an interval for it. If the thread cannot be started, a
+    /// warning is logged and gossip runs only in [`Cluster::gossip`] and [`Cluster::sync`].
     pub fn start_gossip(self: &Arc<Self>) {
         let Some(interval) = self.config().interval() else { return };
         self.repeat("gossip", interval, |cluster| {
@@ -42,19 +42,19 @@ impl<R: Runtime + 'static> Cluster<R> {
         });
     }
 
-    /// Has dictionaries trained from time to time, one step at a time. If there is an interval for gossip, a thread of
-    /// its own does it, so that no round waits for it; if not, every call of [`Cluster::gossip`] and [`Cluster::sync`]
-    /// does a step. To be called once.
+    /// Schedules periodic dictionary training, one step at a time. With a gossip interval it gets its own thread, so
+    /// that it delays no round. Without one, each call of [`Cluster::gossip`] and [`Cluster::sync`] runs a step. Call
+    /// it once.
     pub fn start_training(self: &Arc<Self>, train_if_due: impl Fn(&Self) + Send + Sync + 'static) {
         match self.config().interval() {
             Some(_) => self.repeat("studies", TRAINING_INTERVAL, train_if_due),
-            // Those of another are no less than these.
+            // If a callback is already set, it serves as well as this one.
             None => drop(self.train_if_due.set(Box::new(train_if_due))),
         }
     }
 
-    /// Does something again and again in a thread of its own, with this pause between, until the cache is closed or dropped;
-    /// closing it waits for what is being done. When no thread can be had, it is not done, and a warning is logged.
+    /// Runs `work` repeatedly on a new thread, with `pause` between runs, until the cache is closed or dropped. Closing
+    /// waits for the current run. If the thread cannot be started, a warning is logged and `work` never runs.
     fn repeat(self: &Arc<Self>, name: &str, pause: Duration, work: impl Fn(&Self) + Send + 'static) {
         let (end, ended) = channel();
         let cluster = Arc::downgrade(self);
@@ -64,7 +64,7 @@ impl<R: Runtime + 'static> Cluster<R> {
         match begin(format!("cache-{name}"), run) {
             Ok(thread) => {
                 self.background.lock().push(Background { end, thread });
-                // Whichever thread has the shorter pause tells the time to all.
+                // A thread that ticks this often keeps the time current for all nodes.
                 if pause <= TRAINING_INTERVAL {
                     self.has_no_tick.store(false, Ordering::Relaxed);
                 }
@@ -75,37 +75,37 @@ impl<R: Runtime + 'static> Cluster<R> {
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// A step of what is not done in the background.
+    /// Runs one training step, if no background thread does the training.
     pub(super) fn train_if_due(&self) {
         if let Some(train_if_due) = self.train_if_due.get() {
             train_if_due(self);
         }
     }
 
-    /// Ends it: gossip stops, and every later call fails with [`Error::Closed`](crate::model::error::Error::Closed). Waits for a
-    /// round, or other work in the background, that is under way, and for what serves the cache.
+    /// Closes the cache, and waits for its services and for background work in progress. Gossip stops, and every later
+    /// call fails with [`Error::Closed`](crate::model::error::Error::Closed).
     pub fn close(&self) {
         for thread in self.tell_to_end() {
             // The last owner may be the background thread itself, which must not wait for itself.
             if thread.thread().id() != std::thread::current().id() {
-                // A round that panicked has told so already.
+                // A panic in the thread has already been reported.
                 let _ = thread.join();
             }
         }
         self.services.end();
-        // The memory goes now, whoever still names the cache.
+        // Free the memory now, even if references to the cache remain.
         let nodes: Vec<NodeId> = self.view().members().map(|member| member.peer.node).collect();
         nodes.into_iter().for_each(|node| drop(self.stop(node)));
         shortage::give_back();
     }
 
-    /// As [`Cluster::close`], but waits for no thread of the background.
+    /// Like [`Cluster::close`], but does not wait for the background threads.
     pub fn close_soon(&self) {
         drop(self.tell_to_end());
         self.services.end();
     }
 
-    /// Tells all threads to end, before one is waited for.
+    /// Signals all threads to stop, before any is joined.
     fn tell_to_end(&self) -> Vec<JoinHandle<()>> {
         self.closed.store(true, Ordering::SeqCst);
         self.events.close();
@@ -116,7 +116,7 @@ impl<R: Runtime> Cluster<R> {
     }
 }
 
-/// One round; false when there is no cluster any more.
+/// Runs `work` once; false when the cluster is dropped or closed.
 fn tick<R: Runtime>(cluster: &Weak<Cluster<R>>, work: &impl Fn(&Cluster<R>)) -> bool {
     let Some(cluster) = cluster.upgrade() else { return false };
     cluster.tell_time();

@@ -1,10 +1,9 @@
+//! `clear`: empties the cache at once, in a time that does not depend on its size.
 //! ```text
-//!   clear  ->  each node begins a new incarnation, which is empty  ->  one new view  ->  the old memory is given back beside
+//!   clear  ->  each node starts an empty incarnation  ->  one new view  ->  old memory is freed in the background
 //! ```
-//! Forgets everything at once, in a time that does not depend on how much there is.
-//!
-//! Promise: what was written before is on no node afterwards, also not on one that cannot be reached. What is written from then
-//! on counts, whatever its timestamp, but for a write by the clock that was decided before: that one is late, and loses.
+//! Invariant: no earlier write survives on any node, even an unreachable one. A later write is accepted whatever its
+//! timestamp, except a clock-stamped write that was stamped before the clear: that one is late and is rejected.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +17,7 @@ use crate::model::hybrid_clock;
 use crate::system::{shortage, workers};
 
 impl<R: Runtime> Cluster<R> {
-    /// Forgets everything that was written until now.
+    /// Deletes everything that was written until now.
     ///
     /// # Errors
     /// [`Error::Closed`]; nothing was done.
@@ -28,7 +27,7 @@ impl<R: Runtime> Cluster<R> {
 
     /// Clears the cache and returns the number of values removed.
     ///
-    /// Each partition counts as many values as its fullest replica had, so no key is looked at. That is exact while the
+    /// Each partition counts as many values as its fullest replica had, so no key is scanned. That is exact while the
     /// replicas agree. It is too low if they evicted different keys, and too high if one has missed a remove.
     ///
     /// # Errors
@@ -36,11 +35,11 @@ impl<R: Runtime> Cluster<R> {
     pub fn clear_and_count(&self) -> Result<u64, Error> {
         let changes = self.changes.lock();
         self.check_open()?;
-        // Nodes that begin from now on know it.
+        // Nodes that start from now on receive this timestamp.
         self.cleared_us.store(hybrid_clock::now().get(), Ordering::Relaxed);
         let (before, mut old) = (self.view(), Vec::new());
-        // Old nodes are called by incarnations that are over, and nobody calls new ones before all are there: so nothing
-        // old is told to them.
+        // Messages in flight address ended incarnations, and the new ones are not published until all have started. So
+        // no old write reaches a new node.
         let next = before.with_members(|members| {
             for member in members.iter_mut().flatten().filter(|member| member.state != State::Failed) {
                 let Member { peer: Peer { node, .. }, bytes_max, .. } = *member;
@@ -48,7 +47,7 @@ impl<R: Runtime> Cluster<R> {
                 member.peer.incarnation = self.start(node, bytes_max, before.partitions());
             }
         });
-        // All are new, and nobody has missed anything.
+        // Every node is new, so none has missed a write.
         self.introduce(None, &next);
         self.routes.publish(&next);
         self.view.store(Arc::new(next));

@@ -1,11 +1,9 @@
+//! `clear_older`: removes every entry up to a timestamp, in cancellable steps that each use all cores.
 //! ```text
-//!   some partitions at a time  ->  every key that any node has a value of (scan.rs)  ->  a remove of each  ->  some more
+//!   a batch of partitions  ->  every key with a value on any node (scan.rs)  ->  remove each  ->  the next batch
 //! ```
-//! Removes everything that is not newer than a timestamp. Done in steps, so that whoever drives it can stop in between; all cores
-//! work on a step.
-//!
-//! Promise: when it is over no value is left that was there when it began and is not newer, also while nodes come and go; and it
-//! says how many values it removed, also when it ended early.
+//! Invariant: on completion, no value remains that was present at the start and is not newer than the timestamp, even
+//! across membership changes. The number of removed values is reported even if it stops early.
 
 use rayon::prelude::*;
 
@@ -20,19 +18,19 @@ use crate::store::{Keys, ShouldContinue};
 use crate::system::shortage;
 use crate::system::workers;
 
-/// Removes of one step: some milliseconds.
+/// Removes per step: a few milliseconds of work.
 const REMOVES_A_STEP: usize = 8192;
-/// Removes that one core does before it looks for more.
+/// The smallest batch of removes that one core takes.
 const REMOVES_AT_A_TIME: usize = 256;
 
 impl<R: Runtime> Cluster<R> {
-    /// Removes every key whose timestamp is not newer than this one, and remembers it, as a remove of each would.
+    /// Removes every key whose timestamp is not newer than this one, and leaves a tombstone, as a remove of each would.
     pub fn clear_older(&self, timestamp: Timestamp, go_on: ShouldContinue<'_>) -> Cleared {
         let mut cleared = Cleared { error: self.check_open().err(), ..Cleared::NOTHING };
         let mut from = 0;
         while let Some((keys, next)) = self.some(from, |id| self.kept_keys(id)).filter(|_| cleared.error.is_none()) {
             let keys: Vec<&[u8]> = keys.iter().flat_map(Keys::iter).collect();
-            // Also a step of nothing is one, after which it may be told to stop.
+            // An empty batch still counts as a step, so that the caller can cancel.
             for step in keys.chunks(REMOVES_A_STEP).chain(keys.is_empty().then_some(&[][..])) {
                 if !go_on() {
                     return Cleared { is_over: false, ..cleared };
@@ -65,7 +63,7 @@ impl<R: Runtime> Cluster<R> {
         workers::divide(|| removes.reduce(|| Cleared::NOTHING, Cleared::and))
     }
 
-    /// Whether a remove with this timestamp was refused by one of another unit, and nobody was told of such before.
+    /// Whether a remove lost to a timestamp in another unit, and that warning has not been logged yet.
     fn is_of_other_unit(&self, key: &[u8], timestamp: Timestamp) -> bool {
         let Ok(key) = Key::new(key) else { return false };
         let refused = self.why_refused(key, timestamp, false);

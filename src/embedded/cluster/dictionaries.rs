@@ -1,13 +1,12 @@
+//! The cluster's registry of compression dictionaries: one list, which is sent to every node.
 //! ```text
-//!   register(d) the list grows  ->  every live node is told the list  ->  values may need d
-//!   a node comes, or comes back ->  it is told the list (membership.rs)
-//!   restore(d)  the same; d came with a snapshot, and is unclaimed until somebody uses it to pack values
-//!   forget(d)   no value needs d -> the list shrinks -> every live node is told the list
+//!   register(d) the list grows  ->  every live node receives the list  ->  values may need d
+//!   a node joins or recovers    ->  it receives the list (membership.rs)
+//!   restore(d)  registers d from a snapshot; it is unclaimed until a codec uses it to compress values
+//!   forget(d)   no value needs d -> the list shrinks -> every live node receives the list
 //! ```
-//! The dictionaries of a cluster: one list, of which every node is told.
-//!
-//! Promise: a dictionary is forgotten only when somebody asks for that and no value on any node needs it, and never
-//! while a snapshot is written or read. No node comes or goes while one is registered.
+//! Invariant: a dictionary is dropped only on request, only if no value on any node needs it, and never during a save
+//! or restore. The membership does not change while one is being registered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,22 +25,22 @@ impl<R: Runtime> Cluster<R> {
         self.dictionaries.load_full()
     }
 
-    /// Tells a node which dictionaries there are. When there never was one, there is nothing to tell.
+    /// Sends the list of dictionaries to a node, unless none was ever registered.
     pub(super) fn tell_dictionaries(&self, view: &View, node: NodeId) {
         let dictionaries = self.dictionaries();
         if !dictionaries.is_empty() || self.has_taught.load(Ordering::Relaxed) {
-            // A node that went down this moment will be told when it is back.
+            // A node that has just failed receives the list when it recovers.
             let _ = self.ask(view.peer(node), &Request::Learn { dictionaries: &dictionaries });
         }
     }
 
-    /// Tells every live node which there are. True if one of them keeps this one.
+    /// Sends the list to every live node. True if at least one of them stores `dictionary`.
     fn tell_all(&self, dictionary: &Dictionary) -> bool {
         let (view, dictionaries) = (self.view(), self.dictionaries());
         let request = Request::Learn { dictionaries: &dictionaries };
         let keeps = |node: &NodeId| match self.ask(view.peer(*node), &request) {
             Ok(Reply::Learned { kept }) => kept.contains(&dictionary.id()),
-            // A node that went down this moment will be told when it is back.
+            // A node that has just failed receives the list when it recovers.
             _ => false,
         };
         view.live().iter().filter(keeps).count() > 0
@@ -53,22 +52,22 @@ impl<R: Runtime> Cluster<R> {
     }
 }
 
-/// While it lives, no dictionary is forgotten.
+/// A guard that prevents dictionaries from being dropped.
 pub(super) struct Keeping<'c> {
     count: &'c AtomicUsize,
 }
 
 impl Drop for Keeping<'_> {
     fn drop(&mut self) {
-        // A forked child began at 0.
+        // A forked child resets the count to 0.
         let _ = self.count.fetch_update(Ordering::Release, Ordering::Relaxed, |keeping| keeping.checked_sub(1));
     }
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Keeps every dictionary that there is and that there will be.
+    /// Pins all current and future dictionaries until the guard is dropped.
     pub(super) fn keep_dictionaries(&self) -> Keeping<'_> {
-        // One that is just being forgotten is no longer there when this returns.
+        // Wait for a `forget` in progress, so that its dictionaries are gone when this returns.
         let _changes = self.changes.lock();
         self.keeping.fetch_add(1, Ordering::Relaxed);
         Keeping { count: &self.keeping }
@@ -87,11 +86,11 @@ impl<R: Runtime> Cluster<R> {
         is_taught
     }
 
-    /// To be called with the changes locked.
+    /// Registers a dictionary. The caller must hold the `changes` lock.
     fn register_one(&self, dictionary: &Dictionary) -> bool {
         let before = self.dictionaries();
-        // Two with one number could not be told apart; and of two callers that registered the same one, neither could
-        // take it back.
+        // Two dictionaries with one id would be indistinguishable. And if two callers registered the same one, neither
+        // could unregister it.
         if self.is_closed() || before.iter().any(|known| known.id() == dictionary.id()) {
             return false;
         }
@@ -100,7 +99,7 @@ impl<R: Runtime> Cluster<R> {
         if self.tell_all(dictionary) {
             return true;
         }
-        // Nobody has room for it.
+        // No node has room for it.
         self.dictionaries.store(before);
         self.tell_all(dictionary);
         false
@@ -136,9 +135,9 @@ impl<R: Runtime> Library for Cluster<R> {
         let view = self.view();
         let mut needed = Vec::new();
         for member in view.members().filter(|member| member.state != State::Failed) {
-            // Partition by partition, so that no node is held for long.
+            // One partition at a time, so that no node is locked for long.
             for partition in 0..view.partitions() {
-                // A node that went down this moment holds nothing.
+                // A node that has just failed holds nothing.
                 let _ = self.runtime.visit(member.peer, Wait::Blocking, &mut |node| {
                     node.each_value(partition, |value| {
                         let id = layout::dictionary_of(value).filter(|id| of.contains(id) && !needed.contains(id));

@@ -1,10 +1,11 @@
+//! TTLs and expiry: `touch`, `time_left`, and how nodes learn the time.
 //! ```text
-//!   put, ttl  ->  a lifetime: when it ends  ->  part of the version
-//!   touch     ->  read the value  ->  write it again, with another lifetime
-//!   a round   ->  each node gives back what has ended
+//!   put, ttl  ->  an expiry time  ->  part of the version
+//!   touch     ->  read the value  ->  write it again, with another TTL
+//!   a round   ->  each node frees its expired entries
 //! ```
-//! How long entries live. No node looks at a clock: it is told the time with messages. While nothing in the cache can
-//! expire, calls look at no clock either: the background tells the time, ten times a second or more.
+//! Nodes read no clock: they receive the time with messages. While no entry has a TTL, calls read no clock either,
+//! because a background thread updates the time at least ten times a second.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,11 +21,11 @@ use crate::model::version::Version;
 use crate::model::write::{Condition, Write};
 use crate::values::lent::BorrowedValue;
 
-/// How often a touch that meets newer and newer writes reads again before it gives up.
+/// How often `touch` retries when it keeps losing to newer writes.
 const TOUCHES_MAX: u32 = 40;
 
 impl<R: Runtime> Cluster<R> {
-    /// The lifetime of a write that is made now.
+    /// The [`Lifetime`] of a write made now with this TTL.
     #[inline]
     pub fn lifetime(&self, ttl: Ttl) -> Lifetime {
         match ttl {
@@ -35,17 +36,17 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// Whether it is over by now.
+    /// Whether the lifetime has expired.
     pub(super) fn is_expired(&self, lifetime: Lifetime) -> bool {
         lifetime.expires() && lifetime.is_expired(self.runtime.now_ms())
     }
 
-    /// A write begins: nodes are to know the time, from the first on that ends.
+    /// Updates the nodes' time before a write. Every write does so once the first one with a TTL has been made.
     #[inline]
     pub(super) fn tell_time_of(&self, write: &Write<'_>) {
         let ends = write.version.lifetime.expires();
         if ends || self.has_ends.load(Ordering::Relaxed) {
-            // Written once: many threads read it all the time.
+            // Store only once, because many threads read the flag all the time.
             if !self.has_ends.load(Ordering::Relaxed) {
                 self.has_ends.store(true, Ordering::Relaxed);
             }
@@ -55,7 +56,7 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// A call begins: nodes are to know the time, if nothing in the background tells it.
+    /// Updates the nodes' time before a call, if no background thread does.
     #[inline]
     pub(super) fn tell_time_without_tick(&self) {
         if self.has_no_tick.load(Ordering::Relaxed) {
@@ -68,29 +69,28 @@ impl<R: Runtime> Cluster<R> {
         self.runtime.tell_time(self.runtime.now_ms());
     }
 
-    /// Has a node give back what has ended, if anything can have.
+    /// Asks a node to free expired entries, if any write had a TTL.
     pub(super) fn reclaim(&self, node: Peer) {
         if self.has_ends.load(Ordering::Relaxed) {
             self.tell_time();
-            // A node that went down this moment has nothing to give back.
+            // A node that has just failed has nothing to free.
             let _ = self.ask(node, &Request::Reclaim);
         }
     }
 
-    /// How long the value of a key goes on living; `Some(None)` for ever, and `None` for a miss. Not a use.
+    /// A key's remaining TTL: `Some(None)` if it never expires, and `None` for a miss. Does not affect LRU order.
     ///
     /// # Errors
     /// [`Error::Quorum`] and [`Error::Closed`].
     pub fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
         let version = self.newest(key, &mut |_| ())?;
         let left = |version: Version| version.lifetime.left(self.runtime.now_ms());
-        // It may have ended since it was read: then it goes on for no time at all.
+        // If it has expired since the read, the remaining time is zero.
         Ok(version.map(left))
     }
 
-    /// Gives the value of a key another lifetime that begins now; nothing else of it changes. It is a write like any other,
-    /// of the same value and timestamp. True if the key was found and has this lifetime now; false for a miss, or if newer
-    /// and newer writes came meanwhile.
+    /// Resets a key's TTL, counted from now, by rewriting the same value with the same timestamp. True if the key was
+    /// found and now has this TTL. False for a miss, or if newer writes kept winning.
     ///
     /// # Errors
     /// Those of a read and of a write.
@@ -108,14 +108,14 @@ impl<R: Runtime> Cluster<R> {
                 if self.last_clear() == cleared {
                     return Ok(true);
                 }
-                // It was cleared in between, and is back.
+                // A concurrent `clear` ran, and this write brought the entry back: remove it.
                 return self.write(Write::remove(key, version.timestamp), None, None).map(|_| false);
             }
         }
         Ok(false)
     }
 
-    /// The newest version of a key that is live; `visit` was lent its value, the last time it was called.
+    /// The newest live version of a key. The last call of `visit` received its value.
     fn newest(&self, key: Key<'_>, visit: &mut dyn FnMut(BorrowedValue<'_>)) -> Result<Option<Version>, Error> {
         let mut newest = None;
         let answer = self.read(key, false, None, Wait::Blocking, &mut |read, borrowed| {

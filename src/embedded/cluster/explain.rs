@@ -1,10 +1,9 @@
+//! `explain`: reports why a read of a key hits or misses.
 //! ```text
-//!   key  ->  partition  ->  its owners in the order in which they are asked, those that serve on, and those that are down
-//!                             live? synced? what does it know of the key?      ->  what a get answers, and why
+//!   key  ->  partition  ->  its owners in read order, former owners that still serve, and owners that are down
+//!                             live? synced? which version?      ->  the result of a get, and the reason
 //! ```
-//! Why a key is found, or not.
-//!
-//! Promise: nothing changes, and nothing counts as a use.
+//! Invariant: read-only. Does not affect LRU order.
 
 use std::time::Duration;
 
@@ -23,11 +22,11 @@ use crate::observe::explained::{Explanation, OwnerReport};
 use crate::store::Found;
 use crate::telemetry::counters::Miss;
 
-/// Nodes are told the time at least this often, in milliseconds. It is not known more exactly when something was used.
+/// Nodes receive the time at least this often, in milliseconds, which limits the precision of last-use times.
 const TOLD_MS: u64 = 100;
 
 impl<R: Runtime> Cluster<R> {
-    /// What each owner knows of a key, what a read would answer, and why. Not a use.
+    /// Each owner's state for a key, the result that a read would have, and the reason. Does not affect LRU order.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -42,7 +41,7 @@ impl<R: Runtime> Cluster<R> {
             let member = view.member(node);
             let (state, mut says) = (member.map_or(State::Failed, |member| member.state), None);
             if state == State::Live {
-                // One that goes down this moment says nothing.
+                // A node that has just failed reports nothing.
                 let _ =
                     self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| says = Some(node.describe(key)));
             }
@@ -62,7 +61,7 @@ impl<R: Runtime> Cluster<R> {
     }
 }
 
-/// What a node says of a key: nothing when it does not answer. An entry that has expired is a ghost.
+/// One node's report on a key; `says` is `None` if it did not reply. An expired entry is reported as a ghost.
 fn of_owner(node: NodeId, state: State, says: Option<Described>, now_ms: u64) -> OwnerReport {
     let known = says.map_or(Known::Nothing, |says| says.known.at(now_ms));
     let version = known.rank().0;
@@ -94,7 +93,7 @@ fn in_words(known: Known) -> &'static str {
     }
 }
 
-/// What a read answers and why, in words.
+/// The result of a read and its reason, as a sentence.
 fn sentence(answer: &Found, miss: Option<Miss>) -> String {
     let why = match (answer, miss) {
         (Ok(Some(timestamp)), _) => return format!("a get finds the value of timestamp {}", timestamp.get()),

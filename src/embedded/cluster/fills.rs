@@ -1,6 +1,6 @@
 //! Guarded fills in the process: a computed value is stored only if its key was not written while it was computed.
 //!
-//! Every write announces itself here before it is sent to a node. So a fill loses to a remove even if the tombstone has been
+//! Every write is recorded here before it is sent to a node. So a fill loses to a remove even if the tombstone has been
 //! evicted, and to a put with a version number that is below the clock's timestamps.
 
 use std::collections::HashMap;
@@ -41,7 +41,7 @@ impl Fills {
         &self.by_hash[key.hash().0 as usize % COUNTERS]
     }
 
-    /// Cancels the running fills of a write's key. A copy repeats an earlier write, and cancels none.
+    /// Cancels the running fills of a write's key. A `Condition::Copy` write replays an earlier one, and cancels none.
     #[inline]
     pub(super) fn note(&self, write: &Write<'_>) {
         if self.counter(write.key).load(Ordering::SeqCst) != 0 && write.only != Condition::Copy {

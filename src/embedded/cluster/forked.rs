@@ -1,8 +1,8 @@
+//! Fork safety: the child gets the cluster as it was at the moment of the fork.
 //! ```text
-//!   before:  every lock of the cluster, and nothing half done      after, in the child:  no thread but this one
+//!   before:  take every lock of the cluster, so that no node is mid-update      in the child:  only this thread exists
 //! ```
-//! What a fork does to a cluster: the child has it as it was at that moment. What other threads were in the middle of is
-//! done there as far as it was done, as when the caller of a message is gone: gossip does the rest.
+//! Calls of other threads stay partly done in the child, as if their sender had crashed. Gossip completes them.
 
 use std::sync::atomic::Ordering;
 
@@ -12,9 +12,9 @@ use crate::system::lock::OnlyThread;
 use crate::system::lock::{RawLock, raw};
 
 impl<R: Runtime> Cluster<R> {
-    /// Shows each of its locks: see [`Forked::locks`](crate::system::fork::Forked::locks).
+    /// Visits each of the cluster's locks: see [`Forked::locks`](crate::system::fork::Forked::locks).
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
-        // Whoever holds it takes the others: it goes first.
+        // Its holder takes the other locks, so it comes first.
         each(raw(&self.changes));
         each(raw(&self.background));
         each(raw(&self.unclaimed));
@@ -25,14 +25,14 @@ impl<R: Runtime> Cluster<R> {
         self.sample.locks(each);
         self.events.locks(each);
         self.runtime.locks(each);
-        // Another thread may be in the middle of finding out, and would never be done in the child.
+        // Force the lazy initialization: if another thread were in the middle of it, the child would wait forever.
         let _ = self.view().partners(0);
     }
 
-    /// In a forked child: threads and what serves the cache stayed in the parent, and calls of other threads are over.
-    /// Nothing happens in the background until [`Cluster::start_gossip`] is called again.
+    /// Resets the state in a forked child, which has none of the parent's threads, services or calls in progress. No
+    /// background work runs until [`Cluster::start_gossip`] is called again.
     pub fn in_child(&self, alone: &OnlyThread) {
-        // Their threads are not there to be waited for.
+        // These threads do not exist in the child, so they must not be joined.
         std::mem::forget(std::mem::take(&mut *self.background.lock()));
         self.services.in_child();
         self.recent.in_child(alone);

@@ -1,9 +1,9 @@
+//! Replication gauges: keys, replicas and replication lag. They are computed from each node's own entries and version
+//! vectors, not from the state that nodes keep about their peers.
 //! ```text
-//!   partition by partition:  all have the same live and have seen the same  ->  so many keys, a copy on each owner, all seen
-//!                            else: what each holds  x  what each has seen    ->  keys, copies, unseen writes
+//!   for each partition:  equal tallies and version vectors  ->  that many keys, fully replicated, no lag
+//!                        otherwise: scan every key          ->  keys, replicas, unseen writes
 //! ```
-//! How well the cache keeps its promises just now, counted from what the nodes really hold and have really seen, not from
-//! what they believe of each other.
 
 use std::collections::HashMap;
 
@@ -20,18 +20,18 @@ use crate::model::version::{Timestamp, Version};
 use crate::store::ShouldContinue;
 use crate::telemetry::stats::Gauges;
 
-/// What a node that was asked holds of a partition, and its vector.
+/// One node's contents and version vector of a partition.
 struct Asked {
     owns: bool,
-    /// It has pulled what it missed.
+    /// The node has pulled the writes that it missed.
     is_synced: bool,
     vector: VersionVector,
     held: Vec<(KeyPrint, Known, Dot)>,
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Copies that are really there, markers that cannot be dropped yet, writes that not every owner has seen. It looks
-    /// at every partition of every node, and where nodes differ at every key, on all cores: not for the hot path.
+    /// Counts stored replicas, markers that cannot be dropped yet, and writes that not every owner has seen. Visits
+    /// every partition of every node, and every key where nodes differ, on all cores: not for the hot path.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -39,7 +39,7 @@ impl<R: Runtime> Cluster<R> {
         self.gauges_while(&mut || true)?.ok_or(Error::Closed)
     }
 
-    /// The gauges; `None` when it was told not to go on.
+    /// A cancellable [`Cluster::gauges`]. Returns `None` when `go_on` returns false.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -64,8 +64,8 @@ impl<R: Runtime> Cluster<R> {
         self.gauges_if_alike(id, now_ms).unwrap_or_else(|| self.gauges_by_key(id, now_ms))
     }
 
-    /// The gauges of a partition without a look at its keys. This works when all nodes that are asked have the same
-    /// live entries at the same versions, and have all seen the same.
+    /// The gauges of a partition without scanning its keys. `None` unless all queried nodes have the same live entries
+    /// and the same version vector.
     fn gauges_if_alike(&self, id: PartitionId, now_ms: u64) -> Option<Gauges> {
         #[derive(Default)]
         struct Seen {

@@ -1,19 +1,18 @@
+//! The quorum read, as a state machine without I/O: it consumes the owners' replies in order and decides when it has
+//! enough. An expired entry arrives here as a marker (`Read::at`), so it hides older versions.
 //! ```text
 //!   start --Get--> owner 1: live?  done          (when one answer is enough)
 //!            | marker, unknown, not synced, down
 //!            v
-//!         --Get--> owner 2: ...   the newest of what was heard, unless a marker is newer
+//!         --Get--> owner 2: ...   the newest value so far, unless a marker is newer
 //!            v
-//!         --Get--> all that serve on, while partitions move
+//!         --Get--> all former owners that still serve, during rebalancing
 //!            v
 //!           miss
 //! ```
-//! A read, as a conversation: it takes what owners answer, in their order, and says when it has heard enough. An entry
-//! that has expired is a marker by the time it comes here (`Read::at`): nothing older is an answer.
-//!
-//! Promise: the value that comes back is not older than anything an asked owner knows. Only owners that are synced speak
-//! with authority; the others are heard when there is nobody else. While partitions move, who owned one and serves on speaks
-//! for the owners that have not pulled yet.
+//! Invariant: the result is not older than any version that a queried owner knows. Only synced owners are
+//! authoritative; the others are used only if no synced one replies. During rebalancing, former owners that still serve
+//! stand in for the owners that have not pulled yet.
 
 use super::routes::Routes;
 use crate::embedded::protocol::Peer;
@@ -26,20 +25,20 @@ use crate::model::version::Timestamp;
 use crate::model::version::{Kind, Version};
 use crate::telemetry::counters::Miss;
 
-/// How a read ended. Small, because it is returned in registers.
+/// The result of a read. Kept small so that it is returned in registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The value was lent: it is of this version's time.
+    /// The value was lent to the visitor, and has this timestamp.
     Hit(Timestamp),
     /// No live value is known.
     Miss,
-    /// A node was busy and the read was not to wait.
+    /// A node was busy and the caller chose not to wait.
     Busy,
-    /// Fewer owners answered than were asked for.
+    /// The read quorum was not reached.
     TooFew {
-        /// How many had to.
+        /// The number of replies required.
         required: u8,
-        /// How many did.
+        /// The number received.
         reached: u8,
     },
     /// The cache is closed.
@@ -47,7 +46,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// The time of the value that was lent, or nothing for a miss.
+    /// The timestamp of a hit, or `None` for a miss.
     ///
     /// # Errors
     /// [`Error::Quorum`] and [`Error::Closed`].
@@ -63,32 +62,32 @@ impl Answer {
     }
 }
 
-/// A read on its way.
+/// A read in progress.
 #[derive(Clone, Debug)]
 pub struct Get {
     partition: PartitionId,
     quorum: Quorum,
-    /// The view it is under.
+    /// The epoch of the view in which it started.
     epoch: u64,
-    /// The next of the owners to be asked.
+    /// The index of the next owner to query.
     at: usize,
-    /// How many of those that serve on were asked.
+    /// How many former owners were queried.
     served: usize,
-    /// All were asked, and are asked a second time.
+    /// All nodes were queried, and this is the second pass.
     again: bool,
-    /// Who answered and is synced, and who answered and is not.
+    /// The nodes that replied: synced ones, and unsynced ones.
     authorities: NodeSet,
     unsynced: NodeSet,
-    /// The newest that a synced owner has live, and the newest that any other has.
+    /// The newest live version on a synced node, and the newest on an unsynced one.
     live: Option<Version>,
     doubtful: Option<Version>,
     marker: Option<Version>,
-    /// Who has the value that counts most so far.
+    /// The node with the best value so far.
     holder: NodeId,
 }
 
 impl Get {
-    /// A read in a partition, begun in this epoch. As many owners are to answer as the quorum says.
+    /// Starts a read of a partition in this epoch. `quorum` says how many owners must reply.
     #[inline]
     pub const fn new(partition: PartitionId, quorum: Quorum, epoch: u64) -> Self {
         Self {
@@ -107,13 +106,13 @@ impl Get {
         }
     }
 
-    /// How many owners were asked already.
+    /// Skips the first `at` owners, which the caller has already queried.
     #[inline]
     pub(super) const fn went_on_to(&mut self, at: usize) {
         self.at = at;
     }
 
-    /// Whom to ask next; `None` when enough was heard or all were asked.
+    /// The next node to query; `None` when the replies suffice or all nodes were queried.
     #[inline]
     pub fn next(&mut self, routes: &Routes) -> Option<Peer> {
         if self.has_enough(routes) {
@@ -128,14 +127,14 @@ impl Get {
         }
     }
 
-    /// Owners have not told enough: those that serve on are asked, all of them, because it is not known which of them was
-    /// the last to own the partition.
+    /// The next former owner to query when the owners' replies did not suffice. All are queried, because it is not
+    /// known which of them owned the partition last.
     fn next_serving(&mut self, routes: &Routes) -> Option<Peer> {
         if let Some(serving) = routes.serving(self.partition, self.served) {
             self.served += 1;
             return Some(serving);
         }
-        // Owners may have pulled since they were asked, and the others have given up the partition.
+        // The owners may have pulled since they were queried, and the former owners may have released the partition.
         if self.served > 0 && !self.again && usize::from(self.required(routes)) > self.authorities.len() {
             (self.at, self.served, self.again) = (0, 0, true);
             return self.next(routes);
@@ -143,8 +142,8 @@ impl Get {
         None
     }
 
-    /// The answer, when nobody is left to ask. If nodes came or went meanwhile and not enough was heard, there is none: it
-    /// begins again.
+    /// The result, once no node is left to query. If the membership changed meanwhile and the replies do not suffice,
+    /// this restarts the read and returns `None`.
     #[inline]
     pub fn answer(&mut self, routes: &Routes) -> Option<Answer> {
         if self.has_enough(routes) || routes.is_still(self.epoch) {
@@ -159,8 +158,8 @@ impl Get {
         self.quorum.required(routes.replicas()).unwrap_or_else(all)
     }
 
-    /// The same, when all that could be asked were: where all owners are required, those that have yet to pull have
-    /// nothing to add to what others said.
+    /// The number of synced replies required after all reachable nodes were queried. With `Quorum::All`, owners that
+    /// have yet to pull are not counted, because they have nothing to add to the other replies.
     fn wanted_of_synced(&self, routes: &Routes) -> u8 {
         let required = self.required(routes);
         if self.quorum != Quorum::All || self.authorities.is_empty() {
@@ -172,7 +171,7 @@ impl Get {
                 as u8
     }
 
-    /// Whether owners have told enough.
+    /// Whether the owners' replies suffice.
     fn has_enough(&self, routes: &Routes) -> bool {
         self.live.is_some()
             && self.live >= self.marker
@@ -181,7 +180,7 @@ impl Get {
             && self.authorities.len() >= usize::from(self.required(routes))
     }
 
-    /// What one owner knows.
+    /// Consumes one node's reply.
     #[inline]
     pub fn hear(&mut self, from: NodeId, read: Read) {
         if read.known.is_live() && self.improves(read) {
@@ -205,17 +204,17 @@ impl Get {
         self.partition
     }
 
-    /// One answer with authority is enough.
+    /// Whether one authoritative reply is enough.
     pub(super) fn wants_one(&self) -> bool {
         self.quorum == Quorum::One
     }
 
-    /// Who has the value of a hit.
+    /// The node that supplied the value of a hit.
     pub const fn holder(&self) -> NodeId {
         self.holder
     }
 
-    /// Why it is a miss, as far as owners told; `None` when synced owners know nothing of the key.
+    /// The reason for a miss, judging by the replies; `None` when synced owners know nothing of the key.
     pub fn why_missed(&self, now_ms: impl FnOnce() -> u64) -> Option<Miss> {
         let Some(marker) = self.marker else {
             return match (self.authorities.is_empty(), self.unsynced.is_empty()) {
@@ -232,8 +231,8 @@ impl Get {
         })
     }
 
-    /// True when this answer counts more than those before it, so that its value is the one to keep: a synced owner's
-    /// more than any other's, and then the newer one.
+    /// Whether this reply outranks the earlier ones, so that its value should be kept. A synced node outranks an
+    /// unsynced one, and after that the newer version wins.
     #[inline]
     pub fn improves(&self, read: Read) -> bool {
         match read.known {
@@ -243,7 +242,7 @@ impl Get {
         }
     }
 
-    /// How it ended. On a hit the caller has been lent the value.
+    /// The result of the read. On a hit, the value has been lent to the caller.
     #[inline]
     pub(super) fn outcome(&self, routes: &Routes) -> Answer {
         let (required, reached) = (self.wanted_of_synced(routes), self.authorities.len() as u8);
@@ -273,7 +272,7 @@ mod tests {
         Answer::Hit(at(timestamp).timestamp)
     }
 
-    /// Three nodes own everything.
+    /// Routes in which three nodes own every partition.
     fn routes() -> Routes {
         let config = Config::new(3, Some(3)).expect("valid");
         let incarnations = [0, 1, 2].map(|node| Incarnation::new(1, node));
@@ -293,25 +292,25 @@ mod tests {
     }
 
     #[test]
-    fn the_first_synced_owner_that_has_the_value_is_enough() {
+    fn read_stops_at_the_first_synced_owner_with_the_value() {
         assert_eq!(hear(1, &[(Known::Live(at(3)), true)]), (true, hit(3)));
         assert_eq!(hear(1, &[(Known::Nothing, true), (Known::Live(at(3)), true)]), (true, hit(3)));
     }
 
     #[test]
-    fn a_value_older_than_a_marker_on_the_way_is_a_miss() {
+    fn value_older_than_an_earlier_marker_is_a_miss() {
         assert_eq!(hear(1, &[(Known::Marker(at(4)), true), (Known::Live(at(3)), true)]), (false, Answer::Miss));
         assert_eq!(hear(1, &[(Known::Marker(at(3)), true), (Known::Live(at(3)), true)]), (true, hit(3)));
     }
 
     #[test]
-    fn an_owner_that_is_not_synced_is_heard_only_when_no_other_answers() {
+    fn unsynced_owner_is_used_only_when_no_synced_owner_replies() {
         assert_eq!(hear(1, &[(Known::Live(at(9)), false), (Known::Nothing, true)]), (false, Answer::Miss));
         assert_eq!(hear(1, &[(Known::Live(at(9)), false)]), (false, hit(9)));
     }
 
     #[test]
-    fn the_value_that_is_kept_is_the_one_that_is_answered_with() {
+    fn kept_value_matches_the_returned_timestamp() {
         let answers = [(9, false), (3, true), (5, false), (2, true), (4, true)];
         let (mut get, mut kept) = (Get::new(0, Quorum::One, 0), None);
         for (number, (timestamp, synced)) in (0..).zip(answers) {

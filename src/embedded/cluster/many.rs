@@ -1,10 +1,9 @@
+//! Bulk reads: each node is locked once for all keys whose first owner it is, instead of once per key.
 //! ```text
-//!   keys  ->  those of node 0 | those of node 1 | ..   one visit each: nearly all are answered
-//!                  the rest  ->  get.rs, one by one    a miss, a copy that is not synced, a quorum of more than one
+//!   keys  ->  keys of node 0 | keys of node 1 | ..   one visit each: nearly all are answered
+//!                  the rest  ->  get.rs, one by one    a miss, an unsynced replica, a quorum above one
 //! ```
-//! Many reads at once: each node is held once for all keys that it is the first owner of, instead of once for each.
-//!
-//! Promise: what is answered, counted and used is what as many single reads would.
+//! Invariant: results, counters and LRU updates are the same as for that many single reads.
 
 use super::Cluster;
 use super::get::Get;
@@ -20,17 +19,17 @@ use crate::values::lent::BorrowedValue;
 /// The end of a chain of keys.
 const END: u32 = u32::MAX;
 
-/// The keys whose first owner a node is.
+/// A linked list of the keys that have the same first owner.
 #[derive(Clone, Copy)]
 struct Chain {
     owner: Peer,
-    /// The first of them; each leads to the next.
+    /// The index of the first key; `next` links to the rest.
     head: u32,
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Reads many keys, as [`Cluster::read`] does one. On a hit, `visit` was lent the value of the key with this
-    /// number, the last time it was called for it. Each read is a use.
+    /// Reads many keys, as [`Cluster::read`] reads one. For a hit, the last call of `visit` with the key's index
+    /// received the value. Each read updates the LRU order.
     pub fn read_many(
         &self,
         keys: &[Key<'_>],
@@ -44,7 +43,7 @@ impl<R: Runtime> Cluster<R> {
         self.tell_time_without_tick();
         let (epoch, quorum) = (self.routes().epoch(), quorum.unwrap_or(self.config().reads()));
         let mut answers = vec![Answer::Miss; keys.len()];
-        // What the first owner said, where that is not the answer.
+        // The keys that need more than the first owner's reply, with that reply.
         let mut unsettled = Vec::new();
         let (chains, next) = self.chains(keys, &mut unsettled);
         for chain in chains {
@@ -76,8 +75,8 @@ impl<R: Runtime> Cluster<R> {
         answers
     }
 
-    /// The keys of each first owner, in their order. Those that have none, or whose owner was replaced this moment, are
-    /// unsettled.
+    /// Groups the keys by first owner, keeping their order. A key with no owner, or whose owner has just been replaced,
+    /// goes to `unsettled`.
     fn chains(&self, keys: &[Key<'_>], unsettled: &mut Vec<(usize, Option<(NodeId, Read)>)>) -> (Vec<Chain>, Vec<u32>) {
         let (routes, mut chains, mut next) = (self.routes(), Vec::<Chain>::new(), vec![END; keys.len()]);
         let mut chain_of = [u8::MAX; NODES_MAX as usize];
@@ -100,7 +99,7 @@ impl<R: Runtime> Cluster<R> {
     }
 }
 
-/// The numbers of a chain's keys.
+/// The indexes of a chain's keys.
 fn links(head: u32, next: &[u32]) -> impl Iterator<Item = usize> + '_ {
     std::iter::successors((head != END).then_some(head), |&at| Some(next[at as usize]).filter(|&at| at != END))
         .map(|at| at as usize)

@@ -1,13 +1,14 @@
+//! Membership changes: nodes fail, recover, join and leave.
 //! ```text
-//!   fail     stop the node (or leave its memory)  ->  its fallbacks own: the next live nodes on the preference list
-//!   recover  a new incarnation (or the old memory) -> it owns again, pulls what it missed, then speaks with authority
+//!   fail     stop the node (or keep its memory)   ->  the next live nodes on the preference list take over
+//!   recover  a new incarnation (or the old memory) -> it owns again, pulls what it missed, then is authoritative
 //!   add      a new node                           ->  it owns its share and pulls it
-//!   remove   it owns nothing any more             ->  the new owners pull from it, it gives up, and is gone
+//!   remove   it owns nothing any more             ->  the new owners pull from it, it releases its data and is removed
 //!
-//!   each: a new view (view.rs), told to every node that holds something (Hold), then published
+//!   each: a new view (view.rs), sent to every node that holds a partition (Hold), then published
 //! ```
-//! Nodes that come and go. One mechanism serves all: a node that owns a partition newly pulls it, and a node that owns it
-//! no longer keeps serving it until every owner has seen all that it has.
+//! One rebalancing mechanism serves all four: a new owner pulls the partition, and a former owner keeps serving it
+//! until every owner has seen all of its writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,16 +29,16 @@ use crate::system::shortage;
 use crate::telemetry::events::What;
 use crate::telemetry::stats::SyncReport;
 
-/// How often a node that comes back pulls at most, before it leaves the rest to gossip.
+/// The most pull attempts of a recovering node. Gossip does the rest.
 const PULLS_MAX: u32 = 4;
 
-/// In how many rounds at most a node that leaves hands over.
+/// The most rebalancing rounds for a leaving node.
 const HANDOVER_ROUNDS_MAX: u32 = 16;
 
 impl<R: Runtime> Cluster<R> {
-    /// Takes a node down: with `lose_memory` it crashes, without it is cut off from everyone and keeps what it has. Its
-    /// fallbacks, the next live nodes on each preference list, own in its place. A node that is down already only loses
-    /// its memory, if asked to.
+    /// Takes a node down. With `lose_memory` it crashes; otherwise it becomes unreachable and keeps its data. Its
+    /// fallbacks, the next live nodes on each preference list, take over its partitions. For a node that is already
+    /// down, only `lose_memory` has an effect.
     ///
     /// # Errors
     /// [`Error::NoSuchNode`] and [`Error::Closed`]; nothing was done.
@@ -59,9 +60,9 @@ impl<R: Runtime> Cluster<R> {
         Ok(())
     }
 
-    /// Brings a node back: one that was cut off with its memory, one that crashed in a new incarnation with none. When
-    /// it returns the node has pulled what it missed from everyone it can reach: how much that was is returned. A live
-    /// node stays as it is.
+    /// Recovers a node: an unreachable one with its data, a crashed one as a new, empty incarnation. Returns the amount
+    /// transferred, once the node has pulled the writes that it missed from every reachable peer. Does nothing to a
+    /// live node.
     ///
     /// # Errors
     /// [`Error::NoSuchNode`] and [`Error::Closed`]; nothing was done.
@@ -69,8 +70,8 @@ impl<R: Runtime> Cluster<R> {
         self.recover_node_while(node, &mut || true)
     }
 
-    /// The same, as long as it is to go on. When it ended early, the node is back, and the next rounds of gossip have it pull
-    /// the rest.
+    /// A cancellable [`Cluster::recover_node`]. If `go_on` returns false, the node is still recovered, and later gossip
+    /// rounds pull the rest.
     ///
     /// # Errors
     /// Those of [`Cluster::recover_node`].
@@ -85,7 +86,7 @@ impl<R: Runtime> Cluster<R> {
         Ok(moved)
     }
 
-    /// The first half of [`Cluster::recover_node`]: the node is back, and has pulled nothing yet. False for a live node.
+    /// The first half of [`Cluster::recover_node`]: marks the node live, without pulling. False if it was already live.
     ///
     /// # Errors
     /// Those of [`Cluster::recover_node`].
@@ -104,8 +105,8 @@ impl<R: Runtime> Cluster<R> {
         Ok(true)
     }
 
-    /// Adds a node of this many bytes (as the others have, if `None`) and returns its number: the lowest that is free.
-    /// When it returns, the node has pulled its share.
+    /// Adds a node with this capacity (the configured one if `None`) and returns its id, the lowest that is free. On
+    /// return, the node has pulled its partitions.
     ///
     /// # Errors
     /// [`Error::Invalid`] when there are 100 nodes or the capacity is out of range, [`Error::OutOfMemory`] and
@@ -114,8 +115,8 @@ impl<R: Runtime> Cluster<R> {
         self.add_node_while(bytes_max, &mut || true)
     }
 
-    /// The same, as long as it is to go on. When it ended early, the node is there, and the next rounds of gossip have it pull
-    /// the rest.
+    /// A cancellable [`Cluster::add_node`]. If `go_on` returns false, the node is still added, and later gossip rounds
+    /// pull the rest.
     ///
     /// # Errors
     /// Those of [`Cluster::add_node`].
@@ -128,7 +129,7 @@ impl<R: Runtime> Cluster<R> {
         Ok(id)
     }
 
-    /// The first half of [`Cluster::add_node`]: the node is there, and has pulled nothing yet.
+    /// The first half of [`Cluster::add_node`]: adds the node, without pulling.
     ///
     /// # Errors
     /// Those of [`Cluster::add_node`].
@@ -149,8 +150,8 @@ impl<R: Runtime> Cluster<R> {
         Ok(id)
     }
 
-    /// Takes a node out for good. A live one hands over first what the others lack; one that is down takes along what only
-    /// it had.
+    /// Removes a node permanently. A live node first transfers the writes that the others lack. If the node is down,
+    /// data that only it had is lost.
     ///
     /// # Errors
     /// [`Error::NoSuchNode`], [`Error::Closed`], and [`Error::Invalid`] for the last node; nothing was done.
@@ -158,8 +159,8 @@ impl<R: Runtime> Cluster<R> {
         self.remove_node_while(node, &mut || true).map(drop)
     }
 
-    /// The same, as long as it is to go on. False when it ended early: the node is still there and hands over what it has, but
-    /// owns nothing any more; removing it once more goes on.
+    /// A cancellable [`Cluster::remove_node`]. Returns false if it was cancelled: the node then owns nothing, but stays
+    /// a member and keeps rebalancing. Another call resumes the removal.
     ///
     /// # Errors
     /// Those of [`Cluster::remove_node`].
@@ -179,7 +180,7 @@ impl<R: Runtime> Cluster<R> {
         self.dismiss_node(node).map(|()| true)
     }
 
-    /// The first step of [`Cluster::remove_node`]: the node owns nothing any more, and hands over what it has.
+    /// The first step of [`Cluster::remove_node`]: the node stops owning partitions and starts rebalancing them.
     ///
     /// # Errors
     /// Those of [`Cluster::remove_node`].
@@ -195,7 +196,7 @@ impl<R: Runtime> Cluster<R> {
         Ok(())
     }
 
-    /// Whether a node has nothing, or cannot be reached, to hand over.
+    /// Whether a leaving node has nothing left to transfer, or is unreachable.
     pub fn has_handed_over(&self, node: usize) -> bool {
         let view = self.view();
         let Ok(member) = view.find(node) else { return true };
@@ -203,7 +204,7 @@ impl<R: Runtime> Cluster<R> {
         member.state != State::Live || (0..view.partitions()).all(|partition| !view.holders(partition).contains(id))
     }
 
-    /// The last step of [`Cluster::remove_node`]: the node is gone, with what it still has.
+    /// The last step of [`Cluster::remove_node`]: drops the node, with any data that it still has.
     ///
     /// # Errors
     /// [`Error::NoSuchNode`] and [`Error::Closed`]; nothing was done.
@@ -218,7 +219,7 @@ impl<R: Runtime> Cluster<R> {
         Ok(())
     }
 
-    /// Cuts the nodes of one side from those of the other; both sides stay reachable for callers.
+    /// Starts a network partition between two sets of nodes. Callers can still reach both sides.
     ///
     /// # Errors
     /// [`Error::NoSuchNode`], [`Error::Invalid`] for a node on both sides, and [`Error::Closed`]; nothing was done.
@@ -242,7 +243,7 @@ impl<R: Runtime> Cluster<R> {
         Ok(())
     }
 
-    /// Undoes every cut. What the sides missed of each other travels with the next rounds of gossip.
+    /// Ends every network partition. The next gossip rounds exchange the writes that the sides missed.
     ///
     /// # Errors
     /// [`Error::Closed`]; nothing was done.
@@ -253,9 +254,8 @@ impl<R: Runtime> Cluster<R> {
         Ok(())
     }
 
-    /// A node that has more to know than fits is down from then on. It comes back, in a new incarnation, when what it
-    /// would have to know fits: because others have closed incarnations that are over, or are gone. True when a node
-    /// went or came.
+    /// Fails each node whose metadata exceeded its capacity. It restarts, as a new incarnation, once the metadata would
+    /// fit, which happens when peers close ended incarnations or leave. True if a node failed or restarted.
     pub fn mind_outgrown(&self) -> bool {
         if !self.view().members().any(|member| self.is_outgrown(&member)) {
             return false;
@@ -264,7 +264,7 @@ impl<R: Runtime> Cluster<R> {
         self.replace_outgrown()
     }
 
-    /// The same, for a caller that holds the lock on changes.
+    /// [`Cluster::mind_outgrown`] for a caller that holds the `changes` lock.
     pub(super) fn replace_outgrown(&self) -> bool {
         let outgrown: Vec<Member> = self.view().members().filter(|member| self.is_outgrown(member)).collect();
         let mut is_changed = false;
@@ -296,14 +296,14 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// Whether what a node would have to know, if it were live, takes no more than three quarters of it.
+    /// Whether a node's metadata would take at most three quarters of its capacity if it were live.
     fn can_know_all(&self, member: Member) -> bool {
         let (view, node) = (self.view(), member.peer.node);
         let next = view.with_members(|members| members[usize::from(node)] = Some(member));
         let vector_bytes = |id: PartitionId| {
             let mut most = 0;
             for holder in view.all_holders(id).iter().filter(|&holder| holder != node && view.live().contains(holder)) {
-                // A node that went down this moment has nothing to tell.
+                // A node that has just failed reports nothing.
                 let _ = self.runtime.visit(view.peer(holder), Wait::Blocking, &mut |holder| {
                     most = most.max(holder.vector(id).map_or(0, |(vector, _)| vector.heap_bytes()));
                 });
@@ -325,8 +325,8 @@ impl<R: Runtime> Cluster<R> {
         self.publish(self.view().with_members(|members| members[at] = Some(member)));
     }
 
-    /// Tells every node what the next view means for it, then makes it the present one. Calls that run meanwhile find
-    /// that a node does not know them, and begin again.
+    /// Sends the next view to every node, then makes it current. A concurrent call is rejected by a node that no longer
+    /// recognizes it, and restarts.
     pub(super) fn publish(&self, next: View) {
         let before: Now = self.view();
         self.introduce(Some(&before), &next);
@@ -334,25 +334,25 @@ impl<R: Runtime> Cluster<R> {
         self.view.store(Arc::new(next));
     }
 
-    /// Tells each live node which incarnations are over, which dictionaries values need, which partitions it holds, and
-    /// with whom.
+    /// Sends each live node the current incarnations, the compression dictionaries, and the partitions that it holds
+    /// with their peers.
     pub(super) fn introduce(&self, before: Option<&View>, next: &View) {
         for node in next.live().iter() {
-            // A node that went down this moment will be told when it is back.
+            // A node that has just failed receives this when it recovers.
             let _ =
                 self.ask(next.peer(node), &Request::Meet { incarnations: next.incarnations(), epoch: next.epoch() });
             self.tell_dictionaries(next, node);
         }
         for id in 0..next.partitions() {
             let holders = next.all_holders(id);
-            // One that served on has missed as little as an owner, and may be the only one that knows what is newest.
+            // A former owner that kept serving has missed no write, and may be the only node with the newest version.
             let was_asked = |before: &View, node| before.asked(id).any(|asked| before.peer(asked) == next.peer(node));
             let unchanged = before.is_some_and(|before| {
                 before.all_holders(id) == holders
                     && before.owners(id) == next.owners(id)
                     && before.serving(id) == next.serving(id)
                     && holders.iter().all(|node| {
-                        // One that was away was not told of what changed meanwhile.
+                        // A node that was down did not receive the changes made meanwhile.
                         let was_told = before.live().contains(node) || !next.live().contains(node);
                         was_told && before.peer(node) == next.peer(node)
                     })
@@ -363,24 +363,24 @@ impl<R: Runtime> Cluster<R> {
             for node in holders.iter().filter(|&node| next.live().contains(node)) {
                 let peers: Vec<Peer> =
                     holders.iter().filter(|&peer| peer != node).map(|peer| next.peer(peer)).collect();
-                // At the very start nobody has missed anything.
+                // In the first view, no node has missed a write.
                 let maybe_stale = owned(next, id, node) && before.is_some_and(|before| !was_asked(before, node));
                 let serves = owned(next, id, node) || next.serving(id).contains(node);
-                // A node that went down this moment will be told when it is back.
+                // A node that has just failed receives this when it recovers.
                 let hold = Request::Hold { partition: id, peers: &peers, maybe_stale, serves };
                 let _ = self.ask(next.peer(node), &hold);
             }
         }
     }
 
-    /// Every node that owns what it has not pulled yet, or shares it with a node that leaves, runs anti-entropy with
-    /// all its partners. A change of one node can give partitions to others, too.
+    /// Runs anti-entropy with all partners for each node that has an unsynced partition, or shares one with a former
+    /// owner. A change of one node can reassign the partitions of others too.
     fn pull_missing(&self, go_on: ShouldContinue<'_>) -> SyncReport {
         self.mind_outgrown();
         let view = self.view();
         let mut moved = SyncReport::default();
         let missing = |view: &View| view.live().iter().filter(|&node| self.has_missing(view, node)).collect::<Vec<_>>();
-        // Writes that overtake a pull make it begin again.
+        // A concurrent write can invalidate a pull, which must then be repeated.
         for _ in 0..PULLS_MAX {
             for node in missing(&view) {
                 moved.add(&self.pull_all(&view, node, false, go_on));
@@ -395,7 +395,7 @@ impl<R: Runtime> Cluster<R> {
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Whether a node owns what it has not pulled yet, or what another is to hand over.
+    /// Whether a node owns a partition that it has not pulled yet, or that a former owner still holds.
     fn has_missing(&self, view: &View, node: NodeId) -> bool {
         let is_handed = |id: PartitionId| !view.holders(id).is_empty() && owned(view, id, node);
         self.is_unsynced(view, node) || (0..view.partitions()).any(is_handed)
@@ -403,7 +403,7 @@ impl<R: Runtime> Cluster<R> {
 
     fn is_unsynced(&self, view: &View, node: NodeId) -> bool {
         let mut is_unsynced = false;
-        // A node that went down this moment misses nothing.
+        // A node that has just failed needs no pull.
         let _ = self
             .runtime
             .visit(view.peer(node), Wait::Blocking, &mut |node| is_unsynced = node.unsynced().next().is_some());
@@ -411,7 +411,7 @@ impl<R: Runtime> Cluster<R> {
     }
 }
 
-/// Asks only now and then: the one who is asked may need the GIL to answer.
+/// Rate-limits calls of `go_on`, which may need the GIL.
 fn paced<'a>(go_on: ShouldContinue<'a>) -> impl FnMut() -> bool + Send + 'a {
     let (mut asked, mut goes_on) = (Instant::now(), true);
     move || {
@@ -423,7 +423,7 @@ fn paced<'a>(go_on: ShouldContinue<'a>) -> impl FnMut() -> bool + Send + 'a {
     }
 }
 
-/// While it lives, gossip in the background waits: it would pull the same once more.
+/// A guard that pauses background gossip, which would repeat the same pulls.
 struct Pulling<'a>(&'a AtomicU64);
 
 impl<'a> Pulling<'a> {
@@ -435,7 +435,7 @@ impl<'a> Pulling<'a> {
 
 impl Drop for Pulling<'_> {
     fn drop(&mut self) {
-        // A forked child began at 0.
+        // A forked child resets the count to 0.
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |pulling| pulling.checked_sub(1));
     }
 }

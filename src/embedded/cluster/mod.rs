@@ -1,17 +1,16 @@
+//! The cluster: replica selection, quorums and repair, which make many nodes act as one cache. Used by `api` and `py`.
 //! ```text
-//!   writing.rs, reading.rs                  a tick of the background
+//!   writing.rs, reading.rs                  a background tick
 //!        |                                        |
 //!        v                                        v
-//!   put.rs, get.rs   whom to ask next        rounds.rs, anti_entropy.rs   who repairs whom, and what
+//!   put.rs, get.rs   quorum protocols        rounds.rs, anti_entropy.rs   gossip and repair
 //!        |                                        |
-//!        +----> routes.rs, view.rs: who owns what  <----  membership.rs: fail, recover, add, remove, cut
+//!        +----> routes.rs, view.rs: ownership      <----  membership.rs: fail, recover, add, remove, cut
 //!        |                                        |
 //!        +-------------> Runtime: carry <---------+
 //! ```
-//! Many nodes as one cache: whom to ask, how many, whom to repair.
-//!
-//! Promise: every verb can be called from any thread; no lock is held while a message travels; and a call ends after a
-//! bounded number of messages.
+//! Invariant: every method can be called from any thread; no lock is held while a message is in flight; and a call ends
+//! after a bounded number of messages.
 
 pub mod advise;
 pub mod anti_entropy;
@@ -72,14 +71,14 @@ use view::{Member, State, View};
 
 pub use writing::{Progress, Turn, Writing};
 
-/// How often a call begins again when nodes come and go meanwhile. After that it makes the next change wait until the
-/// call is done, so that no call starves.
+/// How often a call restarts because of membership changes. After that it blocks further changes until it is done, so
+/// that no call starves.
 const PATIENCE: u32 = 40;
 
-/// How long a call waits before it begins again, after the first few times.
+/// The backoff before a restart, after the first few.
 const PAUSE: Duration = Duration::from_micros(100);
 
-/// The view as it is at one moment. It does not change while this is kept.
+/// A snapshot of the view. It does not change while it is held.
 pub struct Now(arc_swap::Guard<Arc<View>>);
 
 impl Deref for Now {
@@ -97,33 +96,33 @@ pub struct Cluster<R: Runtime> {
     config: Config,
     view: ArcSwap<View>,
     routes: Routes,
-    /// One change of the membership at a time.
+    /// Serializes membership changes.
     changes: Mutex<()>,
     rounds: AtomicU64,
-    /// How many calls are pulling what nodes missed just now.
+    /// The number of calls that are pulling missed writes now.
     pulling: AtomicU64,
     closed: AtomicBool,
     background: Mutex<Vec<Background>>,
     train_if_due: OnceLock<Training<R>>,
     dictionaries: ArcSwap<Vec<Dictionary>>,
-    /// Nodes may know dictionaries.
+    /// A dictionary has been registered, so nodes may hold some.
     has_taught: AtomicBool,
-    /// Dictionaries that came with snapshots, and that nobody packs values with yet.
+    /// Dictionaries that came from snapshots and that no codec compresses with yet.
     unclaimed: Mutex<Vec<DictionaryId>>,
     /// How many snapshots are being written or read.
     keeping: AtomicUsize,
-    /// Something was written that ends: from then on writes need to know the time.
+    /// A write with a TTL has been made, so every write must update the time.
     has_ends: AtomicBool,
-    /// When everything was cleared last, by the clock; 0 if it never was.
+    /// The clock timestamp of the last `clear`; 0 if there was none.
     cleared_us: AtomicU64,
-    /// Bytes of nodes that were cleared, whose memory has yet to be given back.
+    /// Bytes of cleared nodes that have not been freed yet.
     bytes_to_free: Arc<AtomicU64>,
-    /// Nothing happens in the background, so that each call tells the time.
+    /// No background thread updates the time, so each call must.
     has_no_tick: AtomicBool,
     counters: Counters,
     recent: Recent,
     services: Services,
-    /// What was asked for, of some keys.
+    /// The requests for a sample of the keys, for sizing advice.
     sample: Sample,
     events: Arc<Events>,
     told: crate::store::WarnOnce,
@@ -174,7 +173,7 @@ impl<R: Runtime> Cluster<R> {
         cluster
     }
 
-    /// What it was made with.
+    /// The configuration.
     #[inline]
     pub const fn config(&self) -> &Config {
         &self.config
@@ -186,41 +185,41 @@ impl<R: Runtime> Cluster<R> {
         let peer = Peer { node, incarnation };
         mark_forgotten(&self.runtime, peer, &self.counters);
         if let Some(cleared) = self.last_clear() {
-            // Nobody else calls it yet.
+            // The new incarnation is not published yet, so it gets no write before this.
             let _ = self.runtime.visit(peer, Wait::Blocking, &mut |node| node.was_cleared(cleared));
         }
         incarnation
     }
 
-    /// Ends an incarnation of a node, and gives out what is left of it. What it counted stays.
+    /// Ends a node's incarnation and returns the node. Its counters are preserved.
     fn stop(&self, node: NodeId) -> Option<Node> {
         let old = self.runtime.stop(node)?;
         self.counters.ended(node, &old.stats());
         Some(old)
     }
 
-    /// When everything was cleared last.
+    /// The timestamp of the last `clear`.
     pub(crate) fn last_clear(&self) -> Option<Timestamp> {
         Timestamp::new(self.cleared_us.load(Ordering::Relaxed)).filter(|at| at.get() > 0)
     }
 
-    /// What happens, for whoever listens.
+    /// The event stream for subscribers.
     pub const fn events(&self) -> &Arc<Events> {
         &self.events
     }
 
-    /// What is counted of calls.
+    /// The call counters.
     #[inline]
     pub const fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// What carries its messages.
+    /// The runtime that delivers its messages.
     pub const fn runtime(&self) -> &R {
         &self.runtime
     }
 
-    /// Who is there and who owns what, now.
+    /// The current membership and partition ownership.
     #[inline]
     pub fn view(&self) -> Now {
         Now(self.view.load())
@@ -232,13 +231,13 @@ impl<R: Runtime> Cluster<R> {
         self.closed.load(Ordering::Relaxed)
     }
 
-    /// An error once it is closed.
+    /// Fails with [`Error::Closed`] once the cache is closed.
     #[inline]
     pub(crate) fn check_open(&self) -> Result<(), Error> {
         if self.is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 
-    /// Who owns what, in atomic words: what conversations ask.
+    /// The lock-free routing table that reads and writes use.
     pub const fn routes(&self) -> &Routes {
         &self.routes
     }
@@ -248,7 +247,7 @@ impl<R: Runtime> Cluster<R> {
         if view.live().contains(node) { Ok(()) } else { Err(Error::NodeDown { node }) }
     }
 
-    /// The owners of a key in the order in which they are asked: live nodes only.
+    /// The live owners of a key, in read order.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -258,13 +257,13 @@ impl<R: Runtime> Cluster<R> {
         Ok(view.owners(key.hash().partition(view.partitions())).to_vec())
     }
 
-    /// Each node that belongs to the cache, with what it counts. A node that is down counts nothing.
+    /// Each member with its statistics, which are zero for a crashed node.
     pub fn nodes(&self) -> Vec<(Member, NodeStats)> {
         let view = self.view();
         let status = |member: Member| {
             let mut stats = NodeStats { bytes_max: member.bytes_max, ..NodeStats::default() };
             if member.state != State::Failed {
-                // A node that went down this moment counts nothing.
+                // A node that has just failed reports zeros.
                 let _ = self.runtime.visit(member.peer, Wait::Blocking, &mut |node| stats = node.stats());
             }
             (member, stats)
@@ -276,8 +275,8 @@ impl<R: Runtime> Cluster<R> {
         self.rounds.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Before a call begins again because nodes come and go: waits for a change. Out of patience, it makes the next
-    /// change wait until the call drops `no_changes`.
+    /// Backs off before a call restarts because of a membership change. After `PATIENCE` restarts, it blocks further
+    /// changes until the caller drops `no_changes`.
     #[cold]
     fn be_patient<'c>(&'c self, restarts: u32, no_changes: &mut Option<MutexGuard<'c, ()>>) {
         if restarts < PATIENCE {
@@ -293,12 +292,12 @@ impl<R: Runtime> Cluster<R> {
 
 fn mark_forgotten(runtime: &impl Runtime, node: Peer, counters: &Counters) {
     if counters::ON {
-        // A node that went down this moment forgets nothing.
+        // A node that has just failed needs no log.
         let _ = runtime.visit(node, Wait::Blocking, &mut |node| node.mark_forgotten(counters.forgotten()));
     }
 }
 
-/// Waits for a change of the membership to be published: a moment, or with many partitions a millisecond.
+/// Waits for a membership change to be published, which takes up to a millisecond with many partitions.
 fn pause(restarts: u32) {
     if restarts < 4 {
         std::thread::yield_now();

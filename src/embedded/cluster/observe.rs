@@ -1,4 +1,4 @@
-//! The cluster as what can be looked at: see [`Observe`].
+//! The cluster's implementation of [`Observe`].
 
 use super::Cluster;
 use super::view::Member;

@@ -1,17 +1,17 @@
+//! The quorum write (a put or a remove), as a state machine without I/O: it yields the next request and consumes the
+//! reply. `writing.rs` drives it.
 //! ```text
-//!   start --Write--> coordinator: the first live owner that can tell what is newest; if none can, who serves on for them
-//!            | Accepted (the write has a dot)      | Superseded: done, not newest | cannot tell, Down: the next one
+//!   start --Write--> coordinator: the first live, authoritative owner; failing that, a former owner that still serves
+//!            | Accepted (the write has a dot)      | Superseded: done, not newest | Unsynced, Down: the next one
 //!            v
-//!         --Update--> each other owner that it can reach, until the quorum is met, and who serves on
+//!         --Update--> each other owner it can reach, up to the quorum, and each former owner that still serves
 //!            | Seen
 //!            v
-//!         --CommitNotice--> coordinator: everyone has seen it
+//!         --CommitNotice--> coordinator: every replica has seen it
 //! ```
-//! A put or a remove, as a conversation: it says what to send next and takes what comes back. Whoever drives it decides
-//! how messages travel. If the owners change meanwhile it begins again under the new view, which is harmless: the same
-//! write twice is one write.
+//! If the owners change meanwhile, it restarts in the new view. That is safe because a write is idempotent.
 //!
-//! Promise: when it ends well, the write is on as many owners as the quorum asked for, or something newer is.
+//! Invariant: on success, as many owners as the quorum requires have the write or a newer version.
 
 use super::routes::Routes;
 use crate::embedded::protocol::item::Items;
@@ -29,65 +29,65 @@ use crate::model::write::Write;
 use crate::store::Outcome;
 use std::borrow::Cow;
 
-/// What a write wants.
+/// The next action of a write.
 pub enum Step<'a> {
-    /// Send this, and tell it what comes back.
+    /// Send this request, and pass the reply to [`Put::reply`].
     Send(Peer, Request<'a>),
-    /// It is over.
+    /// The write has nothing more to send.
     Done,
 }
 
-/// A write on its way.
+/// A write in progress.
 pub struct Put<'a> {
     write: Write<'a>,
     quorum: Quorum,
-    /// The view it is under.
+    /// The epoch of the view that it runs in.
     epoch: u64,
     partition: PartitionId,
     stage: Stage,
     /// The node the caller is connected to, when it is connected to one.
     via: Option<NodeId>,
-    /// Its version was decided before, elsewhere: it is not made to win.
+    /// It replays an existing version, which is not adjusted to win.
     is_copy: bool,
-    /// The next of those to be asked, and then of the owners to be told.
+    /// The index of the next candidate for coordinator, and later of the next owner to update.
     next: usize,
-    /// The coordinator is not an owner: it serves on, because no owner can tell what is newest.
+    /// The coordinator is a former owner that still serves, because no owner is authoritative.
     serves_on: bool,
-    /// How many of those that serve on were told.
+    /// How many former owners were updated.
     told: usize,
     coordinator: Peer,
     dot: Dot,
     stable_upto: u64,
     recency: RecencyHint,
-    /// The last change of the membership that the coordinator knew of.
+    /// The coordinator's membership epoch.
     accepted_in: u64,
     seen_by: NodeSet,
     newer: Option<Box<Items>>,
     before: Known,
-    /// An owner that might have coordinated did not answer in time.
+    /// An owner timed out, and may have accepted the write as coordinator.
     silent: bool,
     outcome: Outcome,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Looking for an owner that accepts it; `force` when none is synced.
+    /// Looking for a coordinator; `force` when no owner is synced.
     Accept {
         force: bool,
     },
-    /// Telling the other owners.
+    /// Replicating to the other owners.
     Spread,
-    /// Telling the coordinator what came of it.
+    /// Reporting to the coordinator which nodes have seen the write.
     CommitNotice,
-    /// Giving the owners what one of them knew to be newer.
+    /// Sending the owners a newer version that one of them returned.
     Repair,
     Done,
-    /// An owner was gone, or is no owner any more.
+    /// The write must restart, for example because an owner failed or no longer owns the partition.
     Stranded,
 }
 
 impl<'a> Put<'a> {
-    /// Begins a write among the present owners.
+    /// Starts a write to the current owners.
     #[inline]
     pub fn new(write: Write<'a>, quorum: Quorum, routes: &Routes) -> Self {
         let partition = write.key.hash().partition(routes.partitions());
@@ -116,20 +116,20 @@ impl<'a> Put<'a> {
         }
     }
 
-    /// Begins at a node: it is the coordinator if it is an owner that can tell what is newest, and else knows only those it
-    /// is not cut from.
+    /// Routes the write through a node. That node coordinates if it is an authoritative owner. Otherwise only the nodes
+    /// on its side of a network partition are tried.
     pub fn through(mut self, node: NodeId) -> Self {
         self.via = Some(node);
         self
     }
 
-    /// It was decided before, elsewhere, and wins or loses with the version it has.
+    /// Marks the write as a replay of an existing version, which wins or loses as it is.
     pub const fn as_copy(mut self) -> Self {
         self.is_copy = true;
         self
     }
 
-    /// Begins again under a newer view. What was found out stays: who held a value, and that somebody may have accepted it.
+    /// Restarts in a newer view. It remembers the key's previous state, and that a node may have accepted the write.
     pub fn restart(&mut self, routes: &Routes) {
         if !self.seen_by.is_empty() {
             self.write.only = self.write.only.again();
@@ -140,11 +140,11 @@ impl<'a> Put<'a> {
         self.told = 0;
         self.seen_by = NodeSet::new();
         self.outcome.reached = 0;
-        // It may have been cleared since. An owner that still knows it says so again.
+        // The cache may have been cleared since. An owner that still has the newer version returns it again.
         self.newer = None;
     }
 
-    /// What it writes.
+    /// The write itself.
     pub const fn write(&self) -> &Write<'a> {
         &self.write
     }
@@ -154,20 +154,20 @@ impl<'a> Put<'a> {
         self.partition
     }
 
-    /// The version that it writes now.
+    /// The version being written, which a restart may have adjusted.
     pub const fn version(&self) -> Version {
         self.write.version
     }
 
-    /// Whether it is to win over what an owner knows though that counts as newer. A copy does not when it is of the same
-    /// value: that had its lifetime decided since.
+    /// Whether this write should supersede a version that sorts after it. A replay does not if the value is the same,
+    /// because that value's TTL was set since.
     fn may_supersede(&self, known: Version) -> bool {
         let version = self.write.version;
         version.may_supersede(known) && !(self.is_copy && version.is_same_value(known))
     }
 
-    /// An owner knows a put of the same time whose lifetime counts as decided later. It was decided before, so the write
-    /// begins again with one that counts as later still.
+    /// Handles a put with the same timestamp whose TTL sorts later. That put really came first, so this write restarts
+    /// with a TTL that sorts later still.
     fn supersede(&mut self, known: Version) {
         match self.write.version.lifetime.after(known.lifetime) {
             Some(lifetime) if self.may_supersede(known) => {
@@ -181,21 +181,21 @@ impl<'a> Put<'a> {
         }
     }
 
-    /// True when it must begin again: an owner it counted on was gone, or owners changed while it was accepted.
+    /// Whether it must restart: an owner that it relied on is gone, or the owners changed while it was being accepted.
     #[inline]
     pub fn is_outdated(&self, routes: &Routes) -> bool {
         self.stage == Stage::Stranded || (self.outcome.newest && !routes.is_still(self.epoch))
     }
 
-    /// How it ended. The clock is asked only if what was there before ends.
+    /// The result of the write. `now_ms` is called only if the previous value had a TTL.
     ///
     /// # Errors
-    /// [`Error::NoLiveNode`] when nobody accepted it, [`Error::Quorum`] when too few hold it.
+    /// [`Error::NoLiveNode`] when no node accepted it, [`Error::Quorum`] when too few hold it.
     #[inline(always)]
     pub fn outcome(&self, routes: &Routes, now_ms: impl FnOnce() -> u64) -> Result<Outcome, Error> {
         let reached = usize::from(self.outcome.reached);
         if self.outcome.newest && reached == 0 && (self.silent || self.serves_on) {
-            // It may have been accepted, and no owner can say so.
+            // It may have been accepted, but no owner confirmed it.
             return Err(Error::Quorum {
                 required: usize::from(self.quorum.required(routes.replicas()).unwrap_or(1)),
                 reached,
@@ -208,13 +208,13 @@ impl<'a> Put<'a> {
             Some(required) if self.outcome.newest && reached < usize::from(required) => {
                 Err(Error::Quorum { required: usize::from(required), reached })
             }
-            // What had ended was no value any more.
+            // An expired value does not count as live.
             _ if self.before.expires() => Ok(Outcome { was_live: self.before.at(now_ms()).is_live(), ..self.outcome }),
             _ => Ok(self.outcome),
         }
     }
 
-    /// The next that might coordinate; with `force` the next owner.
+    /// The next candidate for coordinator; with `force`, only owners are candidates.
     #[inline]
     fn next_to_ask(&mut self, routes: &Routes, force: bool) -> Option<Peer> {
         self.serves_on = false;
@@ -224,8 +224,8 @@ impl<'a> Put<'a> {
         }
     }
 
-    /// The same, looking at all: a node the caller is connected to comes first if it is an owner, and knows only those it is
-    /// not cut from. After the owners come those that serve on and can pass the write on to one of them.
+    /// The slow path of `next_to_ask`. The caller's node comes first if it is an owner, and only nodes that it can
+    /// reach are tried. After the owners come the former owners that still serve and can reach an owner.
     #[cold]
     fn next_of_all(&mut self, routes: &Routes, force: bool) -> Option<Peer> {
         let is_reached = |other: &Peer| self.via.is_none_or(|via| !routes.is_cut(via, other.node));
@@ -246,8 +246,8 @@ impl<'a> Put<'a> {
         next
     }
 
-    /// The next that is to have the write: owners until they are enough, then all that serve on, who are asked what is newest
-    /// until the owners have pulled.
+    /// The next node to replicate to: owners until the quorum is met, then all former owners that still serve, because
+    /// reads query those until the owners have pulled.
     #[inline(always)]
     fn next_to_tell(&mut self, routes: &Routes) -> Option<Peer> {
         let enough = self.quorum.required(routes.replicas()).unwrap_or(u8::MAX);
@@ -268,8 +268,8 @@ impl<'a> Put<'a> {
         None
     }
 
-    /// The next owner that is to have what is newer. Nobody once the membership has changed: it may have been cleared since,
-    /// and else gossip will tell.
+    /// The next owner to repair with the newer version. `None` once the membership has changed: the cache may have been
+    /// cleared since, and otherwise gossip does the repair.
     fn next_to_repair(&mut self, routes: &Routes) -> Option<Peer> {
         loop {
             let owner = routes.owner(self.partition, self.next).filter(|_| routes.is_still(self.epoch))?;
@@ -280,7 +280,7 @@ impl<'a> Put<'a> {
         }
     }
 
-    /// What an owner knew before: what the newest of them knew is what the write replaced.
+    /// Records an owner's previous state of the key. The newest of these is the one that the write replaced.
     #[inline]
     fn learn(&mut self, before: Known) {
         if before.rank() > self.before.rank() {
@@ -289,14 +289,14 @@ impl<'a> Put<'a> {
         self.outcome.was_live = self.before.is_live();
     }
 
-    /// An owner knows something newer, which the others are to have.
+    /// Handles a newer version that an owner returned, and that the other owners need.
     #[cold]
     fn heard_of_newer(&mut self, newer: Box<Items>) {
         let outlived = newer.iter().map(|item| item.version).find(|&known| self.may_supersede(known));
         match outlived {
             Some(known) => self.supersede(known),
             None => {
-                // Whether a condition holds was decided by the coordinator: what is newer was written since.
+                // The coordinator decided that the condition held, so the newer version was written afterwards.
                 self.outcome.newest = self.write.only.is_condition();
                 self.newer = Some(newer);
             }
@@ -321,7 +321,7 @@ impl<'a> Put<'a> {
                 self.recency = recency;
                 self.spread(from, dot, stable_upto);
             }
-            // It may still be on its way to the others: they hear of it again, under the same dot.
+            // It may not have reached the other owners yet, so replicate it again under the same dot.
             Written::Same { dot, stable_upto, epoch } => {
                 self.accepted_in = epoch;
                 self.spread(from, dot, stable_upto);
@@ -336,14 +336,14 @@ impl<'a> Put<'a> {
         }
     }
 
-    /// What to send next.
+    /// The next request to send.
     #[inline(always)]
     pub fn next(&mut self, routes: &Routes) -> Step<'a> {
         loop {
             match self.stage {
                 Stage::Accept { force } => match self.next_to_ask(routes, force) {
                     Some(owner) => return Step::Send(owner, Request::Write { write: self.write, force }),
-                    // Nobody is synced: the first owner that is there must do.
+                    // No owner is synced, so force the write on the first one that is live.
                     None if !force && self.next > 0 => {
                         self.stage = Stage::Accept { force: true };
                         self.next = 0;
@@ -381,7 +381,7 @@ impl<'a> Put<'a> {
                 Stage::Repair => match (self.next_to_repair(routes), &self.newer) {
                     (Some(owner), Some(items)) => match items.try_clone() {
                         Ok(items) => return Step::Send(owner, Request::Repair { items: Cow::Owned(items) }),
-                        // Gossip will tell.
+                        // Gossip will do the repair.
                         Err(_) => self.stage = Stage::Done,
                     },
                     _ => self.stage = Stage::Done,
@@ -391,21 +391,21 @@ impl<'a> Put<'a> {
         }
     }
 
-    /// What came back, or why nothing did.
+    /// Consumes the reply to the last request, or its failure.
     ///
     /// # Errors
-    /// What ends the write without having changed anything.
+    /// The error with which a node rejected the write. That node changed nothing.
     #[inline(always)]
     pub fn reply(&mut self, from: Peer, reply: Result<Reply, Unreached>) -> Result<(), Error> {
         match (self.stage, reply) {
             (_, Err(Unreached::Refused(error))) => return Err(error),
             (Stage::Accept { .. }, Ok(Reply::Written(written))) => self.written(from, written),
             (Stage::Spread, Ok(Reply::Seen { before, all_stable, newer })) => {
-                // Those that serve on come after the owners, and do not count.
+                // Former owners are updated after the owners, and do not count towards the quorum.
                 self.outcome.reached += u8::from(self.told == 0);
                 self.learn(before);
-                // An owner that has seen more than the coordinator may have seen does not count as a witness here:
-                // gossip will tell.
+                // An owner with unstable writes of other coordinators does not count towards stability here. Gossip
+                // will establish it.
                 if all_stable {
                     self.seen_by.insert(from.node);
                 }
@@ -413,15 +413,15 @@ impl<'a> Put<'a> {
                     self.heard_of_newer(newer);
                 }
             }
-            // The next may answer: it is the same write there, whatever became of it here.
+            // Try the next owner. The write is idempotent, so it does not matter whether this one applied it.
             (Stage::Accept { .. }, Err(Unreached::Timeout)) => {
                 self.silent = true;
                 self.write.only = self.write.only.again();
                 self.next += 1;
             }
-            // It does not count as reached. If it has it, gossip will tell.
+            // The owner does not count towards the quorum. If it has the write, gossip will find out.
             (Stage::Spread, Err(Unreached::Timeout)) => {}
-            // The owner has another incarnation, or does not count this coordinator among its peers: the view is old.
+            // The view is outdated: the owner has a new incarnation, or does not know this coordinator as a peer.
             (Stage::Accept { .. } | Stage::Spread, _) => self.stage = Stage::Stranded,
             _ => {}
         }

@@ -1,12 +1,11 @@
+//! The read path: a fast path through the first owner, and the driver of the quorum read in `get.rs`.
 //! ```text
 //!   a key  ->  its first owner: synced, and has it?  ->  done: nearly always
 //!                                      |
-//!                                      +-> get.rs: whom to ask next  ->  done: counted, a miss with its reason
+//!                                      +-> get.rs: the other owners  ->  done: counted, a miss with its reason
 //! ```
-//! Reads, from the call to the answer.
-//!
-//! Promise: a read ends after a bounded number of messages; what it finds was asked for at most once of each owner, unless
-//! nodes came or went.
+//! Invariant: a read ends after a bounded number of messages, and queries each owner at most once unless the membership
+//! changes or partitions are being rebalanced.
 
 use super::Cluster;
 use super::get::Get;
@@ -24,7 +23,7 @@ use crate::telemetry::miss_ratio::Use;
 use crate::values::lent::BorrowedValue;
 
 impl<R: Runtime> Cluster<R> {
-    /// Reads. On a hit `visit` has been lent the value, the last time it was called; `promote` counts it as a use.
+    /// Reads a key. On a hit, the last call of `visit` received the value. `promote` updates the LRU order.
     #[inline]
     pub fn read(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>, wait: Wait, visit: Visit<'_>) -> Answer {
         self.read_as_of(key, promote, quorum, wait, || self.runtime.now_ms(), visit)
@@ -47,7 +46,7 @@ impl<R: Runtime> Cluster<R> {
         self.tell_time_without_tick();
         let (epoch, quorum) = (self.routes.epoch(), quorum.unwrap_or(self.config.reads()));
         let partition = key.hash().partition(self.routes.partitions());
-        // Nearly always the first owner is synced and has the value, and nobody else need be asked.
+        // Fast path: nearly always the first owner is synced and has the value, so no other node is queried.
         let first = match self.routes.owner(partition, 0) {
             Some(owner) => match self.runtime.read(owner, key, promote, wait, visit) {
                 Ok(Read { known: Known::Live(version), synced: true })
@@ -67,7 +66,7 @@ impl<R: Runtime> Cluster<R> {
         self.read_more(Get::new(partition, quorum, epoch), first, key, promote, wait, visit)
     }
 
-    /// The rest of a read whose first owner's answer was not all, and the count of it.
+    /// Completes and counts a read that the first owner's reply did not settle.
     #[inline]
     pub(super) fn read_more(
         &self,
@@ -98,7 +97,7 @@ impl<R: Runtime> Cluster<R> {
         answer
     }
 
-    /// A read that asked more than one owner, or found nothing, is over.
+    /// Counts a read that queried more than one owner, or missed.
     #[inline]
     fn count_read(&self, get: &Get, key: Key<'_>, answer: Answer) {
         let partition = get.partition();
@@ -128,7 +127,7 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// Tells the sample of a hit. What the entry takes is asked for once more, if it has to be known.
+    /// Records a hit in the sample. If the sample needs the entry's size, the entry is read again.
     #[cold]
     fn sample_hit(&self, key: Key<'_>) {
         let bytes = || {
@@ -147,7 +146,7 @@ impl<R: Runtime> Cluster<R> {
         self.sample.tell(key.hash(), Use::Hit, bytes);
     }
 
-    /// Why a read found nothing.
+    /// The reason for a miss.
     #[inline]
     pub(super) fn why_missed(&self, get: &Get, key: Key<'_>, partition: PartitionId) -> Miss {
         get.why_missed(|| self.runtime.now_ms()).unwrap_or_else(|| {
@@ -163,7 +162,7 @@ impl<R: Runtime> Cluster<R> {
         })
     }
 
-    /// The rest of a read, after what the first owner said.
+    /// Continues a read after the first owner's reply.
     #[inline]
     fn read_on(&self, get: &mut Get, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Answer {
         match self.ask_owners(get, key, promote, wait, visit) {
@@ -173,7 +172,7 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// Asks owners until enough was heard; `None` when nodes came or went meanwhile.
+    /// Queries owners until the replies suffice; `None` when the membership changed meanwhile.
     #[inline]
     pub(super) fn ask_owners(
         &self,
@@ -200,7 +199,7 @@ impl<R: Runtime> Cluster<R> {
         get.answer(&self.routes)
     }
 
-    /// What an owner said, as of now.
+    /// Passes an owner's reply to the read, with an expired entry turned into a marker.
     #[inline]
     fn hear(&self, get: &mut Get, from: NodeId, read: Read, promote: bool) {
         if promote && read.known.is_live() {
@@ -209,13 +208,13 @@ impl<R: Runtime> Cluster<R> {
         if read.known.expires() { get.hear(from, self.as_of_now(read)) } else { get.hear(from, read) }
     }
 
-    /// What an entry that ends comes to now.
+    /// Turns an entry into a marker if it has expired by now.
     #[cold]
     fn as_of_now(&self, read: Read) -> Read {
         read.at(self.runtime.now_ms())
     }
 
-    /// Begins a read again, and again, because nodes come and go.
+    /// Restarts a read after a membership change, until it completes.
     #[cold]
     pub(super) fn read_again(&self, get: &mut Get, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Answer {
         let (mut restarts, mut no_changes) = (0, None);
@@ -231,13 +230,13 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// Begins a read whose messages the caller carries: [`Get::next`] says whom to ask, [`Get::answer`] how it ended.
+    /// Starts a read whose messages the caller delivers: [`Get::next`] yields each node, [`Get::answer`] the result.
     pub fn begin_read(&self, key: Key<'_>, quorum: Option<Quorum>) -> Get {
         let partition = key.hash().partition(self.routes.partitions());
         Get::new(partition, quorum.unwrap_or(self.config.reads()), self.routes.epoch())
     }
 
-    /// What one node knows of a key, as if connected to it. It does not count as a use.
+    /// Reads a key from one node only, as a client connected to it would. Does not affect LRU order.
     ///
     /// # Errors
     /// [`Error::NodeDown`] and [`Error::Closed`].

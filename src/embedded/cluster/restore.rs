@@ -1,7 +1,7 @@
+//! The cluster as the target of a snapshot restore.
 //! ```text
-//!   snapshot/restore.rs  --a record-->  written like a user's, as many copies as can be had now
+//!   snapshot/restore.rs  --a record-->  written like a client write, to all reachable replicas
 //! ```
-//! Nodes in this process as what a snapshot is restored into.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,21 +18,21 @@ use crate::snapshot::restore::{Fate, Restoring, Target, Writes};
 use crate::telemetry::stats::RestoreReport;
 use crate::values::layout;
 
-/// A cluster that is being filled.
+/// A cluster that a snapshot is being restored into.
 pub struct IntoNodes<'c, R: Runtime> {
     cluster: &'c Cluster<R>,
     _keeping: Keeping<'c>,
-    /// Dictionaries that no node has room for: what needs them cannot be read here.
+    /// Dictionaries that fit in no node. Values that need them cannot be read here.
     homeless: Vec<DictionaryId>,
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Writes everything in a snapshot into this cache, each record like a user's write with its own version, so that what
-    /// is newer here stays. On a full node it evicts what was used least recently, as a write does.
+    /// Restores a snapshot into this cache. Each record is a write with its saved version, so newer entries stay. A
+    /// full node evicts in LRU order, as for any write.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::Snapshot`] and [`Error::Closed`]: nothing was written. [`Error::BrokenOff`]: it ended
-    /// early, and says how much was written.
+    /// [`Error::File`], [`Error::Snapshot`] and [`Error::Closed`]: nothing was written. [`Error::BrokenOff`]: the
+    /// restore stopped early, and the error says how much was written.
     pub fn restore(&self, path: impl AsRef<Path>) -> Result<RestoreReport, Error> {
         self.begin_restore(path)?.finish()
     }
@@ -74,7 +74,7 @@ impl<R: Runtime> Target for IntoNodes<'_, R> {
                 each(Fate::TooLarge);
                 continue;
             }
-            // As many copies as can be had now, whatever a write has to wait for: repair would not evict for them.
+            // Write to all reachable replicas, whatever the write quorum: repair would not evict to make room.
             let lifetime = write.version.lifetime;
             each(match self.cluster.write_copy(write, Quorum::All) {
                 Ok(outcome) if outcome.newest && self.cluster.is_expired(lifetime) => Fate::Expired,

@@ -1,10 +1,10 @@
+//! Gossip rounds: runs anti-entropy between nodes by plain calls, with no lock held between two messages. Also finishes
+//! rebalancing, by releasing the partitions of former owners.
 //! ```text
 //!   round, sync  ->  an AntiEntropy for each node and partner  ->  converged?
 //!
-//!   a node that owns a partition no longer: all owners have seen what it has?  --Release-->
+//!   a former owner of a partition: have all owners seen its writes?  --Release-->
 //! ```
-//! Rounds of gossip: which nodes run anti-entropy with each other, carried by a plain call, with no lock held between
-//! two messages; and the end of a hand-over.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
@@ -24,15 +24,15 @@ use crate::system::workers;
 use crate::telemetry::events::What;
 use crate::telemetry::stats::SyncReport;
 
-/// After this many rounds without agreement `sync` gives up: something is cut, or writes come faster than they spread.
+/// `sync` gives up after this many rounds: there is a network partition, or writes arrive faster than they spread.
 const ROUNDS_MAX: u64 = 64;
 
-/// After this many rounds in which nothing was moved, everything that can be reached was said. Version vectors that
-/// differ only in what they have forgotten of ended incarnations agree within a round or two.
+/// After this many rounds that transfer nothing, all reachable nodes have exchanged everything. Version vectors that
+/// differ only in their closed incarnations converge within a round or two.
 const IDLE_ROUNDS_MAX: u64 = 4;
 
 impl<R: Runtime> Cluster<R> {
-    /// One round of gossip now: every live node runs anti-entropy with one partner.
+    /// Runs one gossip round now: every live node runs anti-entropy with its partners for that round.
     pub fn gossip(&self) -> SyncReport {
         self.train_if_due();
         let started = Instant::now();
@@ -42,7 +42,7 @@ impl<R: Runtime> Cluster<R> {
         report
     }
 
-    /// One round, as the background drives it.
+    /// One gossip round, as the background thread runs it.
     pub(super) fn round(&self) -> SyncReport {
         self.mind_outgrown();
         let view = self.view();
@@ -59,7 +59,7 @@ impl<R: Runtime> Cluster<R> {
         report
     }
 
-    /// A node's part in a round, to be carried by the caller: conversations with the partners whose turn it is.
+    /// A node's exchanges with its partners in this round, for the caller to drive.
     pub fn exchanges_of(&self, node: NodeId, round: u64) -> Vec<AntiEntropy> {
         let view = self.view();
         self.reclaim(view.peer(node));
@@ -69,12 +69,12 @@ impl<R: Runtime> Cluster<R> {
         self.partners_of(&view, node, round).into_iter().map(exchange).collect()
     }
 
-    /// The partners of a live node in a round, and what it shares with each.
+    /// The partners of a live node in a round, and the partitions that it shares with each.
     fn partners_of<'v>(&self, view: &'v View, node: NodeId, round: u64) -> Vec<(NodeId, &'v [PartitionId])> {
         let reached = |(partner, _): &&(NodeId, Vec<PartitionId>)| !view.is_cut(node, *partner);
         let partners: Vec<_> = view.partners(node).iter().filter(reached).collect();
         let mut needs = Vec::new();
-        // A node that went down this moment needs nothing.
+        // A node that has just failed gets no partners.
         let _ = self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| {
             let need = |partner: NodeId, shared: &[PartitionId]| {
                 let unsynced = |&id: &PartitionId| node.vector(id).is_some_and(|(_, synced)| !synced);
@@ -93,13 +93,13 @@ impl<R: Runtime> Cluster<R> {
         gossip::partners(round, &needs).into_iter().map(|at| (partners[at].0, &partners[at].1[..])).collect()
     }
 
-    /// Rounds of gossip, each node with all its partners, until all live owners have seen the same.
+    /// Runs gossip rounds, each node with all its partners, until all live owners have converged.
     pub fn sync(&self) -> SyncReport {
         self.sync_while(&mut || true)
     }
 
-    /// The same, as long as it is to go on. When it ended early, what was pulled until then is there, and the next round goes
-    /// on from there.
+    /// A cancellable [`Cluster::sync`]. If `go_on` returns false, the writes pulled so far are kept, and the next round
+    /// continues from there.
     pub fn sync_while(&self, go_on: ShouldContinue<'_>) -> SyncReport {
         self.train_if_due();
         let started = Instant::now();
@@ -148,7 +148,7 @@ impl<R: Runtime> Cluster<R> {
         moved
     }
 
-    /// A node runs anti-entropy with everyone it shares a partition with, as long as it is to go on.
+    /// Runs anti-entropy between a node and each of its partners, until `go_on` returns false.
     pub(super) fn pull_all(&self, view: &View, node: NodeId, audits: bool, go_on: ShouldContinue<'_>) -> SyncReport {
         let mut moved = SyncReport::default();
         for (partner, shared) in view.partners(node) {
@@ -160,7 +160,7 @@ impl<R: Runtime> Cluster<R> {
         moved
     }
 
-    /// A node runs anti-entropy with one partner.
+    /// Runs anti-entropy between a node and one partner.
     fn exchange(
         &self,
         view: &View,
@@ -180,7 +180,7 @@ impl<R: Runtime> Cluster<R> {
         while let Some((to, request)) = exchange.next() {
             let reply = self.ask(to, &request);
             exchange.reply(reply);
-            // This is as if the rest were lost: what came is there, and is not pulled again.
+            // Stopping is like losing the remaining messages: applied chunks stay, and are not pulled again.
             if !go_on() {
                 break;
             }
@@ -190,8 +190,8 @@ impl<R: Runtime> Cluster<R> {
         moved
     }
 
-    /// Nodes that hold what they no longer own give it up, once every owner has seen all they have; and once every owner has
-    /// pulled they are asked no more. Nobody comes to own anything meanwhile.
+    /// Finishes rebalancing. A former owner releases a partition once every owner has seen all its writes, and stops
+    /// serving it once every owner has pulled. Ownership cannot change meanwhile.
     pub fn release_handed_over(&self) {
         let holds_more = |view: &View, id| view.holders(id).iter().any(|holder| view.live().contains(holder));
         let view = self.view();
@@ -216,7 +216,7 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// Every owner of a partition speaks with authority.
+    /// Whether every owner of a partition is synced.
     fn has_pulled(&self, view: &View, id: PartitionId) -> bool {
         let is_synced = |&owner: &NodeId| {
             let mut is_synced = false;
@@ -254,7 +254,7 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// All live owners have seen the same, are synced, and nobody is left to hand something over.
+    /// Whether all live owners are synced and have equal version vectors, and no rebalancing is pending.
     pub fn is_converged(&self) -> bool {
         let view = self.view();
         let seen = |owner: NodeId, id: PartitionId| {
@@ -275,7 +275,7 @@ impl<R: Runtime> Cluster<R> {
         })
     }
 
-    /// Sends a request of the background, which may wait its turn.
+    /// Sends a background request, waiting for the node if it is busy.
     pub(super) fn ask(&self, to: Peer, request: &Request<'_>) -> Result<Reply, Unreached> {
         self.runtime.carry(to, request, Wait::Blocking)
     }

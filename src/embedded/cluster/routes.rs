@@ -1,12 +1,11 @@
+//! The lock-free routing table: a copy of the view's owners, serving nodes, network partitions and entry size limit. A
+//! call loads only the atomic words that it needs, at one or two nanoseconds each, without reference counting.
 //! ```text
 //!   partition 17:  [ node 2, incarnation 5 ] [ node 0, incarnation 1 ] ..        one atomic word each
 //!   epoch: odd while the words are being written
 //! ```
-//! The view's answers to what every call asks, in atomic words: owners, who serves on, cuts, and the largest entry. A call reads only the
-//! words it needs, one or two nanoseconds each, without counting references.
-//!
-//! Promise: a call that began and ended in one epoch saw one view. A call that did not begins again, or knows that what
-//! it found stands alone: a node answers only for the incarnation it was addressed in.
+//! Invariant: as with a seqlock, a call that starts and ends in one epoch saw one view. Any other call restarts, or has
+//! a result that is valid by itself, because a node replies only for the addressed incarnation.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -19,7 +18,7 @@ use crate::model::node_set::NodeSet;
 /// No owner.
 const NOBODY: u64 = 0;
 
-/// A node's number beside its incarnation, in one word. Incarnations are numbered from 1.
+/// A node id and its incarnation share one word. Incarnations are numbered from 1.
 const NODE_BITS: u32 = 8;
 
 /// The view in atomic words.
@@ -31,18 +30,18 @@ pub struct Routes {
     entry_bytes_max: AtomicU64,
     any_cut: AtomicBool,
     any_serving: AtomicBool,
-    /// Which nodes serve a partition on without owning it: two words of bits for each partition.
+    /// The former owners that still serve each partition: a bit set of two words per partition.
     serving: Box<[AtomicU64]>,
-    /// The present incarnation of each node.
+    /// The current incarnation of each node.
     incarnations: Box<[AtomicU64]>,
-    /// A bit for each partition: every node that it belongs on is down.
+    /// A bit for each partition, set if all its home nodes are down.
     orphaned: Box<[AtomicU64]>,
-    /// From which nodes each is cut: two words of bits for each.
+    /// The nodes that each node cannot reach: a bit set of two words per node.
     cuts: Box<[AtomicU64]>,
 }
 
 impl Routes {
-    /// The words of a first view.
+    /// Builds the table for the first view.
     pub fn new(view: &View) -> Self {
         let words = usize::from(view.partitions()) * usize::from(view.replicas());
         let routes = Self {
@@ -62,7 +61,7 @@ impl Routes {
         routes
     }
 
-    /// Writes the words of another view. One at a time: the caller sees to that.
+    /// Overwrites the table with another view. The caller must serialize these calls.
     pub fn publish(&self, view: &View) {
         self.epoch.fetch_add(1, Ordering::SeqCst);
         for id in 0..self.partitions {
@@ -101,31 +100,31 @@ impl Routes {
         self.epoch.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Which view these words are of. Odd while they change: a call that began then begins again.
+    /// The table's sequence number. Odd during an update: a call that started then must restart.
     #[inline]
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// True when a call that began at this epoch saw one view, which still is the present one.
+    /// Whether a call that started at this epoch saw a single view, which is still current.
     #[inline]
     pub fn is_still(&self, epoch: u64) -> bool {
         epoch.is_multiple_of(2) && self.epoch() == epoch
     }
 
-    /// Copies of each entry that are wanted.
+    /// The replication factor.
     #[inline]
     pub const fn replicas(&self) -> u8 {
         self.replicas
     }
 
-    /// Slices of the hash space.
+    /// The number of partitions of the hash space.
     #[inline]
     pub const fn partitions(&self) -> u16 {
         self.partitions
     }
 
-    /// The live owner of a partition that is asked as number `at`, from 0.
+    /// The live owner of a partition at index `at` in read order.
     #[inline(always)]
     pub fn owner(&self, partition: PartitionId, at: usize) -> Option<Peer> {
         if at >= usize::from(self.replicas) {
@@ -135,13 +134,13 @@ impl Routes {
         (word != NOBODY).then_some(address_of(word))
     }
 
-    /// All live owners of a partition, in the order in which they are asked.
+    /// All live owners of a partition, in read order.
     pub fn owners(&self, partition: PartitionId) -> impl Iterator<Item = Peer> + '_ {
         (0..usize::from(self.replicas)).map_while(move |at| self.owner(partition, at))
     }
 
-    /// The node that is asked as number `at`, from 0, after the owners: it owned the partition, and serves on until all owners
-    /// have pulled.
+    /// The former owner at index `at` among those that serve the partition until all owners have pulled. They are
+    /// queried after the owners.
     #[inline]
     pub fn serving(&self, partition: PartitionId, at: usize) -> Option<Peer> {
         if !self.any_serving.load(Ordering::Acquire) { None } else { self.find_serving(partition, at) }
@@ -154,7 +153,7 @@ impl Routes {
         Some(address_of(self.incarnations[usize::from(node)].load(Ordering::Acquire)))
     }
 
-    /// Whether two nodes are cut from each other.
+    /// Whether a network partition separates two nodes.
     #[inline]
     pub fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         if !self.any_cut.load(Ordering::Relaxed) {
@@ -164,12 +163,12 @@ impl Routes {
         word >> (to % 64) & 1 == 1
     }
 
-    /// Whether every node that a partition belongs on is down.
+    /// Whether all home nodes of a partition are down.
     pub fn is_orphaned(&self, partition: PartitionId) -> bool {
         self.orphaned[usize::from(partition) / 64].load(Ordering::Relaxed) >> (partition % 64) & 1 == 1
     }
 
-    /// The most an entry may take.
+    /// The size limit of one entry, in bytes.
     #[inline]
     pub fn entry_bytes_max(&self) -> u64 {
         self.entry_bytes_max.load(Ordering::Relaxed)

@@ -1,19 +1,18 @@
+//! Snapshot save: writes the newest version of each key on the live nodes, in cancellable steps that use all cores.
 //! ```text
-//!   walk     each node, coldest to hottest        where each slot stands
-//!   survey   each partition, all who hold it      every key, by its hash, with its stand
+//!   walk     each node, coldest to hottest        ranks each slot by recency
+//!   survey   each partition, all its holders      every key's hash, with its rank
 //!   sort     the coldest first
-//!   write    some keys at a time, all who hold them: the newest of each, and before them the dictionaries that they
+//!   write    a batch of keys, all their holders: the newest version of each, preceded by the dictionaries that they
 //!            need  ->  blocks  ->  file
-//!   finish   to the disk, and in the place of the old one
+//!   finish   sync to disk, and replace the old file
 //! ```
-//! Writes down what the live nodes know: the newest version of each key. Done in steps, so that whoever drives it can stop
-//! in between; all cores work on a step, and a node is held for a look at some keys, never while anything is written. Keys of
-//! one hash are one until they are written, and then are told apart by their bytes.
+//! A node is locked only to copy a batch of keys, never during file I/O. Keys with the same hash are treated as one
+//! until they are written, and then distinguished by their bytes. It needs 16 bytes per key and 4 per replica, plus the
+//! blocks in progress.
 //!
-//! Promise: what was live when it began, at the newest version, and is neither written nor evicted and does not expire until it
-//! ends, is in the file. What is written meanwhile is there as it was before or after. Nothing else is.
-//!
-//! Beside the blocks under way it takes 16 bytes for each key and 4 for each copy.
+//! Invariant: the file has the newest version of every entry that was live at the start and was not written, evicted or
+//! expired before the end. A key written meanwhile appears in its old or new state. The file has nothing else.
 
 use std::path::Path;
 
@@ -39,21 +38,21 @@ use crate::system::workers;
 use crate::telemetry::stats::SaveReport;
 use crate::values::lent::{BorrowedValue, SharedValue};
 
-/// A node is held for this many steps of a walk: a link each, some tens of microseconds.
+/// The steps of a walk per lock of a node. Each follows one link: some tens of microseconds in all.
 const WALK_STEPS: usize = 1024;
-/// Looks of a walk at each node in one step of a save.
+/// How often each node is locked for its walk in one step of a save.
 const WALK_LOOKS: usize = 64;
-/// A node is held for this many keys that are copied: some tens of microseconds.
+/// The keys copied per lock of a node: some tens of microseconds.
 const KEYS_A_LOOK: usize = 256;
 /// Bytes that are gathered in one step, for all cores together: some milliseconds.
 const STEP_BYTES: usize = 16 * BLOCK_BYTES;
-/// Bytes that a record takes beside its value, about.
+/// The approximate bytes of a record, excluding its value.
 const RECORD_BYTES: usize = 48;
 
-/// Keys of one hash that will be written, nearly always one. 16 bytes: there may be many.
+/// The keys of one hash to be written, nearly always a single key. Kept at 16 bytes, because there may be many.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Row {
-    /// How recently it was used.
+    /// The recency rank.
     stand: u32,
     value_bytes: u32,
     hash: KeyHash,
@@ -65,12 +64,12 @@ enum Stage {
     Write(usize),
 }
 
-/// A save that is under way. Dropping it leaves no file, and the old one as it was.
+/// A save in progress. Dropping it leaves no new file, and the old one unchanged.
 pub struct Saving<'c, R: Runtime> {
     cluster: &'c Cluster<R>,
     /// `None` once it is finished.
     output: Option<Output>,
-    /// Dictionaries that are in the file. None is forgotten while it is written.
+    /// The dictionaries already in the file. None is dropped during the save.
     dictionaries: Vec<DictionaryId>,
     _keeping: Keeping<'c>,
     walks: Vec<(NodeId, Walk)>,
@@ -79,11 +78,11 @@ pub struct Saving<'c, R: Runtime> {
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Writes what the live nodes know to a file, which is there as a whole or not at all.
+    /// Saves the contents of the live nodes to a file, atomically.
     ///
     /// # Errors
-    /// [`Error::File`] and [`Error::Closed`]: no file was written, and one that was there is as it was.
-    /// [`Error::FileReplaced`]: the file is there, but a loss of power may undo that.
+    /// [`Error::File`] and [`Error::Closed`]: no file was written, and an existing one is unchanged.
+    /// [`Error::FileReplaced`]: the file was written, but may not survive a power loss.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<SaveReport, Error> {
         let mut saving = self.begin_save(path)?;
         loop {
@@ -108,10 +107,10 @@ impl<R: Runtime> Cluster<R> {
 }
 
 impl<R: Runtime> Saving<'_, R> {
-    /// Goes on for some milliseconds. A report when it is done.
+    /// Works for a few milliseconds. Returns the report when the save is complete.
     ///
     /// # Errors
-    /// Those of [`Cluster::save`]; it is to be dropped then.
+    /// Those of [`Cluster::save`]. Drop the save after an error.
     pub fn step(&mut self) -> Result<Option<SaveReport>, Error> {
         self.cluster.check_open()?;
         match self.stage {
@@ -128,7 +127,7 @@ impl<R: Runtime> Saving<'_, R> {
         let view: &View = &view;
         let go_on = |(node, walk): &mut (NodeId, Walk)| {
             for _ in 0..WALK_LOOKS {
-                // A node that went down this moment is walked no further.
+                // The walk of a node that has just failed ends here.
                 let looked = cluster
                     .runtime
                     .visit(view.peer(*node), Wait::Blocking, &mut |node| node.walk_by_use(walk, WALK_STEPS));
@@ -146,7 +145,7 @@ impl<R: Runtime> Saving<'_, R> {
 
     fn survey(&mut self, from: PartitionId) -> Result<(), Error> {
         let partitions = self.cluster.view().partitions();
-        // As many at a time as there are cores to look at them, and a few.
+        // Enough partitions at a time to keep the cores busy.
         let to = from.saturating_add(8).min(partitions);
         let of_partition = |id| self.cluster.survey(id, &self.walks);
         let found: Vec<Row> = workers::divide(|| (from..to).into_par_iter().flat_map_iter(of_partition).collect());
@@ -179,7 +178,7 @@ impl<R: Runtime> Saving<'_, R> {
             workers::divide(|| parts.par_iter().with_max_len(1).map(seal).collect());
         let Some(output) = &mut self.output else { return Ok(()) };
         let blocks = sealed.map_err(|fault| output.error(fault))?;
-        // A dictionary is registered before a value needs it: those that these blocks need are known by now.
+        // A dictionary is registered before any value needs it, so those of these blocks are registered by now.
         for dictionary in self.cluster.dictionaries().iter() {
             if !self.dictionaries.contains(&dictionary.id()) {
                 let sealed = seal_dictionary(dictionary).map_err(|fault| output.error(fault))?;
@@ -199,7 +198,7 @@ impl Row {
     }
 }
 
-/// What was found of the keys of some hashes so far: of each hash one key, and those that share its hash at the end.
+/// The records gathered for a batch of hashes: one key per hash, followed by any colliding keys.
 struct Gathered {
     found: Vec<NewestRecord>,
     /// Keys and records.
@@ -210,7 +209,7 @@ struct Gathered {
 #[derive(Default)]
 struct NewestRecord {
     rank: (Option<Version>, bool),
-    /// Where the key is in the spool, and the record; of a large value there is no record.
+    /// The positions of the key and the record in the spool. A large value has no record there.
     key: std::ops::Range<usize>,
     record: std::ops::Range<usize>,
     large: Option<SharedValue>,
@@ -224,8 +223,8 @@ impl Gathered {
         Self { found: rows.iter().map(|_| NewestRecord::default()).collect(), spool: Vec::with_capacity(bytes) }
     }
 
-    /// Keeps what a node knows of a key, if it is newer than what was found of it. `at` is the number of the key's
-    /// hash.
+    /// Keeps a node's entry or marker if it is newer than the one found so far. `at` is the index of the key's hash in
+    /// the batch.
     fn keep_newest(&mut self, mut at: usize, stored: &Stored<'_>) {
         let (known, key) = (stored.known(), stored.key());
         if known.rank().0.is_none() {
@@ -260,7 +259,7 @@ impl Gathered {
         found.record = start..spool.len();
     }
 
-    /// The keys in the order of their hashes' numbers.
+    /// The keys, in the batch's order of hashes.
     fn iter(&self, rows: usize) -> impl Iterator<Item = &NewestRecord> {
         let chain = |at: usize| std::iter::successors(Some(&self.found[at]), |found| Some(&self.found[found.next?]));
         (0..rows).flat_map(chain)
@@ -268,7 +267,7 @@ impl Gathered {
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Every hash of a key of a partition that is live or removed on a node that holds it, once, at its most recent use.
+    /// The hashes of a partition's entries and tombstones on all its holders: each once, with its highest recency rank.
     fn survey(&self, id: PartitionId, walks: &[(NodeId, Walk)]) -> Vec<Row> {
         let fresh = Walk::default();
         let mut rows = self.look_over(id, Whom::All, Vec::new, |rows, node, _| {
@@ -290,10 +289,10 @@ impl<R: Runtime> Cluster<R> {
         rows
     }
 
-    /// The newest of each key of these hashes, in their order, in blocks.
+    /// Encodes the newest version of each key of these hashes into blocks, in order.
     fn gather(&self, rows: &[Row]) -> Result<Vec<Sealed>, Fault> {
         let mut gathered = Gathered::of(rows);
-        // What changed hands meanwhile may have been here and there while it was looked for there and here.
+        // Repeat after a view change: a rebalanced key may have been missed on both its old and its new owner.
         self.under_view(|view| ((), self.find(view, rows, &mut gathered)));
         let (mut blocks, mut builder) = (Vec::new(), Builder::default());
         for found in gathered.iter(rows.len()) {
@@ -311,7 +310,7 @@ impl<R: Runtime> Cluster<R> {
             match &found.large {
                 Some(share) => builder.push(&gathered.spool[found.key.clone()], version, Some(share.value())),
                 None if found.rank.1 || version.kind() == Kind::Remove => builder.push_encoded(record, !found.rank.1),
-                // The newest was evicted, and what is older counts no more.
+                // The newest version was evicted, so the older ones are invalid.
                 None => {}
             }
         }
@@ -321,8 +320,8 @@ impl<R: Runtime> Cluster<R> {
         Ok(blocks)
     }
 
-    /// Asks every live node that holds keys of these hashes for what it knows, and keeps what is newer than what was found.
-    /// False when one did not answer, or has given up what it held.
+    /// Reads the keys of these hashes from every live holder, and keeps the newest versions. False when a node did not
+    /// reply, or has released the partition.
     fn find(&self, view: &View, rows: &[Row], gathered: &mut Gathered) -> bool {
         let partition = |row: &Row| row.hash.partition(view.partitions());
         let holders: Vec<NodeSet> = rows.iter().map(|row| view.all_holders(partition(row))).collect();

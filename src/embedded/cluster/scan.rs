@@ -1,17 +1,16 @@
+//! Full scans that tolerate membership changes. Used to list keys, count them, clear by timestamp and save.
 //! ```text
-//!   partition 0  ->  all who are to know, in one view  ->  all answered, and nobody came or went?  ->  its keys, each once
+//!   partition 0  ->  query its nodes, in one view  ->  all replied, in the same view?  ->  its keys, each once
 //!                       ^                                          | no
 //!                       +--------------- again --------------------+
 //!   partition 1  ->  ...
 //!
-//!   to count:  all who are to know have the same live (node/tally.rs)  ->  so many;  else  ->  its keys, each once
+//!   to count:  its nodes have equal tallies (node/tally.rs)  ->  that count;  otherwise  ->  its keys, each once
 //! ```
-//! Scans of the whole cache while nodes come and go: of its keys, to count them, to clear it, to save it.
+//! Invariant: a key that is live throughout a scan is returned exactly once. Each partition is scanned in one view, and
+//! scanned again if a node did not reply or the membership changed.
 //!
-//! Promise: a key that is live from the beginning of a scan to its end is met, and met once. A partition is looked over
-//! under one view: when a node did not answer, or nodes came or went meanwhile, it is looked over again.
-//!
-//! Keys are told apart by their bytes: two may have one hash.
+//! Keys are compared by their bytes, because two may have the same hash.
 
 use std::time::{Duration, Instant};
 
@@ -29,36 +28,36 @@ use crate::model::node_set::NodeSet;
 use crate::store::{Keys, ShouldContinue};
 use crate::system::workers;
 
-/// What takes long is done in steps of about so long: Ctrl-C is heard in between.
+/// Long operations run in steps of about this length, and check for Ctrl-C between steps.
 pub(super) const STEP: Duration = Duration::from_millis(10);
 
-/// A step is divided among the cores if it takes longer than waking them.
+/// A step runs on all cores if it takes longer than waking them.
 const DIVIDED_FROM: Duration = Duration::from_millis(1);
 
-/// Keys are handed out once there are this many, at the next end of a partition.
+/// A batch of keys is returned at the first partition boundary after it has this many.
 const KEYS_MANY: usize = 4096;
 
-/// Who is asked of a partition.
+/// Which nodes a scan of a partition queries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Whom {
-    /// Those whom a read asks: its owners, and while it moves those that serve on.
+    /// The nodes that a read queries: the owners, and during rebalancing the former owners that still serve.
     AsReadsDo,
-    /// All who hold it, so that nothing is missed, whoever is believed.
+    /// All holders, so that no key is missed, whichever of them is authoritative.
     All,
 }
 
-/// What nodes said of the keys of a partition.
+/// The keys of a partition, as collected from its nodes.
 #[derive(Default)]
 struct Heard {
     keys: Keys,
-    /// What is known of each, and whether a node that is synced said so.
+    /// The state of each key, and whether it came from a synced node.
     known: Vec<(Known, bool)>,
-    /// Such a node was asked.
+    /// At least one synced node was queried.
     has_authority: bool,
 }
 
 impl Heard {
-    /// Hears a node out, with what everything that it knows comes to by `at`.
+    /// Collects a node's keys, mapping the state of each through `at`.
     fn hear(&mut self, node: &Node, id: PartitionId, at: impl Fn(Known) -> Known) {
         let is_synced = node.vector(id).is_some_and(|(_, is_synced)| is_synced);
         self.has_authority |= is_synced;
@@ -68,7 +67,7 @@ impl Heard {
         });
     }
 
-    /// The keys, each once, of which the newest that counts is a value.
+    /// The distinct keys whose newest state, among those that `counts` accepts, is a live value.
     fn live(&self, counts: impl Fn(Known, bool) -> bool) -> Keys {
         let key = |at: usize| self.keys.get(at).unwrap_or_default();
         let hash = |&(at, _): &(usize, Known)| KeyHash::of(key(at)).0;
@@ -91,10 +90,10 @@ impl Heard {
     }
 }
 
-/// Whether all have the same live.
+/// Whether all queried nodes have the same tally.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Alike {
-    /// Nobody was asked yet.
+    /// No node was queried yet.
     #[default]
     Nobody,
     All(Tally),
@@ -110,7 +109,7 @@ impl Alike {
         };
     }
 
-    /// What all have live.
+    /// The common tally, or `None` if the nodes differ.
     pub(super) fn all(self) -> Option<Tally> {
         match self {
             Self::Nobody => Some(Tally::default()),
@@ -121,19 +120,19 @@ impl Alike {
 }
 
 impl<R: Runtime> Cluster<R> {
-    /// Every live key, partition by partition, in no order: those that a get would find. One that is live all the while is
-    /// there, once.
+    /// Every key that a get would find, partition by partition, in no order. A key that is live throughout the call
+    /// appears exactly once.
     pub fn keys(&self) -> Vec<Vec<u8>> {
         let of_partition = |id| self.live_keys(id).iter().map(<[u8]>::to_vec).collect::<Vec<_>>();
         workers::divide(|| (0..self.view().partitions()).into_par_iter().flat_map_iter(of_partition).collect())
     }
 
-    /// The live keys of some partitions, from this one on, and which comes next; `None` when none is left.
+    /// The live keys of a batch of partitions starting at `from`, and the next cursor; `None` at the end.
     pub fn some_keys(&self, from: PartitionId) -> Option<(Vec<Keys>, PartitionId)> {
         self.some(from, |id| self.live_keys(id))
     }
 
-    /// Keys of partitions from this one on, until they are many, and which comes next; `None` when none is left.
+    /// Collects `keys` of partitions from `from` until a batch is full, and returns the next cursor; `None` at the end.
     pub(super) fn some(
         &self,
         from: PartitionId,
@@ -148,12 +147,12 @@ impl<R: Runtime> Cluster<R> {
         (from < partitions).then_some((some, next))
     }
 
-    /// How many live keys there are.
+    /// The number of live keys.
     pub fn len(&self) -> usize {
         self.len_while(&mut || true).unwrap_or_default()
     }
 
-    /// How many live keys there are; `None` when it was told not to go on, or the cache is closed.
+    /// The number of live keys; `None` when `go_on` returns false, or the cache is closed.
     pub fn len_while(&self, go_on: ShouldContinue<'_>) -> Option<usize> {
         let (mut len, now_ms) = (0, self.runtime.now_ms());
         self.in_steps(go_on, |id| self.live_len(id, now_ms), |of_partition| len += of_partition).then_some(len)
@@ -165,8 +164,8 @@ impl<R: Runtime> Cluster<R> {
         (0..self.view().partitions()).all(|id| self.live_len(id, now_ms) == 0)
     }
 
-    /// Does something with all partitions, as many at a time as take some milliseconds. False when it was told not to go on, or
-    /// the cache is closed. It is asked as it begins and about every [`STEP`]: to ask may take a turn of others.
+    /// Processes all partitions in batches of a few milliseconds. False when cancelled, or the cache is closed. `go_on`
+    /// is called only at the start and about every [`STEP`], because it may have to wait for other threads.
     pub(super) fn in_steps<T: Send>(
         &self,
         go_on: ShouldContinue<'_>,
@@ -199,8 +198,8 @@ impl<R: Runtime> Cluster<R> {
         !self.is_closed()
     }
 
-    /// How many live keys a partition has. When all nodes that are asked have the same live entries, these are the
-    /// answer, whichever node is believed: a node with a newer marker of a key has no value of it.
+    /// The number of live keys in a partition. If all queried nodes have the same live entries, their count is right
+    /// whichever node is authoritative, because a node with a newer marker of a key has no value for it.
     fn live_len(&self, id: PartitionId, now_ms: u64) -> usize {
         let tallies = self.look_over(id, Whom::AsReadsDo, Alike::default, |alike, node, _| {
             alike.hear(node.tally(id, now_ms));
@@ -216,20 +215,19 @@ impl<R: Runtime> Cluster<R> {
         let now_ms = self.runtime.now_ms();
         let hear = |heard: &mut Heard, node: &mut Node, _| heard.hear(node, id, |known| known.at(now_ms));
         let heard = self.look_over(id, Whom::AsReadsDo, Heard::default, hear);
-        // A value from a node that is not synced is no answer beside a node that is. Its markers count, and so does
-        // what has expired.
+        // A value on an unsynced node is ignored if a synced node replied. Its markers and expired entries still count.
         let counts = |known: Known, is_synced| is_synced || !heard.has_authority || !known.is_live();
         heard.live(counts)
     }
 
-    /// Every key of a partition of which any node that holds it has a value, whoever is believed: none is missed.
+    /// Every key of a partition that has a value on any holder, authoritative or not, so that none is missed.
     pub(super) fn kept_keys(&self, id: PartitionId) -> Keys {
         let hear = |heard: &mut Heard, node: &mut Node, _| heard.hear(node, id, |known| known);
         self.look_over(id, Whom::All, Heard::default, hear).live(|known, _| known.is_live())
     }
 
-    /// Looks at the nodes that hold a partition, in one view, and at all of them again when nodes came or went
-    /// meanwhile. `look` is told which of them own it.
+    /// Visits the holders of a partition in one view, and starts over if the membership changed meanwhile. The last
+    /// argument of `look` says whether the node is an owner.
     pub(super) fn look_over<T>(
         &self,
         id: PartitionId,
@@ -249,15 +247,15 @@ impl<R: Runtime> Cluster<R> {
                     holds = node.vector(id).is_some();
                     look(&mut found, node, owns);
                 });
-                // One that gave it up this moment does not have what it had.
+                // A node that has just released the partition no longer has its keys.
                 is_whole &= looked.is_ok() && holds;
             }
             (found, is_whole)
         })
     }
 
-    /// Does something under one view; it says whether it found all nodes as the view has them. When it did not, or
-    /// nodes came or went meanwhile, it is done again.
+    /// Calls `run` with one view; `run` also returns whether all nodes matched that view. If the membership changed
+    /// meanwhile, or a change is pending for a node that did not match, it is called again.
     pub(super) fn under_view<T>(&self, mut run: impl FnMut(&View) -> (T, bool)) -> T {
         for _ in 0..PATIENCE {
             let view = self.view();
@@ -265,15 +263,15 @@ impl<R: Runtime> Cluster<R> {
             if is_whole && self.view().epoch() == view.epoch() {
                 return done;
             }
-            // Whoever changes the membership holds this until it is published.
+            // A membership change holds this lock until it is published.
             drop(self.changes.lock());
             self.mind_outgrown();
             if self.view().epoch() == view.epoch() {
-                // A node is down, and nobody has noticed: there is nothing to wait for.
+                // A node is down but the view does not show it yet, so there is no change to wait for.
                 return done;
             }
         }
-        // No node is to come or go until it is done, so that nobody starves while they come and go without end.
+        // Block membership changes for the last attempt, so that constant changes cannot starve the call.
         let _changes = self.changes.lock();
         run(&self.view()).0
     }

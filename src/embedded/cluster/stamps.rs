@@ -1,14 +1,13 @@
+//! Clock-stamped writes (those without a caller's timestamp) that conflict with timestamps from another source. Only
+//! [`hybrid_clock::is_of_clock`] decides whether a timestamp is a clock's.
 //! ```text
-//!   a put by the clock, refused    ->  by a timestamp of a clock that is ahead?  go on from it: the put is made again
-//!                                  ->  by one of another unit?                   told once
-//!                                  ->  by a later one, and the clock is not set?  told once
-//!   a remove by the clock          ->  of an entry whose timestamp has another unit: at that timestamp
+//!   a clock-stamped put loses   ->  to a clock that is ahead?                 advance past it and retry
+//!                               ->  to a timestamp in another unit?           warn once
+//!                               ->  to a later one, and the clock is unset?   warn once
+//!   a clock-stamped remove      ->  of an entry whose timestamp has another unit: uses that timestamp
 //! ```
-//! Writes that come without a timestamp, where not every timestamp is this clock's. What a timestamp of the clock is, says
-//! [`hybrid_clock::is_of_clock`] alone.
-//!
-//! Promise: a put by the clock never vanishes without a word; and a remove by the clock takes away what is there, and shuts
-//! out nothing that its user counts as later.
+//! Invariant: a clock-stamped put is never dropped without a warning. A clock-stamped remove deletes the current entry,
+//! and blocks no write that the caller considers later.
 
 use std::time::Duration;
 
@@ -26,11 +25,11 @@ use crate::store::Outcome;
 use crate::store::{RejectReason, TRIES_MAX, WarnOnce};
 
 impl<R: Runtime> Cluster<R> {
-    /// Why a write with this timestamp, which the clock gave or the user did, was refused.
+    /// Why a write with the timestamp `tried` was rejected. `by_clock` says that the clock supplied it, not the caller.
     #[cold]
     pub fn why_refused(&self, key: Key<'_>, tried: Timestamp, by_clock: bool) -> RejectReason {
         if by_clock && self.last_clear() >= Some(tried) {
-            // It was made while everything was cleared.
+            // The write raced with a `clear`.
             return RejectReason::ByClockAhead(Duration::ZERO);
         }
         let Some(known) = self.newest_known(key) else { return RejectReason::Older };
@@ -43,7 +42,7 @@ impl<R: Runtime> Cluster<R> {
                 hybrid_clock::observe(known.timestamp).map_or(RejectReason::Older, RejectReason::ByClockAhead)
             }
             [true, false] if !is_tried => {
-                // What was written since by this clock is not ahead of it: nothing is wrong.
+                // A later write by this same clock is not ahead of it, so nothing is wrong.
                 let by_us = known.timestamp.get().saturating_sub(hybrid_clock::reading_us());
                 if by_us == 0 {
                     RejectReason::Older
@@ -57,8 +56,8 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// Removes what is there. `stamp` is what the clock said when the call began: the remove has that timestamp, or that of
-    /// the entry if it is no clock's, so that the user's next version of it is newer.
+    /// Removes the current entry. The remove uses `stamp`, the clock's reading at the start of the call. If the entry's
+    /// timestamp is not a clock's, it uses that one instead, so that the caller's next version is newer.
     ///
     /// # Errors
     /// Those of [`Cluster::write`].
@@ -78,8 +77,8 @@ impl<R: Runtime> Cluster<R> {
                 _ => stamp,
             };
             let outcome = self.write(Write::remove(key, timestamp), quorum, via)?;
-            // What came in between with a timestamp that is not this clock's is removed, too. But not once an owner has
-            // taken the remove: what is newer then may have been written because the key was gone.
+            // Also remove a concurrent write whose timestamp is not from this clock. But stop once an owner has
+            // accepted the remove: a newer write may then have been made because the key was gone.
             let is_others =
                 |known: Timestamp| !hybrid_clock::is_of_clock(known) || hybrid_clock::observe(known).is_some();
             let again = |known: Version| known.timestamp > timestamp && is_others(known.timestamp);
@@ -90,8 +89,8 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// The newest version of a key that is known, also of one that is removed, evicted or has ended. While partitions move,
-    /// who serves on knows what owners have yet to pull.
+    /// The newest known version of a key, even if it was removed, evicted or has expired. During rebalancing this
+    /// includes former owners, which have writes that the owners have yet to pull.
     pub(crate) fn newest_known(&self, key: Key<'_>) -> Option<Version> {
         let (mut restarts, mut no_changes) = (0, None);
         loop {
@@ -100,20 +99,20 @@ impl<R: Runtime> Cluster<R> {
             if self.routes.is_still(epoch) || self.is_closed() {
                 return newest;
             }
-            // Nodes came or went: who was asked may not be who knows.
+            // The membership changed, so the wrong nodes may have been queried.
             self.be_patient(restarts, &mut no_changes);
             restarts += 1;
         }
     }
 
-    /// The same, of those that are to be asked in the present view.
+    /// One attempt of `newest_known`, on the nodes that a read queries in the current view.
     fn newest_of_asked(&self, key: Key<'_>) -> Option<Version> {
         let partition = key.hash().partition(self.routes.partitions());
-        // Before the owners: one that has given up the partition by now has nothing that they have not pulled.
+        // Former owners come first: if one has released the partition by now, the owners have pulled all its writes.
         let serving = (0..).map_while(|at| self.routes.serving(partition, at));
         let mut newest = Known::Nothing;
         for node in serving.chain(self.routes.owners(partition)) {
-            // A node that went down this moment knows nothing.
+            // A node that has just failed is skipped.
             if let Ok(read) = self.runtime.read(node, key, false, Wait::Blocking, &mut |_, _| {})
                 && read.known.rank() > newest.rank()
             {
@@ -123,7 +122,7 @@ impl<R: Runtime> Cluster<R> {
         newest.version()
     }
 
-    /// What was told of refused writes.
+    /// Tracks which warnings about rejected writes have been logged.
     pub const fn told(&self) -> &WarnOnce {
         &self.told
     }

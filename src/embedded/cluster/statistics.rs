@@ -1,10 +1,9 @@
+//! Statistics: the cache's counters and contents, collected on demand.
 //! ```text
-//!   nodes: counted under their locks   +   ended incarnations   +   counted beside the locks   ->   one report
+//!   nodes: counted under their locks   +   ended incarnations   +   counted outside the locks   ->   one report
 //! ```
-//! What the cache has done and holds, gathered when somebody asks.
-//!
-//! Promise: when no call is under way it adds up: each read that counts as a use is one hit or one miss for one reason, or
-//! was answered by too few. While calls are under way it may be ahead or behind by those.
+//! Invariant: with no call in progress, each promoting read is counted as exactly one hit, one miss with one reason, or
+//! one quorum failure. Otherwise the totals may be off by the calls in progress.
 
 use std::sync::atomic::Ordering;
 
@@ -16,7 +15,7 @@ use crate::telemetry::counters::Call;
 use crate::telemetry::stats::{Activity, NodeReport, NodeStats, Statistics};
 
 impl<R: Runtime> Cluster<R> {
-    /// What each node, and all together, have done and hold. It looks at each node once.
+    /// The counters and contents of each node, and their totals. Visits each node once.
     pub fn statistics(&self) -> Statistics {
         let bytes_to_free = self.bytes_to_free.load(Ordering::Relaxed);
         let mut report = Statistics { epoch: self.view().epoch(), bytes_to_free, ..Statistics::default() };
@@ -27,7 +26,7 @@ impl<R: Runtime> Cluster<R> {
             report.total.add(&activity);
             if let Some((member, holds)) = now {
                 let mut holds = *holds;
-                // The memory of a node that failed is gone: who asks how full the others are is not to count it.
+                // A crashed node has no memory, so its capacity must not dilute the utilization of the others.
                 if member.state == State::Failed {
                     holds.bytes_max = 0;
                 }
@@ -41,8 +40,7 @@ impl<R: Runtime> Cluster<R> {
         report
     }
 
-    /// How many entries fell off the end of each node that belongs to the cache, in all its incarnations, and their
-    /// bytes.
+    /// Each member's number of evictions and evicted bytes, over all its incarnations.
     pub fn evicted(&self) -> Vec<(NodeId, u64, u64)> {
         let of_node = |(member, stats): (Member, NodeStats)| {
             let mut done = self.counters().past(member.peer.node);

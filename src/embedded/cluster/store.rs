@@ -1,4 +1,4 @@
-//! The cluster as a [`Store`]: each verb is its own of the same name, and waits for nodes that are busy.
+//! The cluster's implementation of [`Store`]. Each method forwards to the inherent one, and waits for busy nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ impl<R: Runtime> Store for Cluster<R> {
     }
 
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
-        // The owner that decides may have evicted what others still have.
+        // The coordinator may have evicted a value that other owners still have.
         let has_value = |key| Store::read(self, key, false, Some(Quorum::One), &mut |_, _| {});
         if write.only == Condition::IfAbsent && has_value(write.key)?.is_some() {
             return Ok(Outcome { newest: false, was_live: true, reached: 0 });
@@ -68,7 +68,7 @@ impl<R: Runtime> Store for Cluster<R> {
     fn some_keys(&self, from: u64) -> Result<Option<(Vec<Keys>, u64)>, Error> {
         self.check_open()?;
         let some = PartitionId::try_from(from).ok().and_then(|from| self.some_keys(from));
-        // What was looked over while the cache was closed is not all.
+        // A scan that raced with `close` is incomplete.
         self.check_open()?;
         Ok(some.map(|(keys, next)| (keys, next.into())))
     }

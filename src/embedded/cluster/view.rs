@@ -1,15 +1,14 @@
+//! The cluster view: an immutable snapshot of membership and partition ownership, replaced on every change.
 //! ```text
 //!   members   0 live, 1 failed, 2 live, 3 cut off ..      ring: each partition's preference list
 //!                        |                                     |
 //!                        +---------------+---------------------+
 //!                                        v
 //!   partition 17:  owners 2 0 4     the first R live nodes on its preference list
-//!                  leaving 3        holds it too: has not handed it over, or cannot be reached
-//!                  serving 3        owned it, and is asked until every owner has pulled
+//!                  leaving 3        a former owner that is still rebalancing, or is unreachable
+//!                  serving 3        a former owner that is queried until every owner has pulled
 //! ```
-//! Who is there, and who owns what: one immutable view, replaced as a whole when something changes.
-//!
-//! Promise: reads, writes, repair and hand-over ask this and nothing else where a key lives.
+//! Invariant: it is the only source of key placement for reads, writes, repair and rebalancing.
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,14 +21,14 @@ use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
 use crate::model::node_set::NodeSet;
 use crate::ring::Ring;
 
-/// How a node is.
+/// The state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It answers.
+    /// It is reachable.
     Live,
-    /// It cannot be reached and keeps its memory.
+    /// It is unreachable, and keeps its data.
     CutOff,
-    /// It is down and its memory is lost.
+    /// It has crashed, and its data is lost.
     Failed,
 }
 
@@ -47,19 +46,19 @@ impl State {
 /// A node that belongs to the cache, whatever its state.
 #[derive(Clone, Copy, Debug)]
 pub struct Member {
-    /// Its present incarnation.
+    /// Its current incarnation.
     pub peer: Peer,
-    /// How it is.
+    /// Its state.
     pub state: State,
-    /// Its memory, in bytes.
+    /// Its capacity, in bytes.
     pub bytes_max: u64,
-    /// It is on its way out: it owns nothing and hands over what it has.
+    /// It is being removed: it owns nothing, and its data is being rebalanced.
     pub leaving: bool,
-    /// It failed because knowledge outgrew it, and comes back when that fits.
+    /// It failed because its metadata exceeded its capacity, and restarts when that would fit.
     pub is_outgrown: bool,
 }
 
-/// The nodes that a node shares partitions with, and which.
+/// A node's gossip partners, and the partitions that it shares with each.
 type Partners = Vec<(NodeId, Vec<PartitionId>)>;
 
 /// One view of the cluster.
@@ -78,14 +77,14 @@ pub struct View {
     owners: Vec<NodeId>,
     /// Nodes that hold a partition and do not own it.
     holders: Vec<NodeSet>,
-    /// Those of them that serve on: live since they owned it, and not every owner has pulled yet.
+    /// The holders that still serve: former owners that have stayed live, while not every owner has pulled.
     serving: Vec<NodeSet>,
-    /// From which nodes each node is cut.
+    /// The nodes that each node cannot reach because of a network partition.
     cuts: Vec<NodeSet>,
     entry_bytes_max: u64,
-    /// Bytes of the largest node that there ever was: a value that only it had room for may still be here.
+    /// The capacity of the largest node ever: a value that fitted only there may still be stored.
     node_bytes_max: u64,
-    /// For each node: with whom it shares which partitions.
+    /// Each node's gossip partners, computed on first use.
     partners: OnceLock<Vec<Partners>>,
 }
 
@@ -121,8 +120,8 @@ impl View {
         view
     }
 
-    /// The view after `change` to the members. What a node held and no longer owns, it still holds, unless its memory
-    /// is lost or it is gone.
+    /// The view after applying `change` to the members. A former owner still holds its partitions, unless it has
+    /// crashed or was removed.
     pub fn with_members(&self, change: impl FnOnce(&mut Vec<Option<Member>>)) -> Self {
         let mut view = self.clone();
         view.epoch += 1;
@@ -136,7 +135,7 @@ impl View {
         for partition in 0..self.partitions {
             let mut holders = self.all_holders(partition);
             for node in holders.iter() {
-                // A new incarnation has nothing of what the old one held.
+                // A new incarnation has none of the old one's data.
                 let same_life =
                     view.member(node).is_some_and(|now| now.state != State::Failed && now.peer == self.peer(node));
                 if !same_life || view.owners(partition).contains(&node) {
@@ -144,7 +143,7 @@ impl View {
                 }
             }
             view.holders[usize::from(partition)] = holders;
-            // One that was away has missed what was written meanwhile.
+            // A node that was down has missed writes, so it must not serve.
             let was_asked: NodeSet = self.asked(partition).collect();
             let serving = holders.iter().filter(|&node| view.live.contains(node) && was_asked.contains(node)).collect();
             view.serving[usize::from(partition)] = serving;
@@ -152,7 +151,7 @@ impl View {
         view
     }
 
-    /// The view after these nodes gave up these partitions, and every owner of those has pulled.
+    /// The view after the `released` holders dropped their partitions, and all owners synced the `pulled` ones.
     pub fn handed_over(&self, released: &[(NodeId, PartitionId)], pulled: &[PartitionId]) -> Self {
         let mut view = self.clone();
         view.epoch += 1;
@@ -167,7 +166,7 @@ impl View {
         view
     }
 
-    /// The view with these cuts between nodes.
+    /// The view after applying `change` to the network partitions.
     pub fn with_cuts(&self, change: impl FnOnce(&mut [NodeSet])) -> Self {
         let mut view = self.clone();
         view.epoch += 1;
@@ -175,7 +174,7 @@ impl View {
         view
     }
 
-    /// What nodes must know of a node's incarnations once `next` is the view.
+    /// The incarnation to announce for a node once `next` is the view.
     fn incarnation_after(&self, next: &Self, node: NodeId) -> Option<Peer> {
         let over = |member: Member| Peer { node, incarnation: member.peer.incarnation.successor() };
         match next.member(node) {
@@ -200,37 +199,37 @@ impl View {
         self.entry_bytes_max = members.map(|member| entry_bytes_max(member.bytes_max)).min().unwrap_or(0);
     }
 
-    /// Which view this is: each change has the next number.
+    /// The membership epoch, which each change increments.
     pub const fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Copies of each entry that are wanted.
+    /// The replication factor.
     #[inline]
     pub const fn replicas(&self) -> u8 {
         self.replicas
     }
 
-    /// Slices of the hash space.
+    /// The number of partitions of the hash space.
     #[inline]
     pub const fn partitions(&self) -> u16 {
         self.partitions
     }
 
-    /// The live owners of a partition, in the order in which they are asked.
+    /// The live owners of a partition, in read order.
     #[inline]
     pub fn owners(&self, partition: PartitionId) -> &[NodeId] {
         let start = usize::from(partition) * self.owners_each;
         &self.owners[start..start + self.owners_each]
     }
 
-    /// The nodes that a partition belongs on when all are live, in order.
+    /// The home nodes of a partition, in order: its owners when all nodes are live.
     pub fn homes(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         let staying: NodeSet = self.members().filter(|member| !member.leaving).map(|member| member.peer.node).collect();
         self.ring.owners(partition, staying)
     }
 
-    /// Whether every node that a partition belongs on is down, or cut off.
+    /// Whether all home nodes of a partition are crashed or unreachable.
     pub fn is_orphaned(&self, partition: PartitionId) -> bool {
         let all_live = || self.members().all(|member| member.state == State::Live);
         partition < self.partitions && !all_live() && !self.homes(partition).any(|home| self.live.contains(home))
@@ -241,13 +240,13 @@ impl View {
         self.holders[usize::from(partition)]
     }
 
-    /// Those of them that serve on: live since they owned it, and not every owner has pulled yet.
+    /// The holders that still serve: former owners that have stayed live, while not every owner has pulled.
     pub fn serving(&self, partition: PartitionId) -> NodeSet {
         self.serving[usize::from(partition)]
     }
 
-    /// Whom to ask what is in a partition: its owners, and those that serve on. Together they know all that was
-    /// acknowledged, however far a planned change has come.
+    /// The nodes to query for a partition: its owners, and the former owners that still serve. Together they have every
+    /// acknowledged write at any stage of a planned membership change.
     pub fn asked(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         self.owners(partition).iter().copied().chain(self.serving(partition).iter())
     }
@@ -257,7 +256,7 @@ impl View {
         self.owners(partition).iter().copied().chain(self.holders(partition).iter()).collect()
     }
 
-    /// The present incarnation of a node.
+    /// The current incarnation of a node.
     #[inline]
     pub fn peer(&self, node: NodeId) -> Peer {
         let nobody = Peer { node, incarnation: Incarnation(0) };
@@ -274,7 +273,7 @@ impl View {
         self.members.iter().flatten().copied()
     }
 
-    /// A node by the number a caller gave.
+    /// Looks up a member by an id that the caller supplied.
     ///
     /// # Errors
     /// [`Error::NoSuchNode`] when there is none.
@@ -291,40 +290,39 @@ impl View {
         &self.incarnations
     }
 
-    /// Nodes that answer.
+    /// The reachable nodes.
     pub const fn live(&self) -> NodeSet {
         self.live
     }
 
-    /// Whether two nodes are cut from each other.
+    /// Whether a network partition separates two nodes.
     #[inline]
     pub fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         self.cuts[usize::from(from)].contains(to)
     }
 
-    /// The nodes that a node is cut from.
+    /// The nodes that a node cannot reach because of a network partition.
     pub fn cut_from(&self, node: NodeId) -> NodeSet {
         self.cuts[usize::from(node)]
     }
 
-    /// The most an entry may take: what fits in the smallest node fits in all.
+    /// The size limit of one entry: the smallest node's, so that it fits in all.
     pub const fn entry_bytes_max(&self) -> u64 {
         self.entry_bytes_max
     }
 
-    /// Bytes of the largest node that there is or was.
+    /// The capacity of the largest node, past or present.
     pub const fn node_bytes_max(&self) -> u64 {
         self.node_bytes_max
     }
 
-    /// With whom a live node shares which partitions that it owns: the nodes it gossips with.
+    /// A live node's gossip partners, each with the partitions that the node owns and shares with it.
     pub fn partners(&self, node: NodeId) -> &[(NodeId, Vec<PartitionId>)] {
         &self.partners.get_or_init(|| self.all_partners())[usize::from(node)]
     }
 
-    /// Other owners come first, then those that only hold a partition. A fallback that was full knows of entries that
-    /// it has no value of; who hears of such an entry from the fallback first would not take the value from the owner
-    /// later.
+    /// Computes all partners: other owners first, then former owners. A fallback node that was full has ghosts in place
+    /// of some values. A node that pulled such a ghost first would not take the value from an owner later.
     fn all_partners(&self) -> Vec<Partners> {
         let nobody = || vec![Vec::new(); usize::from(NODES_MAX)];
         let (mut owners, mut holders): (Vec<Partners>, Vec<Partners>) = (nobody(), nobody());
@@ -349,7 +347,7 @@ fn share(partners: &mut Partners, other: NodeId, partition: PartitionId) {
     }
 }
 
-/// What the ring places partitions by: the members that stay, and their memory.
+/// The weights for the ring: the members that are not leaving, and their capacities.
 fn weights(members: &[Option<Member>]) -> Vec<(NodeId, u64)> {
     let staying = members.iter().flatten().filter(|member| !member.leaving);
     staying.map(|member| (member.peer.node, member.bytes_max)).collect()

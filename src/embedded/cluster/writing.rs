@@ -1,11 +1,11 @@
+//! The write path: drives `put.rs` to completion. Either the cluster delivers the messages (`advance`, `write`), or the
+//! caller does (`turn`).
 //! ```text
-//!   a write  ->  too large? refused  ->  put.rs: whom to send it to next  --carry-->  nodes
-//!                                          |        nodes came or went: it begins again
+//!   a write  ->  too large? rejected ->  put.rs: yields the next request  --carry-->  nodes
+//!                                          |        membership changed: restart
 //!                                          +-> done: counted
 //! ```
-//! Writes, driven to their end: the caller carries the messages (`turn`), or the cluster does (`advance`, `write`).
-//!
-//! Promise: a write ends after a bounded number of messages, and is counted once.
+//! Invariant: a write ends after a bounded number of messages, and is counted once.
 
 use super::Cluster;
 use super::put::{Put, Step};
@@ -24,49 +24,49 @@ use crate::store::{Outcome, Store};
 use crate::system::shortage;
 use crate::values::layout;
 
-/// A call that cannot have changes wait, because it must not wait itself, begins again this often before it makes do with
-/// what it reached.
+/// The restart limit of a non-blocking call, which cannot block membership changes. It then reports the replicas that
+/// it has reached.
 const RESTARTS_MAX: u32 = 20_000;
 
-/// A write on its way: kept when it had to stop for a busy node, to be taken up again.
+/// A write in progress. The caller keeps it to resume after a busy node.
 pub struct Writing<'a> {
     put: Put<'a>,
-    /// What a busy node has yet to be sent.
+    /// The request that a busy node has yet to receive.
     pending: Step<'a>,
     restarts: u32,
 }
 
 impl Writing<'_> {
-    /// What came back from a node, or why nothing did.
+    /// Consumes a node's reply, or its failure.
     ///
     /// # Errors
-    /// What ends the write without having changed anything.
+    /// The error with which the node rejected the write. That node changed nothing.
     #[inline(never)]
     pub fn reply(&mut self, from: Peer, reply: Result<Reply, Unreached>) -> Result<(), Error> {
         self.put.reply(from, reply)
     }
 
-    /// The version that it writes, as it is now.
+    /// The version being written, which a restart may have adjusted.
     pub const fn version(&self) -> Version {
         self.put.version()
     }
 }
 
-/// What a write wants next.
+/// The next action of a write.
 pub enum Turn<'a> {
-    /// Send this.
+    /// Send this request.
     Send(Peer, Request<'a>),
-    /// It began again because nodes came or went, this many times before: wait for the change to be published.
+    /// Wait for a membership change to be published: the write has restarted. Holds the number of earlier restarts.
     Pause(u32),
-    /// It is over.
+    /// The write is complete.
     Done(Outcome),
 }
 
-/// Whether a call came to its end.
+/// Whether a call completed.
 pub enum Progress<T> {
-    /// It did.
+    /// It completed with this result.
     Done(T),
-    /// A node was busy and the call was not to wait.
+    /// A node was busy and the caller chose not to wait.
     Busy,
 }
 
@@ -74,8 +74,8 @@ impl<R: Runtime> Cluster<R> {
     /// Begins a put or a remove; nothing is sent yet. `via` is the node the caller talks to, if it talks to one.
     ///
     /// # Errors
-    /// [`Error::ValueTooLarge`] when it can never fit, [`Error::OutOfMemory`], [`Error::Closed`], and [`Error::NodeDown`] for
-    /// `via`.
+    /// [`Error::ValueTooLarge`] when it can never fit, [`Error::OutOfMemory`], [`Error::Closed`], and
+    /// [`Error::NodeDown`] for `via`.
     #[inline(always)]
     pub fn begin<'a>(
         &self,
@@ -84,7 +84,7 @@ impl<R: Runtime> Cluster<R> {
         via: Option<NodeId>,
     ) -> Result<Writing<'a>, Error> {
         self.check_open()?;
-        // A remove gives memory back.
+        // A remove frees memory, so it is allowed during a shortage.
         if write.value.is_some() {
             shortage::check(Need::Entry)?;
         }
@@ -102,7 +102,7 @@ impl<R: Runtime> Cluster<R> {
         Ok(Writing { put, pending: Step::Done, restarts: 0 })
     }
 
-    /// What an entry takes, if it can ever fit on its owners.
+    /// The size of a write's entry, if it can ever fit on its owners.
     ///
     /// # Errors
     /// [`Error::ValueTooLarge`].
@@ -111,7 +111,7 @@ impl<R: Runtime> Cluster<R> {
         self.check_sizes(write.key, write.value_bytes())
     }
 
-    /// What an entry with a value of this many bytes takes, if it can ever fit on its owners.
+    /// The size of an entry with a value of this many bytes, if it can ever fit on its owners.
     ///
     /// # Errors
     /// [`Error::ValueTooLarge`].
@@ -127,7 +127,7 @@ impl<R: Runtime> Cluster<R> {
         let view = self.view();
         let owners = view.owners(key.hash().partition(view.partitions())).iter();
         let bytes_max = owners.filter_map(|&owner| view.member(owner)).map(|member| entry_bytes_max(member.bytes_max));
-        // With no owner that is there, any node might be one.
+        // With no live owner, any node might become one.
         let bytes_max = bytes_max.min().unwrap_or(self.routes.entry_bytes_max());
         if bytes <= bytes_max {
             return Ok(bytes);
@@ -135,7 +135,7 @@ impl<R: Runtime> Cluster<R> {
         Err(Error::ValueTooLarge { key: Some(error::short(key.bytes())), bytes, bytes_max })
     }
 
-    /// Whether a packed value unpacks to no more than whoever gets it can be asked to have memory for.
+    /// Checks that a compressed value's decompressed size is within the limit that readers must allocate.
     #[inline]
     fn check_unpacked(&self, write: &Write<'_>) -> Result<(), Error> {
         match write.value {
@@ -147,7 +147,7 @@ impl<R: Runtime> Cluster<R> {
     #[inline(never)]
     fn check_packed(&self, key: Key<'_>, value: Value<'_>) -> Result<(), Error> {
         let bytes = layout::unpacked_bytes(value);
-        // The smallest node has as many: most values are far below.
+        // Fast path: the limit is at least the minimum node capacity, and most values are far smaller.
         if bytes <= NODE_BYTES_MIN {
             return Ok(());
         }
@@ -158,7 +158,7 @@ impl<R: Runtime> Cluster<R> {
         Err(Error::UnpacksTooLarge { key: error::short(key.bytes()), bytes, bytes_max })
     }
 
-    /// Takes a write as far as it goes: to its end, or to a node that is busy when it is not to wait.
+    /// Runs a write until it completes or, with [`Wait::Never`], reaches a busy node.
     ///
     /// # Errors
     /// [`Error::NoLiveNode`] and [`Error::Quorum`].
@@ -173,7 +173,7 @@ impl<R: Runtime> Cluster<R> {
             writing.pending = Step::Done;
         }
         loop {
-            // A request is sent from where it was made: a copy has to wait until all its fields are stored.
+            // Borrow the request in place: copying it would stall until the stores of all its fields complete.
             let step = writing.put.next(&self.routes);
             let Step::Send(to, request) = &step else {
                 match self.end(writing)? {
@@ -193,7 +193,7 @@ impl<R: Runtime> Cluster<R> {
         }
     }
 
-    /// What a write wants next, for whoever carries its messages. What comes back goes to [`Writing::reply`].
+    /// The next action of a write whose messages the caller delivers. Pass each reply to [`Writing::reply`].
     ///
     /// # Errors
     /// [`Error::NoLiveNode`] and [`Error::Quorum`].
@@ -205,7 +205,7 @@ impl<R: Runtime> Cluster<R> {
         Ok(self.end(writing)?.map_or_else(|| Turn::Pause(writing.restarts - 1), Turn::Done))
     }
 
-    /// How a write ended that has nothing more to send; nothing when it has begun again.
+    /// The result of a write that has nothing more to send; `None` if it has restarted.
     #[inline(always)]
     fn end(&self, writing: &mut Writing<'_>) -> Result<Option<Outcome>, Error> {
         if !writing.put.is_outdated(&self.routes) || writing.restarts == RESTARTS_MAX {
@@ -214,8 +214,8 @@ impl<R: Runtime> Cluster<R> {
             return ended.map(Some);
         }
         self.check_open()?;
-        // What was acknowledged must be on the owners there are now. The nodes may know of a change before it is
-        // published: that takes a moment.
+        // An acknowledged write must be on the current owners. Nodes may learn of a change shortly before it is
+        // published.
         writing.put.restart(&self.routes);
         writing.restarts += 1;
         Ok(None)
@@ -229,8 +229,7 @@ impl<R: Runtime> Cluster<R> {
         self.finish(self.begin(write, quorum, via)?)
     }
 
-    /// Writes what was written before, elsewhere: as [`Cluster::write`], but it is superseded by any newer decision about
-    /// its lifetime.
+    /// Replays a write that was made elsewhere. Like [`Cluster::write`], but it loses to any later change of its TTL.
     ///
     /// # Errors
     /// Those of [`Cluster::write`].
@@ -257,7 +256,7 @@ impl<R: Runtime> Cluster<R> {
                     self.sample_write(put.write());
                 }
             }
-            // A node found it too large, beside what it has to remember.
+            // A node rejected it as too large, given the space that its metadata needs.
             Err(error @ Error::ValueTooLarge { .. }) => self.tell_refused(put.write().key, error),
             Err(_) => self.counters.unanswered(first),
         }
