@@ -1,11 +1,11 @@
+//! The in-process engine: N nodes of bounded memory that act as one replicated cache.
 //! ```text
-//!   cluster/    whom to ask, how many, whom to repair
+//!   cluster/    replica selection, quorums, repair
 //!      |  requests and replies (protocol/)
-//!   runtime/    carries them: by a plain call, or through a simulated network
+//!   runtime/    delivers them: by a plain call, or through a simulated network
 //!      |
-//!   node/       keeps an entry, or refuses it because something newer is known
+//!   node/       stores an entry, or rejects it because a newer version is known
 //! ```
-//! The engine of nodes in this process: N bounded memories as one cache.
 
 // `cluster` and `runtime` stay in the docs because `Cache` dereferences to `Cluster<Embedded>`.
 pub mod cluster;

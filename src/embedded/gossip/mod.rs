@@ -1,16 +1,15 @@
+//! Gossip scheduling: picks a node's anti-entropy partners, and the partitions to pull. The cluster does the I/O.
 //! ```text
-//!   whom?   everyone, in turn
-//!           not synced:          and 7 more with whom it shares what it has not pulled
-//!           audits that are due: and 7 more with whom it is to audit
-//!           writes not all saw:  every other round one of those others with whom it shares them
+//!   who?    one partner, round-robin
+//!           not synced:          plus 7 that share its unsynced partitions
+//!           audits due:          plus 7 with which an audit is due
+//!           unstable writes:     every other round, a partner that may not have seen them
 //!
-//!   what?   same fingerprint     ->  nothing to say
-//!           another              ->  each pulls from the other the partitions whose version vectors differ
+//!   what?   same fingerprint     ->  nothing to do
+//!           different            ->  each pulls from the other the partitions whose version vectors differ
 //! ```
-//! With whom a node runs anti-entropy, and about what. It decides; others carry it out.
-//!
-//! Promise: partners take turns, not chances: after twice as many rounds as there are partners, all were asked. A node
-//! that needs something, or has something that others need, does not wait for its turn.
+//! Invariant: partners are chosen round-robin, not at random, so each is contacted within twice as many rounds as there
+//! are partners. A node that lacks writes, or has writes that others lack, does not wait for its turn.
 
 use crate::embedded::protocol::version_vector::sum_of_fingerprints;
 use crate::model::ids::PartitionId;
@@ -22,16 +21,16 @@ const PULLS_MAX: usize = 8;
 /// How many partners a node has in a round in which it is to audit.
 const AUDITS_MAX: usize = 8;
 
-/// What there is to talk about with a partner.
+/// The reason to contact a partner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// There are partitions of which this node has not pulled what it missed.
+    /// They share partitions in which this node has not pulled the writes that it missed.
     Unsynced,
-    /// Something is to be audited with the partner. Then what it may not have seen is pulled first.
+    /// An audit with the partner is due. Writes that it may not have seen are pulled first.
     Audit,
     /// There are writes here that the partner may not have seen.
     Unseen,
-    /// Nothing is known.
+    /// No known reason.
     Nothing,
 }
 
@@ -44,7 +43,7 @@ pub fn partners(round: u64, needs: &[Need]) -> Vec<usize> {
     let with = |need: Need| (0..needs.len()).filter(|&at| needs[at] == need).collect::<Vec<_>>();
     let (all, unsynced, unseen) = ((0..needs.len()).collect::<Vec<_>>(), with(Need::Unsynced), with(Need::Unseen));
     let audits = with(Need::Audit);
-    // One partner has its turn whatever the needs are: a need that cannot be met must not keep the others waiting.
+    // Always include the round-robin partner, so that a need that cannot be met does not starve the others.
     if !unsynced.is_empty() {
         let mut chosen = turn(&all, round, 1);
         let others: Vec<usize> = unsynced.into_iter().filter(|at| !chosen.contains(at)).collect();
@@ -61,21 +60,21 @@ pub fn partners(round: u64, needs: &[Need]) -> Vec<usize> {
     chosen
 }
 
-/// What to talk about with a partner.
+/// The partitions to compare with a partner, and the outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topics {
     /// Partitions whose vectors are compared.
     pub compare: Vec<PartitionId>,
-    /// The asker's fingerprints of their vectors, and whether it is synced.
+    /// The requester's fingerprint of each vector, and whether it is synced.
     pub looked: Vec<(u64, bool)>,
-    /// Those that both have seen the same of.
+    /// Partitions whose vectors are equal.
     pub agreed: Vec<PartitionId>,
-    /// Those that are pulled.
+    /// Partitions to pull.
     pub pull: Vec<PartitionId>,
 }
 
 impl Topics {
-    /// The partitions shared with a partner, and what the asker has seen of them.
+    /// Takes the partitions shared with a partner, and the requester's fingerprints of them.
     pub fn new(shared: &[PartitionId], looked: Vec<(u64, bool)>) -> Self {
         Self { compare: shared.to_vec(), looked, ..Self::default() }
     }
@@ -85,18 +84,18 @@ impl Topics {
         sum_of_fingerprints(&self.compare, &self.looked.iter().map(|&(print, _)| print).collect::<Vec<_>>())
     }
 
-    /// The asker's fingerprints of these vectors.
+    /// The requester's fingerprints of these partitions.
     pub fn prints(&self, partitions: &[PartitionId]) -> Vec<u64> {
         let looked = self.compare.iter().zip(&self.looked).filter(|(id, _)| partitions.contains(id));
         looked.map(|(_, &(print, _))| print).collect()
     }
 
-    /// The partner's vectors are the same, and it is synced in all of them.
+    /// Records that the partner's vectors are equal, and that it is synced in all of them.
     pub fn agree(&mut self) {
         self.agreed = self.compare.clone();
     }
 
-    /// What the partner has seen: what differs is pulled. So is what neither is synced in.
+    /// Compares the partner's fingerprints. A partition is pulled if they differ, or if neither node is synced in it.
     pub fn differ(&mut self, theirs: &[(u64, bool)]) {
         for (&id, (&(mine, is_synced), &(other, is_other_synced))) in
             self.compare.iter().zip(self.looked.iter().zip(theirs))
@@ -113,7 +112,7 @@ mod tests {
     use Need::{Nothing, Unseen, Unsynced};
 
     #[test]
-    fn every_partner_has_its_turn() {
+    fn every_partner_is_contacted_in_turn() {
         let asked: Vec<_> = (0..6).flat_map(|round| partners(round, &[Nothing; 3])).collect();
         assert_eq!(asked, [0, 1, 2, 0, 1, 2]);
         assert_eq!(partners(5, &[]), [0_usize; 0]);
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_synced_asks_many_at_once_and_those_first_that_it_needs() {
+    fn unsynced_node_contacts_many_partners_and_prefers_those_it_needs() {
         assert_eq!(partners(0, &[Nothing, Unsynced, Unseen, Unsynced]), [0, 1, 3]);
         let mut asked: Vec<_> = (0..6).flat_map(|round| partners(round, &[Unsynced; 40])).collect();
         asked.sort_unstable();
@@ -132,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_to_audit_with_many_has_done_so_within_a_few_rounds() {
+    fn audits_with_many_partners_finish_within_a_few_rounds() {
         let mut asked: Vec<_> = (0..12).flat_map(|round| partners(round, &[Need::Audit; 80])).collect();
         asked.sort_unstable();
         asked.dedup();
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_the_same_is_agreed_and_what_differs_is_pulled() {
+    fn equal_partitions_are_agreed_and_different_ones_are_pulled() {
         let mut topics = Topics::new(&[1, 2, 3, 4], vec![(7, true), (5, false), (8, true), (9, false)]);
         topics.differ(&[(7, true), (5, true), (6, true), (9, false)]);
         assert_eq!((topics.agreed, topics.pull), (vec![1, 2], vec![3, 4]));

@@ -1,8 +1,8 @@
+//! The in-process runtime: a message is a synchronous call on the caller's thread.
 //! ```text
 //!   caller's thread --carry--> [ lock ] node 0
-//!                   --carry--> [ lock ] node 1         one lock a node, held for one answer, never two
+//!                   --carry--> [ lock ] node 1         one lock per node, held for one request, never two
 //! ```
-//! All nodes in this process: a message is a plain call on the calling thread, and is answered when it returns.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,25 +21,25 @@ use crate::model::known::Read;
 
 /// Nodes in this process.
 pub struct Embedded {
-    /// A place is made when its node first starts, and stays; a node that is stopped leaves it empty.
+    /// A cell is created when its node first starts, and is never freed. Stopping the node empties it.
     places: [OnceLock<Box<NodeCell>>; NODES_MAX as usize],
     incarnations: AtomicU64,
-    /// What nodes are told of the time; 0 while nothing ends.
+    /// The time passed to nodes; 0 while no entry has a TTL.
     told_ms: AtomicU64,
     clock: TimeSource,
-    /// What each node lends: see [`Node::lend`].
+    /// The bytes that each node lends: see [`Node::lend`].
     lent_bytes: AtomicUsize,
 }
 
-/// What tells the time.
+/// The source of the current time.
 #[derive(Default)]
 enum TimeSource {
-    /// That of the process.
+    /// The process's clock.
     #[default]
     Process,
-    /// What nodes were told last: there is no other clock.
+    /// Virtual time: the value last passed to the nodes.
     Told,
-    /// One that a test moves.
+    /// A clock that a test advances.
     Manual(ManualClock),
 }
 
@@ -86,37 +86,37 @@ fn wait_for(place: &NodeCell) -> MutexGuard<'_, Option<Node>> {
     place.node.lock()
 }
 
-/// The node of a place, if it is in the incarnation that was addressed.
+/// The node in a cell, if it is the addressed incarnation.
 #[inline]
 fn addressed<'g>(held: &'g mut MutexGuard<'_, Option<Node>>, to: Peer) -> Result<&'g mut Node, Unread> {
     held.as_mut().filter(|node| node.peer() == to).ok_or(Unread::Down)
 }
 
 impl Embedded {
-    /// No nodes yet, in a time that only [`Embedded::set_now_ms`] changes.
+    /// An empty runtime in virtual time, which only [`Embedded::set_now_ms`] changes.
     pub fn in_virtual_time(now_ms: u64) -> Self {
         Self { told_ms: AtomicU64::new(now_ms), clock: TimeSource::Told, ..Self::default() }
     }
 
-    /// No nodes yet, in the time of this clock.
+    /// An empty runtime that uses this clock.
     pub fn in_time_of(clock: &ManualClock) -> Self {
         Self { clock: TimeSource::Manual(clock.clone()), ..Self::default() }
     }
 
-    /// Sets the virtual time, in milliseconds since 1970. It may go back, because the clocks beside two nodes differ.
+    /// Sets the virtual time, in milliseconds since 1970. It may go back, to model clock skew between nodes.
     pub fn set_now_ms(&self, now_ms: u64) {
         self.told_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Has each node lend this many bytes, also after a restart, and returns how many are free in all. It does not wait: a
-    /// busy node lends what it did before, and is not counted.
+    /// Makes each node lend this many bytes, even after a restart, and returns the total that is free. Never blocks: a
+    /// busy node keeps lending its previous amount, and is not counted.
     pub fn lend(&self, bytes_each: usize) -> usize {
         self.lent_bytes.store(bytes_each, Ordering::Relaxed);
         let lend = |place: &NodeCell| Some(place.node.try_lock()?.as_mut()?.lend(bytes_each));
         self.places.iter().filter_map(|place| lend(place.get()?)).sum()
     }
 
-    /// The present incarnation of a node; `None` when it is down.
+    /// The current incarnation of a node; `None` when it is down.
     pub fn incarnation(&self, node: NodeId) -> Option<Incarnation> {
         let place = self.places.get(usize::from(node)).and_then(OnceLock::get)?;
         place.node.lock().as_ref().filter(|node| !node.is_outgrown()).map(|node| node.peer().incarnation)
@@ -136,7 +136,7 @@ impl Runtime for Embedded {
     fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, Unread> {
         let cell = self.cell(to)?;
         let shared = cell.node.read_shared(|node| {
-            // A node that is behind the clock must be told the time first, which is a write.
+            // A node whose time is behind must be updated first, which needs the exclusive lock.
             let is_ready = |node: &&Node| node.peer() == to && node.now_ms() >= self.told_ms.load(Ordering::Relaxed);
             Some(node.as_ref().filter(is_ready)?.get_shared(key, promote, visit))
         });
@@ -168,7 +168,7 @@ impl Runtime for Embedded {
     }
 
     fn tell_time(&self, now_ms: u64) {
-        // Written at most once in a millisecond: every message reads it.
+        // Write at most once per millisecond, because every message reads it.
         if self.told_ms.load(Ordering::Relaxed) < now_ms {
             self.told_ms.fetch_max(now_ms, Ordering::Relaxed);
         }
@@ -181,7 +181,7 @@ impl Runtime for Embedded {
         fresh.lend(self.lent_bytes.load(Ordering::Relaxed));
         let place = || Box::new(NodeCell { node: ReadMostly::new(None), waits: AtomicU64::new(0) });
         let place = self.places[usize::from(node)].get_or_init(place);
-        // The old incarnation's memory is freed after the lock is let go: it may be large.
+        // Free the old incarnation after the lock is released: it may be large.
         let old = place.node.lock().replace(fresh);
         drop(old);
         incarnation

@@ -1,8 +1,8 @@
+//! Message delivery between the cluster and its nodes. `embedded` uses plain calls in this process; `simulated` is a
+//! network that drops, duplicates and delays messages.
 //! ```text
-//!   cluster: whom to ask, and what  ->  Runtime::carry  ->  node: the answer
+//!   cluster: picks the node and the request  ->  Runtime::carry  ->  node: the reply
 //! ```
-//! How a message reaches a node and its answer comes back. `embedded` does it by a plain call within this process;
-//! `simulated` is a network that loses, doubles and delays them.
 
 pub mod embedded;
 pub mod simulated;
@@ -19,31 +19,31 @@ use crate::system::lock::RawLock;
 /// Whether a message may wait for a node that is busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// Come back at once with [`Unreached::Busy`]: the caller holds something that others wait for.
+    /// Return [`Unreached::Busy`] at once, because the caller holds a lock that other threads wait for.
     Never,
-    /// Until the node is free.
+    /// Block until the node is free.
     Blocking,
 }
 
-/// Why there is no answer.
+/// Why a request got no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unreached {
-    /// The node is in use and the message was not to wait. Nothing happened.
+    /// The node is locked and the caller chose not to wait. Nothing happened.
     Busy,
-    /// This incarnation of the node is over.
+    /// This incarnation of the node has ended.
     Down,
-    /// No answer came in time. What was asked may have been done, or may be done yet.
+    /// No reply came in time. The request may have been applied, or may be applied later.
     Timeout,
-    /// The node refused, and says why. Nothing changed.
+    /// The node rejected the request with this error. Nothing changed.
     Refused(Error),
 }
 
-/// Why a read has no answer. A type of its own, because it is small and a read is quick.
+/// Why a read got no reply. Separate from [`Unreached`] because a small error type keeps reads fast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unread {
-    /// The node is in use and the read was not to wait.
+    /// The node is locked and the caller chose not to wait.
     Busy,
-    /// This incarnation of the node is over.
+    /// This incarnation of the node has ended.
     Down,
 }
 
@@ -56,49 +56,49 @@ impl From<Unread> for Unreached {
     }
 }
 
-/// Carries messages to nodes, and starts and stops them.
+/// Delivers messages to nodes, and starts and stops the nodes.
 pub trait Runtime: Send + Sync {
-    /// Carries a request to a node and its answer back.
+    /// Delivers a request to a node and returns its reply.
     ///
     /// # Errors
     /// [`Unreached`] when there is no answer.
     fn carry(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, Unreached>;
 
-    /// Asks a node what it knows of a key. `visit` is lent the value if it is live there. With `promote` this is a use.
+    /// Reads a key on a node, and lends a live value to `visit`. With `promote`, the read updates the LRU order.
     ///
     /// # Errors
     /// [`Unread`] when there is no answer.
     fn read(&self, to: Peer, key: Key<'_>, promote: bool, wait: Wait, visit: Visit<'_>) -> Result<Read, Unread>;
 
-    /// Looks at a node as it is, if it can be had without waiting or `wait` says that it may. The node waits meanwhile, so a
-    /// visit must be short.
+    /// Runs `look` with exclusive access to a node; `wait` says whether to wait for a busy one. The node is locked
+    /// meanwhile, so `look` must be short.
     ///
     /// # Errors
-    /// [`Unread`] when there was no look.
+    /// [`Unread`] when `look` was not called.
     fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread>;
 
-    /// Starts an incarnation of a node, with empty memory. What the node had before is gone.
+    /// Starts a new, empty incarnation of a node. The node's previous data is discarded.
     fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation;
 
     /// The time, in milliseconds since 1970: never backwards, and never 0.
     fn now_ms(&self) -> u64;
 
-    /// Tells nodes the time, with the next message that comes to each of them.
+    /// Sets the time that each node receives with its next message.
     fn tell_time(&self, now_ms: u64);
 
-    /// Ends a node's incarnation, and gives out what is left of it, with its memory. Nothing if it is down.
+    /// Ends a node's incarnation, and returns the node with its memory. `None` if it is already down.
     fn stop(&self, node: NodeId) -> Option<Node>;
 
-    /// Whether a node's incarnation is over because it had more to know than fits, and nobody has stopped or restarted
-    /// the node.
+    /// Whether a node's incarnation ended because its metadata exceeded its capacity, and the node has not been stopped
+    /// or restarted since.
     fn has_outgrown(&self, _node: NodeId) -> bool {
         false
     }
 
-    /// Shows each lock of its nodes.
+    /// Visits the lock of each node.
     fn locks(&self, _each: &mut dyn FnMut(&RawLock)) {}
 
-    /// How often a message waited for a node that was in use. Looks do not count.
+    /// How often a message waited for a busy node. Calls of `visit` are not counted.
     fn waits(&self, _node: NodeId) -> u64 {
         0
     }

@@ -1,9 +1,8 @@
+//! A simulated network with fault injection, in virtual time. One seed decides everything, so a run can be replayed.
 //! ```text
-//!   send  ->  lost? twice? late?  ->  queue, by virtual time  ->  next: one event after the other
+//!   send  ->  drop? duplicate? delay?  ->  queue, by virtual time  ->  next: one event after the other
 //! ```
-//! A network that behaves badly, in virtual time. One seed decides everything it does, so that a bad day can be replayed.
-//!
-//! Promise: the same seed and the same calls give the same events in the same order.
+//! Invariant: the same seed and the same calls give the same events in the same order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,12 +10,12 @@ use std::collections::BinaryHeap;
 use crate::model::ids::{NODES_MAX, NodeId};
 use crate::model::node_set::NodeSet;
 
-/// Chance from a seed: SplitMix64 (Steele, Lea and Flood, 2014).
+/// A seeded pseudorandom generator: SplitMix64 (Steele, Lea and Flood, 2014).
 #[derive(Clone, Debug)]
 pub struct Chance(u64);
 
 impl Chance {
-    /// The chance of this seed.
+    /// A generator with this seed.
     pub const fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0xD134_2543_DE82_EF95) ^ 0x00AB_CDEF)
     }
@@ -35,13 +34,13 @@ impl Chance {
         if limit == 0 { 0 } else { self.bits() % limit }
     }
 
-    /// True this many times in a thousand.
+    /// True with probability `times / 1000`.
     pub const fn permille(&mut self, times: u64) -> bool {
         self.below(1000) < times
     }
 }
 
-/// What a network does to messages.
+/// The fault rates and latency of a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Weather {
     /// A message takes up to this many microseconds.
@@ -54,8 +53,7 @@ pub struct Weather {
     pub late_permille: u64,
 }
 
-/// A very late message arrives up to 20 seconds after it was sent: long after its sender gave up, or its incarnation
-/// ended.
+/// The longest delay of a late message, 20 seconds: long after its sender timed out or its incarnation ended.
 pub const LATE_US_MAX: u64 = 20_000_000;
 
 impl Weather {
@@ -70,16 +68,16 @@ pub struct Simulated<E> {
     queue: BinaryHeap<Reverse<(u64, u64, usize)>>,
     events: Vec<Option<E>>,
     free: Vec<usize>,
-    /// What decides the fate of messages.
+    /// The generator that decides which messages are dropped, duplicated or delayed.
     pub chance: Chance,
-    /// How messages fare now.
+    /// The current fault rates.
     pub weather: Weather,
-    /// To which nodes each node's messages are lost.
+    /// For each sender, the nodes that its messages cannot reach.
     blocked: Vec<NodeSet>,
 }
 
 impl<E> Simulated<E> {
-    /// A network in this weather, decided by this seed.
+    /// A network with this seed and these fault rates.
     pub fn new(seed: u64, weather: Weather) -> Self {
         Self {
             now_us: 0,
@@ -98,7 +96,7 @@ impl<E> Simulated<E> {
         self.now_us
     }
 
-    /// Loses all messages from one node to another, until [`Simulated::unblock`].
+    /// Drops all messages from one node to another, until [`Simulated::unblock`].
     pub fn block(&mut self, from: NodeId, to: NodeId) {
         self.blocked[usize::from(from)].insert(to);
     }
@@ -108,7 +106,7 @@ impl<E> Simulated<E> {
         self.blocked.fill(NodeSet::new());
     }
 
-    /// Something that will happen after this many microseconds, whatever the weather.
+    /// Schedules an event after this many microseconds. Network faults do not affect it.
     pub fn after(&mut self, us: u64, event: E) {
         let place = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
@@ -121,7 +119,7 @@ impl<E> Simulated<E> {
 
     /// Sends a message: it arrives once, twice or never. `event` makes one arrival.
     pub fn send(&mut self, from: NodeId, to: NodeId, mut event: impl FnMut() -> E) {
-        // What a node tells itself needs no network.
+        // A node's messages to itself bypass the network.
         if from == to {
             return self.after(1, event());
         }
@@ -137,7 +135,7 @@ impl<E> Simulated<E> {
         }
     }
 
-    /// The next event, at which the time is now; `None` when nothing will happen any more.
+    /// Pops the next event and advances the time to it; `None` when the queue is empty.
     pub fn next_event(&mut self) -> Option<E> {
         let Reverse((time, _, place)) = self.queue.pop()?;
         self.now_us = time;
@@ -169,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_link_loses_everything_one_way() {
+    fn blocked_link_drops_messages_in_one_direction() {
         let mut network = Simulated::new(1, Weather::FINE);
         network.block(0, 1);
         network.send(0, 1, || "there");
