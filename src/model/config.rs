@@ -1,4 +1,4 @@
-//! What a cache is made with. An invalid one cannot be built, so nobody inside checks again.
+//! The cache's configuration. It is validated on construction, so no other code checks it again.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,13 +7,13 @@ use crate::model::error::Error;
 use crate::model::ids::NODES_MAX;
 use crate::model::lifetime::check_ttl;
 
-/// The least memory a node can have, in bytes: 16 KiB.
+/// The minimum capacity of a node, in bytes: 16 KiB.
 pub const NODE_BYTES_MIN: u64 = 16 * 1024;
 
-/// The most memory a node can have, in bytes: 1 TiB.
+/// The maximum capacity of a node, in bytes: 1 TiB.
 pub const NODE_BYTES_MAX: u64 = 1 << 40;
 
-/// How many owners must answer.
+/// How many replicas must reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quorum {
     /// One; the rest follow in the background.
@@ -22,12 +22,12 @@ pub enum Quorum {
     Majority,
     /// Every owner that is live and can be reached.
     All,
-    /// So many, from 1 to the number of replicas.
+    /// This many, from 1 to the number of replicas.
     Count(u8),
 }
 
 impl Quorum {
-    /// How many owners that is, when `all` means every one that can be reached.
+    /// The number of replies required; `None` for [`Quorum::All`], which depends on how many are reachable.
     #[inline]
     pub const fn required(self, replicas: u8) -> Option<u8> {
         match self {
@@ -39,24 +39,24 @@ impl Quorum {
     }
 }
 
-/// How values are made smaller before they go to the nodes, if that saves at least an eighth. Nodes with values of different
-/// settings mix: each value says how it is packed.
+/// How values are compressed before they are stored, if that saves at least an eighth. Settings can be mixed, because
+/// each value records its own codec.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Compression {
-    /// Not at all.
+    /// No compression.
     None,
-    /// LZ4 from 1 KiB on: half the bytes of text and records, and hardly slower to read.
+    /// LZ4 for values from 1 KiB: halves text and records, and hardly slows reads.
     #[default]
     Lz4,
-    /// Zstandard, level 1, from 1 KiB on: a third of the bytes, and three times the time of LZ4.
+    /// Zstandard level 1 for values from 1 KiB: a third of the size, at three times the time of LZ4.
     Zstd,
-    /// Zstandard from 64 bytes on, with a dictionary that is trained in the background from values that were put. It is
-    /// what makes values of 100 to 1,000 bytes smaller.
+    /// Zstandard for values from 64 bytes, with a dictionary trained in the background on stored values. This is the
+    /// setting that shrinks values of 100 to 1,000 bytes.
     ZstdDict,
 }
 
 impl Compression {
-    /// Its name; none when values are left as they are.
+    /// The setting's name; `None` for no compression.
     pub const fn name(self) -> Option<&'static str> {
         match self {
             Self::None => None,
@@ -67,12 +67,12 @@ impl Compression {
     }
 }
 
-/// A secret of 16 to 64 bytes under which values are signed. It is never printed, and no snapshot has it.
+/// A secret of 16 to 64 bytes for signing values. It is never printed or saved in a snapshot.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SigningKey(Box<[u8]>);
 
 impl SigningKey {
-    /// The least and the most bytes it has.
+    /// The allowed lengths, in bytes.
     pub const BYTES: std::ops::RangeInclusive<usize> = 16..=64;
 
     /// A key of these bytes.
@@ -83,7 +83,7 @@ impl SigningKey {
         if Self::BYTES.contains(&secret.len()) {
             return Ok(Self(secret.into()));
         }
-        // Of a secret, only the length is told.
+        // The error reveals only the secret's length.
         let value = format!("a key of {} bytes", secret.len());
         Err(Error::Invalid { argument: "signing_key", value, expected: "of 16 to 64 bytes".to_owned() })
     }
@@ -100,7 +100,7 @@ impl fmt::Debug for SigningKey {
     }
 }
 
-/// The most signing keys a cache has: the present one, and the one before or after it.
+/// The most signing keys of a cache: the current one, and the previous or next one during a rotation.
 pub const SIGNING_KEYS_MAX: usize = 2;
 
 /// Rejects more than [`SIGNING_KEYS_MAX`] keys.
@@ -112,7 +112,7 @@ pub(crate) fn check_signing_key_count(count: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// What a cache is made with.
+/// The configuration of a cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     nodes: u8,
@@ -127,8 +127,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// `nodes` nodes, 1 to 100, that keep every entry `replicas` times: 1 to `nodes`, or `None` for `min(3, nodes)`.
-    /// Each has 1 MiB.
+    /// A cache of `nodes` nodes (1 to 100) with `replicas` replicas of each entry (1 to `nodes`, or `None` for
+    /// `min(3, nodes)`). Each node has 1 MiB.
     ///
     /// # Errors
     /// [`Error::Invalid`] when a number is out of its range.
@@ -157,7 +157,7 @@ impl Config {
         Ok(self)
     }
 
-    /// How many owners must have a write before it is answered; [`Quorum::All`] unless told.
+    /// How many replicas must acknowledge a write. Defaults to [`Quorum::All`].
     ///
     /// # Errors
     /// [`Error::Invalid`] for a count that is 0 or above the replicas.
@@ -166,7 +166,7 @@ impl Config {
         Ok(self)
     }
 
-    /// How many owners a read asks, to answer with the newest; [`Quorum::One`] unless told.
+    /// How many replicas a read queries for the newest version. Defaults to [`Quorum::One`].
     ///
     /// # Errors
     /// [`Error::Invalid`] for a count that is 0 or above the replicas.
@@ -175,7 +175,7 @@ impl Config {
         Ok(self)
     }
 
-    /// The time between two rounds of gossip, or `None` for none but those that are asked for; 100 ms unless told.
+    /// The time between two gossip rounds, or `None` to run them only on request. Defaults to 100 ms.
     ///
     /// # Errors
     /// [`Error::Invalid`] below a millisecond or above an hour.
@@ -190,15 +190,15 @@ impl Config {
         Ok(self)
     }
 
-    /// How values are made smaller; [`Compression::Lz4`] unless told. Each value says how it is packed, so that caches with
-    /// different settings read each other's.
+    /// How values are compressed. Defaults to [`Compression::Lz4`]. Each value records its codec, so caches with
+    /// different settings can read each other's values.
     pub const fn compression(mut self, compression: Compression) -> Self {
         self.compression = compression;
         self
     }
 
-    /// Has values signed under the first of these keys, and accepted when they are signed under any of them: one key, or
-    /// two while keys are exchanged. None, unless told: then nothing is signed, and what is signed is refused.
+    /// Signs values with the first key, and accepts a signature of any of them: one key, or two during a rotation. By
+    /// default there is none: nothing is signed, and signed values are rejected.
     ///
     /// # Errors
     /// [`Error::Invalid`] for more than two.
@@ -208,7 +208,7 @@ impl Config {
         Ok(self)
     }
 
-    /// How long a value lives that is put without a time to live of its own, or `None` for ever; `None` unless told.
+    /// The TTL of a value that is put without one. Defaults to `None`, which never expires.
     ///
     /// # Errors
     /// [`Error::Invalid`] for 0 and above 100 years.
@@ -217,7 +217,7 @@ impl Config {
         Ok(self)
     }
 
-    /// A quorum that these replicas can reach.
+    /// Checks that the number of replicas can satisfy a quorum.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a count that is 0 or above the replicas.
@@ -228,45 +228,45 @@ impl Config {
         Ok(quorum)
     }
 
-    /// How values are made smaller.
+    /// The configured compression.
     #[inline]
     pub const fn compression_wanted(&self) -> Compression {
         self.compression
     }
 
-    /// What values are signed under.
+    /// The signing keys.
     pub fn keys(&self) -> &[SigningKey] {
         &self.signing_keys
     }
 
-    /// Nodes at the start.
+    /// The initial number of nodes.
     pub const fn nodes(&self) -> u8 {
         self.nodes
     }
 
-    /// Copies of each entry.
+    /// The replication factor.
     pub const fn replicas(&self) -> u8 {
         self.replicas
     }
 
-    /// Bytes of each node.
+    /// The capacity of each node, in bytes.
     pub const fn bytes_of_a_node(&self) -> u64 {
         self.node_bytes
     }
 
-    /// Owners that must have a write.
+    /// The write quorum.
     #[inline]
     pub const fn writes(&self) -> Quorum {
         self.write_quorum
     }
 
-    /// Owners that a read asks.
+    /// The read quorum.
     #[inline]
     pub const fn reads(&self) -> Quorum {
         self.read_quorum
     }
 
-    /// How long a value lives that is put without a time to live of its own; `None` for ever.
+    /// The TTL of a value that is put without one; `None` if such values never expire.
     #[inline]
     pub const fn ttl(&self) -> Option<Duration> {
         self.default_ttl
@@ -278,7 +278,7 @@ impl Config {
     }
 }
 
-/// A node's bytes within their range.
+/// Checks that a node capacity is in range.
 pub(crate) fn check_node_bytes(argument: &'static str, bytes: u64) -> Result<u64, Error> {
     if !(NODE_BYTES_MIN..=NODE_BYTES_MAX).contains(&bytes) {
         let expected = format!("from {NODE_BYTES_MIN} bytes (16KiB) to {NODE_BYTES_MAX} (1TiB)");
@@ -294,9 +294,9 @@ fn within(argument: &'static str, value: usize, least: usize, most: usize) -> Re
     Err(Error::Invalid { argument, value: value.to_string(), expected: format!("from {least} to {most}") })
 }
 
-/// Reads a size: a number of bytes, or a number with a unit, in capital letters or small ones, as in `"64KiB"`, `"512m"` or
-/// `"1.5 GB"`. `KiB`, `MiB`, `GiB` and `TiB` are of 1024, and so are their first letters alone, with or without an `i`, as
-/// container tools read them; `kB`, `MB`, `GB` and `TB` are of 1000. `None` when it is not one.
+/// Parses a size: bytes, or a number with a case-insensitive unit, as in `"64KiB"`, `"512m"` or `"1.5 GB"`. `KiB`,
+/// `MiB`, `GiB` and `TiB` are powers of 1024, and so are their first letters with or without an `i`, as in container
+/// tools. `kB`, `MB`, `GB` and `TB` are powers of 1000. `None` if the text is not a size.
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_range_is_named_with_its_range() {
+    fn range_error_names_the_argument_and_its_range() {
         let error = Config::new(3, Some(4)).expect_err("more replicas than nodes");
         assert_eq!(error.to_string(), "replicas is 4, but must be from 1 to 3; nothing was done");
         assert!(Config::new(0, None).is_err() && Config::new(101, None).is_err());

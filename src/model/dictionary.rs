@@ -1,20 +1,18 @@
+//! Compression dictionaries, which store once what small values have in common, and the registry that holds them.
 //! ```text
-//!   samples of values -> a dictionary: bytes, and a number that follows from them
+//!   samples of values -> a dictionary: bytes, and an id derived from them
 //!                            |  registered with every node before a value needs it
 //!                            v
-//!   Library:  find  <- who reads such a value      register, claim, forget  <- who trains dictionaries
+//!   Library:  find  <- readers of such a value     register, claim, forget  <- the trainer
 //! ```
-//! What small values have in common, kept once instead of in each of them; and where such dictionaries are kept.
-//!
-//! Promise: a dictionary is known by its bytes, or by 256 bits of their hash. Its number is a short name for them: the same
-//! bytes have the same number everywhere, but who wants to can make others of that number, so that nothing is believed of a
-//! dictionary because of it.
+//! Invariant: a dictionary is identified by its bytes or their 256-bit hash. Its id is only a short name: the same
+//! bytes have the same id everywhere, but an attacker can forge a collision, so the id is never trusted.
 
 use std::sync::Arc;
 
 use crate::model::hash;
 
-/// The number of a dictionary, which each value that needs it carries.
+/// The id of a dictionary, stored in each value that needs it.
 pub type DictionaryId = u32;
 
 /// The longest dictionary, in bytes.
@@ -29,7 +27,7 @@ pub struct Dictionary {
 }
 
 impl Dictionary {
-    /// What each takes in a node beside its bytes: its place in the list, the counters of its memory, its allocation.
+    /// The overhead of a dictionary in a node: its list element, its reference counts and its allocation.
     const BESIDE_BYTES: usize = size_of::<Self>() + 2 * size_of::<usize>() + 16;
 
     /// A dictionary of these bytes.
@@ -37,12 +35,12 @@ impl Dictionary {
         Self { id: hash::digest(bytes) as DictionaryId, hash: *blake3::hash(bytes).as_bytes(), bytes: bytes.into() }
     }
 
-    /// Its number: 32 bits of the digest of its bytes.
+    /// Its id: 32 bits of the digest of its bytes.
     pub const fn id(&self) -> DictionaryId {
         self.id
     }
 
-    /// The BLAKE3 hash of its bytes: nobody can make others that have it.
+    /// The BLAKE3 hash of its bytes, which is collision-resistant.
     pub const fn hash(&self) -> &[u8; 32] {
         &self.hash
     }
@@ -52,33 +50,33 @@ impl Dictionary {
         &self.bytes
     }
 
-    /// What it takes in a node.
+    /// The bytes that it takes in a node.
     pub fn bytes_held(&self) -> usize {
         self.bytes.len() + Self::BESIDE_BYTES
     }
 }
 
-/// Where dictionaries are kept, beside the values that need them.
+/// A registry of dictionaries, stored with the values that need them.
 pub trait Library: Sync {
-    /// The dictionary of this number.
+    /// The dictionary with this id.
     fn find(&self, id: DictionaryId) -> Option<Dictionary>;
 
-    /// Gives every node a dictionary. True when it is kept and values may need it from now on.
+    /// Sends a dictionary to every node. True if it is stored, so that values may use it from now on.
     fn register(&self, dictionary: &Dictionary) -> bool;
 
-    /// The latest dictionary that came with a snapshot and is unclaimed: from now on the caller looks after it.
+    /// Takes over the latest unclaimed dictionary from a snapshot. The caller manages it from now on.
     fn claim(&self) -> Option<Dictionary>;
 
-    /// Those that came with snapshots and that nobody claimed.
+    /// The dictionaries from snapshots that have not been claimed.
     fn unclaimed(&self) -> Vec<DictionaryId>;
 
-    /// Which of these a value needs, on any node, also on one that is cut off with its memory.
+    /// Those of these dictionaries that a value needs, on any node, including unreachable ones that kept their data.
     fn needed(&self, of: &[DictionaryId]) -> Vec<DictionaryId>;
 
-    /// No value that is put may unpack to more bytes: what a frame says beyond it is not believed.
+    /// The limit on a value's decompressed size. A larger declared size is rejected.
     fn unpacked_bytes_max(&self) -> u64;
 
-    /// Has every node forget those of these that no value needs now. Returns them; none while a snapshot is written or
-    /// read, because it has values of its own.
+    /// Drops from every node those of these dictionaries that no value needs, and returns them. Drops none during a
+    /// save or restore, because the snapshot has values of its own.
     fn forget(&self, of: &[DictionaryId]) -> Vec<DictionaryId>;
 }

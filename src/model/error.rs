@@ -1,4 +1,4 @@
-//! What can go wrong, and what became of the cache. Every message says it, because that is what a caller must decide on.
+//! The error type. Every message says what happened to the data, because the caller's next step depends on that.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use crate::model::ids::NodeId;
 use crate::model::shown::{Quoted, Shown};
 
-/// A key as a message shows it.
+/// Formats a key for an error message.
 pub fn short(key: &[u8]) -> String {
     Quoted(&String::from_utf8_lossy(key)).to_string()
 }
 
-/// What memory is needed for.
+/// The purpose of a failed allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Need {
@@ -19,11 +19,11 @@ pub enum Need {
     Node,
     /// An entry in a node.
     Entry,
-    /// The bytes of a value, on their way in or out.
+    /// The bytes of a value that is being read or written.
     Value,
-    /// A list of keys, or of what is known of them.
+    /// A list of keys, or of their metadata.
     Keys,
-    /// What is read from a file, or is to be written to it.
+    /// A buffer for reading or writing a file.
     File,
 }
 
@@ -43,121 +43,121 @@ impl fmt::Display for Need {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
-    /// An argument is out of its range. Nothing was done.
+    /// An argument is out of range. Nothing was done.
     Invalid {
-        /// Which argument.
+        /// The argument's name.
         argument: &'static str,
-        /// What was given.
+        /// The given value.
         value: String,
-        /// What it must be.
+        /// The allowed values.
         expected: String,
     },
-    /// The key is longer than any key may be. Nothing was written.
+    /// The key exceeds the length limit. Nothing was written.
     KeyTooLarge {
-        /// Its bytes in UTF-8.
+        /// Its length in UTF-8 bytes.
         bytes: usize,
-        /// The most a key may have.
+        /// The limit.
         bytes_max: usize,
     },
-    /// The entry can never fit on the nodes it belongs to. Nothing was written and nothing was evicted.
+    /// The entry can never fit on its owners. Nothing was written and nothing was evicted.
     ValueTooLarge {
-        /// Its key, as a message shows it; `None` for a value that is too long for any node.
+        /// Its key, formatted for a message; `None` for a value that is too long for any node.
         key: Option<String>,
-        /// What the entry would take in a node.
+        /// The bytes that the entry would take in a node.
         bytes: u64,
-        /// The most an entry may take in the smallest of its owners.
+        /// The size limit of an entry on the smallest of its owners.
         bytes_max: u64,
     },
-    /// There is no memory for what was asked. Nothing was changed.
+    /// An allocation failed. Nothing was changed.
     OutOfMemory {
-        /// What the memory was for.
+        /// The purpose of the allocation.
         what: Need,
-        /// How many bytes were asked for.
+        /// The number of bytes requested.
         bytes: u64,
     },
     /// Every node that could hold the key is down. Nothing was written.
     NoLiveNode,
-    /// The value takes this many bytes before it is packed, however few after. Nothing was written and nothing was
+    /// The value is too large before compression, however small it is afterwards. Nothing was written and nothing was
     /// evicted.
     UnpacksTooLarge {
-        /// Its key, as a message shows it.
+        /// Its key, formatted for a message.
         key: String,
-        /// What it takes.
+        /// Its uncompressed size.
         bytes: u64,
-        /// What it may take: 64 times the largest node.
+        /// The limit: 64 times the capacity of the largest node.
         bytes_max: u64,
     },
-    /// The node that was addressed is failed or cut off. Nothing was written.
+    /// The addressed node has crashed or is unreachable. Nothing was written.
     NodeDown {
-        /// Which node.
+        /// The node.
         node: NodeId,
     },
     /// There is no such node. Nothing was done.
     NoSuchNode {
-        /// Which node was named.
+        /// The requested node.
         node: String,
-        /// The nodes that there are.
+        /// The existing nodes.
         nodes: Vec<NodeId>,
     },
-    /// Fewer owners than asked for could be reached. A write is not undone: `reached` owners hold it, and it spreads.
+    /// The quorum was not reached. A write is not rolled back: `reached` replicas hold it, and it still replicates.
     Quorum {
-        /// How many had to answer.
+        /// The number of replies required.
         required: usize,
-        /// How many did.
+        /// The number received.
         reached: usize,
     },
-    /// A value could not be turned into bytes or back. The cache is as it was.
+    /// A value could not be serialized or deserialized. The cache is unchanged.
     Serialization(String),
-    /// A file is no snapshot, or is damaged, cut short or of another format. Nothing was changed.
+    /// A file is not a snapshot, or is corrupt, truncated or in another format. Nothing was changed.
     Snapshot {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// At which byte it is wrong.
+        /// The byte offset of the problem.
         at: u64,
-        /// What is wrong there.
+        /// The problem.
         why: String,
     },
-    /// The operating system refuses a file. The cache is as it was, and so is a file that was to be replaced.
+    /// A file operation failed. The cache is unchanged, and so is a file that was to be replaced.
     File {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// The operating system's number of the error, if it has one.
+        /// The OS error code, if there is one.
         os_error: Option<i32>,
-        /// What the operating system says.
+        /// The OS error message.
         why: String,
     },
-    /// A file was written and is in its place, and the operating system cannot say that it stays there through a loss of
-    /// power.
+    /// A file was written and renamed into place, but its directory could not be synced, so it may not survive a power
+    /// loss.
     FileReplaced {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// The operating system's number of the error, if it has one.
+        /// The OS error code, if there is one.
         os_error: Option<i32>,
-        /// What the operating system says.
+        /// The OS error message.
         why: String,
     },
-    /// A restore ended before its end. The records before that are in the cache, as if each had been written by itself.
+    /// A restore stopped early. The earlier records are in the cache, as if each had been written separately.
     BrokenOff {
         /// How many records were written or found superseded.
         done: u64,
-        /// How many there are.
+        /// The total number of records.
         of: u64,
-        /// What ended it.
+        /// The error that stopped it.
         cause: Box<Self>,
     },
-    /// An address of a server makes no sense. Nothing was connected.
+    /// A server URL is invalid. No connection was made.
     Url {
-        /// What is wrong with it; it shows no password.
+        /// The problem. It never contains a password.
         why: String,
     },
-    /// No server of a fleet can be reached, or is of use. Nothing was done.
+    /// No server of a fleet is reachable and usable. Nothing was done.
     Unreachable {
-        /// Each server, and why.
+        /// The reason for each server.
         why: String,
     },
-    /// A server of a fleet refuses what was asked of it. Nothing was changed there.
+    /// A server of a fleet rejected a request. Nothing was changed there.
     Server {
-        /// Which server.
+        /// The server.
         server: NodeId,
         /// Why, and what to do about it.
         why: String,
@@ -231,10 +231,10 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// What is said of a file that is in its place, perhaps not for ever.
+/// The message for a file that was replaced, but may not survive a power loss.
 pub const IS_REPLACED: &str = "the file was written, but a power failure may undo that";
 
-/// A file's name in a message.
+/// Formats a path for an error message.
 fn shown(path: &Path) -> String {
     Shown(&path.to_string_lossy()).to_string()
 }

@@ -1,29 +1,30 @@
+//! Stable hashes of keys and values, used for placement, lookup and tie-breaks.
 //! ```text
 //! key bytes  --SipHash-1-3, 64 bits-->  KeyHash  -- top bits -->  partition
 //!                                          |
 //!                                          +-----  all bits -->  slot in a node's table
-//! value bytes --XXH3, 64 bits; 48 of them--> digest, which settles equal timestamps and tells a corrupt value
+//! value bytes --XXH3, 64 bits; 48 of them--> digest, which breaks timestamp ties and detects corruption
 //! ```
-//! Promise: the same bytes hash to the same number in every process, on every machine, for ever. That is why the keys
-//! are constants and why only raw bytes are hashed: Rust's `Hash for str` appends a byte, and Python's `hash` is salted.
+//! Invariant: the same bytes have the same hash in every process, machine and release. So the seeds are constants, and
+//! only raw bytes are hashed: Rust's `Hash for str` appends a byte, and Python's `hash` is salted.
 //!
-//! Two keys may have one hash: the key is public, and half a minute finds two. A hash says where to look; which key it is, its
-//! bytes say, or 128 bits of another hash where bytes would be too many ([`KeyPrint`]).
+//! Keys can collide: the seed is public, and finding a collision takes half a minute. A hash only says where to look. A
+//! key is identified by its bytes or, where those are too long, by another 128-bit hash ([`KeyPrint`]).
 //!
-//! The feature `few-hashes` makes a build for tests, in which a hash has three bits and keys collide everywhere.
+//! The feature `few-hashes` is for tests: a hash has three bits, so keys collide everywhere.
 
 use core::hash::Hasher;
 use siphasher::sip::SipHasher13;
 use siphasher::sip128;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The two halves of the key under which keys are hashed. Public and fixed: it makes placement agree everywhere and is no secret.
+/// The SipHash key for cache keys. It is public and fixed, so that placement agrees everywhere.
 const KEY_SEED: (u64, u64) = (0x6469_7374_7269_6275, 0x7465_645f_6361_6368);
 
-/// The seed under which values are hashed.
+/// The seed for value digests.
 const VALUE_SEED: u64 = 0x636f_6e73_6973_7465;
 
-/// Where a key lives: 64 bits of SipHash-1-3 (Aumasson and Bernstein, 2012) over its UTF-8 bytes.
+/// The hash that places a key: 64 bits of SipHash-1-3 (Aumasson and Bernstein, 2012) over its UTF-8 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash(pub u64);
 
@@ -35,7 +36,7 @@ impl KeyHash {
         Self(if cfg!(feature = "few-hashes") { hash & FEW_BITS } else { hash })
     }
 
-    /// The half of it that tells keys of one partition apart.
+    /// The low half, which distinguishes the keys of one partition.
     #[inline]
     pub const fn half(self) -> u32 {
         self.0 as u32
@@ -48,29 +49,29 @@ impl KeyHash {
     }
 }
 
-/// What a hash keeps with the feature `few-hashes`: two bits of which partition, and one that tells keys of it apart.
+/// The bits that `few-hashes` keeps: two that select the partition, and one that distinguishes keys within it.
 const FEW_BITS: u64 = 0xC000_0000_0000_0001;
 
-/// A key in 128 bits, where its bytes would be too many: no two keys that anybody will find have one print. It has a seed of
-/// its own, so that keys of one hash have different prints.
+/// A 128-bit fingerprint of a key, used where its bytes are too long. Finding a collision is infeasible. It has its own
+/// seed, so that keys with the same [`KeyHash`] have different fingerprints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyPrint(pub u128);
 
 impl KeyPrint {
-    /// The print of a key.
+    /// The fingerprint of a key.
     pub fn of(key: &[u8]) -> Self {
         Self(sip128::SipHasher24::new_with_keys(KEY_SEED.1, KEY_SEED.0).hash(key).as_u128())
     }
 }
 
-/// The digest of a value's bytes, by which two puts with one timestamp are told apart, and a value that was packed is
-/// checked when it is unpacked: 64 bits of XXH3 (Collet, 2019), a few gigabytes a second. A version has 48 of them.
+/// The digest of a value: 64 bits of XXH3 (Collet, 2019), at a few gigabytes a second. It breaks ties between puts with
+/// the same timestamp, and verifies a value after decompression. A version keeps 48 of the bits.
 #[inline]
 pub fn digest(value: &[u8]) -> u64 {
     xxh3_64_with_seed(value, VALUE_SEED)
 }
 
-/// A point on the ring for anything that is placed by number instead of by key.
+/// Hashes a sequence of numbers, such as a virtual node's, to a point on the ring.
 #[inline]
 pub fn point(words: &[u64]) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(KEY_SEED.0, KEY_SEED.1);

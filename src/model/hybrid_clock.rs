@@ -1,13 +1,11 @@
+//! The process's two clocks: a hybrid logical clock (Kulkarni et al., 2014) for timestamps, and a monotonic clock for
+//! TTLs. A change of the system clock moves no expiry time, and never makes timestamps go back.
 //! ```text
-//!   the system's clock  --at the first look-->  wall time + a steady clock  ->  now_ms: what lifetimes are measured by
-//!                       --at every look----->  never backwards              ->  now: timestamps
+//!   system clock  --read once-------->  wall time + a monotonic clock  ->  now_ms: for TTLs
+//!                 --read every time-->  never backwards                ->  now: timestamps
 //! ```
-//! The two clocks of this process. Nobody sets them: what somebody does to the system's clock moves no end and takes no
-//! timestamp back.
-//!
-//! Timestamps are microseconds since 1970, never twice the same. Between processes they travel with what they stamped: who
-//! meets a later one goes on from it ([`observe`]), so that what is written next is newer. (A hybrid clock after Kulkarni et
-//! al., 2014.)
+//! Timestamps are unique microseconds since 1970. They travel between processes with their entries: a process that sees
+//! a later one advances past it ([`observe`]), so that its next write is newer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -30,59 +28,59 @@ fn wall_us() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
 }
 
-/// What [`now`] has come to, in microseconds since 1970. No timestamp is used up.
+/// The current reading of [`now`], in microseconds since 1970, without consuming a timestamp.
 pub fn reading_us() -> u64 {
     wall_us().max(LAST.load(Ordering::Relaxed))
 }
 
-/// The first microsecond that counts as a clock's: in September 2001. Seconds and milliseconds since 1970 are far below for
-/// thousands of years, and so are version numbers.
+/// The lowest value that counts as a clock timestamp: September 2001. Seconds and milliseconds since 1970 stay far
+/// below it for thousands of years, and so do version numbers.
 const OF_CLOCK_FROM_US: u64 = 1_000_000_000_000_000;
 
-/// A clock that is ahead of this one by no more than ten years may be right, and this one wrong.
+/// A clock that is up to ten years ahead may be the correct one.
 const AHEAD_MAX_US: u64 = 10 * 365 * 24 * 3600 * 1_000_000;
 
-/// A machine that does not know the time says that it is 1970: then it is at least 2026.
+/// A lower bound for the real time, the start of 2026, because a machine without a set clock reports 1970.
 const KNOWN_US: u64 = 1_767_225_600_000_000;
 
-/// Whether a timestamp can be one of this clock's, here or in another process: microseconds between 2001 and ten years from
-/// now. Everything else has another unit, which the user chose: seconds, milliseconds, nanoseconds, version numbers.
+/// Whether a timestamp can come from this clock, in any process: microseconds between 2001 and ten years from now. Any
+/// other is in a unit that the user chose: seconds, milliseconds, nanoseconds or version numbers.
 pub fn is_of_clock(timestamp: Timestamp) -> bool {
     (OF_CLOCK_FROM_US..=reading_us().max(KNOWN_US) + AHEAD_MAX_US).contains(&timestamp.get())
 }
 
-/// The same of a timestamp that is known not to be in the future: no clock is read.
+/// [`is_of_clock`] for a timestamp that is known not to be in the future. Reads no clock.
 pub const fn was_of_clock(timestamp: Timestamp) -> bool {
     timestamp.get() >= OF_CLOCK_FROM_US
 }
 
-/// How long ago something was written, if its timestamp can be one of this clock's: microseconds of this century.
+/// The age of a write, if its timestamp can come from this clock: microseconds from the year 2000 until now.
 pub fn age(timestamp: Timestamp) -> Option<Duration> {
     const CENTURY_US: u64 = 946_684_800_000_000;
     let (then, now) = (timestamp.get(), reading_us());
     (CENTURY_US..=now).contains(&then).then(|| Duration::from_micros(now - then))
 }
 
-/// Goes on from a timestamp that a clock gave, here or in another process: every later one of this clock is newer. One that
-/// no clock can have given is left alone. How far it is ahead of the system's clock; `None` when it is not, or was left
-/// alone.
+/// Advances the clock past a timestamp from any process, so that every later timestamp is newer. Ignores one that
+/// cannot come from a clock. Returns how far it is ahead of the system clock; `None` if it is not ahead, or was
+/// ignored.
 pub fn observe(other: Timestamp) -> Option<Duration> {
     let ahead_us = other.get().checked_sub(wall_us()).filter(|_| is_of_clock(other))?;
     LAST.fetch_max(other.get(), Ordering::Relaxed);
     (ahead_us > AHEAD_MIN_US).then(|| Duration::from_micros(ahead_us))
 }
 
-/// Many timestamps taken at once are ahead of the system's clock by less than this.
+/// A burst of timestamps runs ahead of the system clock by less than this.
 const AHEAD_MIN_US: u64 = 1000;
 
-/// Milliseconds since 1970, as the system's clock said at the first look, and gone on from there by a clock that nobody
-/// sets: what lifetimes are measured by. Time during which the machine slept has passed.
+/// The time for TTLs, in milliseconds since 1970: the system clock at the first call, plus monotonic time since then.
+/// Includes time during which the machine was suspended.
 #[inline(never)]
 pub fn now_ms() -> u64 {
     steady_now_us() / 1000
 }
 
-/// The same in microseconds.
+/// The clock of [`now_ms`], in microseconds.
 pub fn steady_now_us() -> u64 {
     static BEGAN: OnceLock<(u64, u64)> = OnceLock::new();
     let steady = steady_us();
@@ -90,7 +88,7 @@ pub fn steady_now_us() -> u64 {
     wall + steady.saturating_sub(began)
 }
 
-/// Microseconds since some moment, by a clock that is never set and goes on while the machine sleeps.
+/// Microseconds since an arbitrary moment, by a monotonic clock that keeps running during suspend.
 #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
 fn steady_us() -> u64 {
     #[cfg(not(target_vendor = "apple"))]
@@ -100,21 +98,21 @@ fn steady_us() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: it writes one `timespec`, which `time` is; any thread may call it at any time.
     let answer = unsafe { libc::clock_gettime(STEADY, &raw mut time) };
-    // A system that is too old for this clock has one that stops while it sleeps.
+    // Fall back, on a system too old for this clock, to one that stops during suspend.
     if answer == 0 { time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000 } else { awake_us() }
 }
 
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 use awake_us as steady_us;
 
-/// The same by the standard library's clock, which on some systems stops while the machine sleeps.
+/// Monotonic microseconds by the standard library's clock, which on some systems stops during suspend.
 #[cfg_attr(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")), inline)]
 fn awake_us() -> u64 {
     static BEGAN: OnceLock<std::time::Instant> = OnceLock::new();
     BEGAN.get_or_init(std::time::Instant::now).elapsed().as_micros() as u64
 }
 
-/// A clock that goes only when it is moved, for tests of what ends. It begins at the present time.
+/// A clock that only advances on request, for tests of expiry. It starts at the current time.
 #[derive(Clone, Debug)]
 pub struct ManualClock(Arc<AtomicU64>);
 
@@ -125,15 +123,15 @@ impl Default for ManualClock {
 }
 
 impl ManualClock {
-    /// Lets so much time pass.
+    /// Advances the clock.
     pub fn advance(&self, by: Duration) {
         let by_us = u64::try_from(by.as_micros()).unwrap_or(u64::MAX);
         let later = |now_us: u64| Some(now_us.saturating_add(by_us));
-        // It always gives a later time, so that nothing can fail.
+        // The closure always returns `Some`, so this cannot fail.
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
     }
 
-    /// What it says, in milliseconds since 1970.
+    /// The current time, in milliseconds since 1970.
     pub fn now_ms(&self) -> u64 {
         self.0.load(Ordering::Relaxed) / 1000
     }
@@ -148,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_on_from_another_clock_and_not_from_what_no_clock_gave() {
+    fn clock_advances_past_other_clocks_but_ignores_other_units() {
         for ahead_us in [1_000_000, 3_600_000_000, 2 * 86_400_000_000] {
             let other = at(now().get() + ahead_us);
             assert!(observe(other).is_some_and(|ahead| ahead.as_micros() as u64 > ahead_us / 2));
@@ -161,13 +159,13 @@ mod tests {
             assert!(observe(other).is_none() && !is_of_clock(other), "{other}");
         }
         assert_eq!(observe(at(wall_us())), None, "it is not ahead");
-        assert!(now().get() < before.get() + 3_600_000_000, "by what no clock gave");
+        assert!(now().get() < before.get() + 3_600_000_000, "the clock followed a timestamp in another unit");
         let times: Vec<_> = (0..1000).map(|_| now()).collect();
         assert!(times.is_sorted_by(|a, b| a < b) && times.iter().all(|&time| is_of_clock(time)));
     }
 
     #[test]
-    fn lifetimes_are_measured_by_a_clock_that_goes_on() {
+    fn ttl_clock_is_monotonic_and_advances() {
         let times: Vec<_> = (0..1000).map(|_| now_ms()).collect();
         assert!(times.is_sorted() && times[0] > 1_700_000_000_000);
         let began = now_ms();
@@ -176,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manual_clock_goes_when_it_is_moved() {
+    fn manual_clock_advances_on_request() {
         let clock = ManualClock::default();
         let (began, same) = (clock.now_ms(), clock.clone());
         clock.advance(Duration::from_micros(1_500_000));

@@ -1,13 +1,13 @@
+//! The ids of nodes and partitions.
 //! ```text
 //!   node 0 .. 99      partition 0 .. 65,535
 //! ```
-//! What nodes and partitions are called by: their numbers.
 
-/// The most nodes a cache has. They are numbered from 0, so their numbers are below it.
+/// The maximum number of nodes. Ids start at 0, so every id is below this.
 pub const NODES_MAX: u8 = 100;
 
-/// The number of a node.
+/// The id of a node.
 pub type NodeId = u8;
 
-/// The number of a partition.
+/// The id of a partition.
 pub type PartitionId = u16;

@@ -1,7 +1,7 @@
+//! Cache keys. Invariant: the length is checked on construction, so no other code checks it again.
 //! ```text
 //!   a key:  bytes of UTF-8, at most 64 KiB  +  their hash, the same everywhere
 //! ```
-//! Promise: a `Key` that is too long cannot be built, so nobody inside checks again.
 
 use crate::model::error::Error;
 use crate::model::hash::KeyHash;
@@ -29,13 +29,13 @@ impl<'a> Key<'a> {
         Ok(Self { bytes, hash: KeyHash::of(bytes) })
     }
 
-    /// A key that a node has in memory, and which was checked when it came.
+    /// A key from a node's memory, whose length was checked when it was written.
     #[inline]
     pub(crate) fn stored(bytes: &'a [u8]) -> Self {
         Self { bytes, hash: KeyHash::of(bytes) }
     }
 
-    /// The same, with the hash that was taken then.
+    /// An already checked key with its known hash.
     #[inline]
     pub(crate) const fn hashed(bytes: &'a [u8], hash: KeyHash) -> Self {
         Self { bytes, hash }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_of_64_kib_is_the_longest() {
+    fn key_length_limit_is_64_kib() {
         assert!(Key::new(&vec![b'k'; KEY_BYTES_MAX]).is_ok());
         assert!(matches!(Key::new(&vec![b'k'; KEY_BYTES_MAX + 1]), Err(Error::KeyTooLarge { .. })));
     }

@@ -1,19 +1,19 @@
-//! What a node knows of a key.
+//! The state of a key on a node: a live value, a marker, or unknown.
 
 use crate::model::version::Version;
 
-/// What a node knows of a key.
+/// A node's reply to a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// The newest version known, and whether its value is here.
+    /// The newest known version, and whether the node has its value.
     pub known: Known,
-    /// Whether the node has pulled what it may have missed: only then does it speak with authority.
+    /// Whether the node has pulled the writes that it may have missed. Only then is it authoritative.
     pub synced: bool,
 }
 
 impl Read {
-    /// What it comes to at this time. An entry that has expired has no value any more; but its version is still known,
-    /// so that nothing older is an answer.
+    /// The state at this time. An expired entry becomes a marker: it has no value, but its version still hides older
+    /// ones.
     #[inline]
     #[must_use]
     pub const fn at(self, now_ms: u64) -> Self {
@@ -21,19 +21,19 @@ impl Read {
     }
 }
 
-/// The newest that a node knows of a key.
+/// The newest state of a key that a node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
-    /// The value is here.
+    /// The node has the value.
     Live(Version),
     /// The version was evicted or is a remove.
     Marker(Version),
-    /// Nothing at all.
+    /// No version is known.
     Nothing,
 }
 
 impl Known {
-    /// What counts more: the newer, and at the same version one that has the value.
+    /// A sort key: the newer version ranks higher, and at equal versions a live value ranks above a marker.
     #[inline]
     pub fn rank(self) -> (Option<Version>, bool) {
         match self {
@@ -49,7 +49,7 @@ impl Known {
         self.rank().0
     }
 
-    /// What it comes to at this time: see [`Read::at`].
+    /// The state at this time: see [`Read::at`].
     #[inline]
     #[must_use]
     pub const fn at(self, now_ms: u64) -> Self {
@@ -59,14 +59,14 @@ impl Known {
         }
     }
 
-    /// Whether there is a value that can expire. If not, it is the same at any time, and nobody needs to look at a
-    /// clock.
+    /// Whether this is a value with a TTL. If not, the state does not depend on the time, and the caller need not read
+    /// a clock.
     #[inline]
     pub const fn expires(&self) -> bool {
         matches!(self, Self::Live(version) if version.lifetime.expires())
     }
 
-    /// Whether the value is here.
+    /// Whether the node has the value.
     #[inline]
     pub const fn is_live(self) -> bool {
         matches!(self, Self::Live(_))

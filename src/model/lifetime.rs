@@ -1,17 +1,16 @@
+//! Expiry times (TTLs). The expiry time is part of a write's version, so all replicas of an entry expire together.
 //! ```text
-//!   put, ttl = 10 s    ends 12:00:10                           0 | 12:00:10
-//!   touch, 60 s        ends 12:01:04   later: it wins as it is  0 | 12:01:04
-//!   touch, 5 s         ends 12:00:09   sooner: shortened once   1 | 12:00:09
+//!   put, ttl = 10 s    expires 12:00:10                            0 | 12:00:10
+//!   touch, 60 s        expires 12:01:04   later: wins as it is     0 | 12:01:04
+//!   touch, 5 s         expires 12:00:09   sooner: shortened once   1 | 12:00:09
 //! ```
-//! When a value ends. It is part of the version of a write, so every copy of an entry ends at the same moment.
+//! Of two puts with the same timestamp, the one that expires later wins. A write that shortens a value's TTL increments
+//! a counter, and wins by that. A later-expiring put of another value adopts the counter, so it wins in turn. As a
+//! result, a value's last TTL wins regardless of clock skew; an expired put loses to an unexpired one; and both sides
+//! of a network partition converge on the same result.
 //!
-//! Of two puts at one time the one that ends later wins. One of the same value that ends sooner says that it shortens the
-//! other, and wins by that; and one of another value that ends later than what was shortened says that it comes after it. So
-//! what was decided last for a value wins, whatever the clocks of those who decided say; what has ended loses to what has
-//! not; and where two sides that could not hear each other decided, both find the same in the end.
-//!
-//! Promise: one word, and none in memory for what lives on. Times are milliseconds since 1970 by the clock of the process
-//! that wrote.
+//! Invariant: it is one word, and takes no memory for an entry without a TTL. Times are milliseconds since 1970 by the
+//! writer's clock.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -22,16 +21,16 @@ use crate::model::error::Error;
 /// Bytes of a lifetime in memory and in messages.
 pub const LIFETIME_BYTES: usize = size_of::<Lifetime>();
 
-/// The lower bits say when it ends: until the year 2248, of which the last moment stands for never.
+/// The low bits are the expiry time. They last until the year 2248; the highest value means never.
 const ENDS_BITS: u32 = 43;
 const NEVER_MS: u64 = (1 << ENDS_BITS) - 1;
-/// The upper bits say how often it was shortened: two million times for one and the same write.
+/// The high bits count how often the TTL was shortened: up to two million times for one write.
 const SHORTENED_MAX: u64 = (1 << (u64::BITS - ENDS_BITS)) - 1;
 
-/// The longest time to live that can be asked for: 100 years of 365 days.
+/// The longest TTL: 100 years of 365 days.
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// When a value ends, and how often that was shortened: what was shortened more often wins, and then what ends later.
+/// An expiry time and a count of how often it was shortened. The higher count wins, and then the later time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lifetime(NonZeroU64);
 
@@ -43,13 +42,13 @@ impl fmt::Debug for Lifetime {
 }
 
 impl Lifetime {
-    /// That of a value that lives on.
+    /// The lifetime of a value that never expires.
     pub const NONE: Self = Self(NonZeroU64::new(NEVER_MS).expect("not 0"));
 
-    /// From now on for this time to live; with `None`, for ever.
+    /// A lifetime of `ttl` from `now_ms`; with `None`, it never expires.
     pub fn new(now_ms: u64, ttl: Option<Duration>) -> Self {
         let Some(ttl) = ttl else { return Self::NONE };
-        // Not a moment less than was asked for.
+        // Round up, so that the value never expires early.
         let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(NEVER_MS);
         Self::of(0, now_ms.saturating_add(ttl_ms))
     }
@@ -59,55 +58,55 @@ impl Lifetime {
         NonZeroU64::new(shortened << ENDS_BITS | expires_at_ms).map_or(Self::NONE, Self)
     }
 
-    /// The same end, decided after another lifetime of a put at the same time, so that it wins. `None` when that was shortened as
-    /// often as there are numbers for.
+    /// This expiry time, adjusted to win over `other`, the lifetime of an earlier put with the same timestamp. `None`
+    /// when the count of shortenings would overflow.
     pub fn after(self, other: Self) -> Option<Self> {
         let shortened = other.shortened() + u64::from(self.expires_at_ms() < other.expires_at_ms());
         (shortened <= SHORTENED_MAX).then(|| Self::of(shortened, self.expires_at_ms()))
     }
 
-    /// The same, ending this much sooner, as if it had been decided by a clock that is this far behind.
+    /// This lifetime with an expiry `ms` earlier, as if it had been set by a clock that is this far behind.
     #[must_use]
     pub fn sooner_by(self, ms: u64) -> Self {
         if self.expires() { Self::of(self.shortened(), self.expires_at_ms().saturating_sub(ms)) } else { self }
     }
 
-    /// Whether it is that of a value that lives on, and was never to end sooner.
+    /// Whether it never expires and was never shortened.
     #[inline]
     pub const fn is_none(self) -> bool {
         self.0.get() == NEVER_MS
     }
 
-    /// Whether it ends at all. If not, nobody needs to look at a clock.
+    /// Whether it has an expiry time. If not, the caller need not read a clock.
     #[inline]
     pub const fn expires(self) -> bool {
         self.expires_at_ms() != NEVER_MS
     }
 
-    /// When it ends, in milliseconds since 1970.
+    /// The expiry time, in milliseconds since 1970.
     #[inline]
     pub const fn expires_at_ms(self) -> u64 {
         self.0.get() & NEVER_MS
     }
 
-    /// How often, in this put and those that it comes after, an end that was later was given up for a sooner one.
+    /// How often the TTL was shortened, by this put and by those that it superseded.
     #[inline]
     pub const fn shortened(self) -> u64 {
         self.0.get() >> ENDS_BITS
     }
 
-    /// Whether it is over at this time.
+    /// Whether it has expired at this time.
     #[inline]
     pub const fn is_expired(self, now_ms: u64) -> bool {
         self.expires() && self.expires_at_ms() <= now_ms
     }
 
-    /// How much remains of it at this time; `None` for ever.
+    /// The remaining TTL at this time; `None` if it never expires.
     pub const fn left(self, now_ms: u64) -> Option<Duration> {
         if self.expires() { Some(Duration::from_millis(self.expires_at_ms().saturating_sub(now_ms))) } else { None }
     }
 
-    /// As it is kept and sent.
+    /// The encoding for storage and messages.
     pub(crate) const fn to_bytes(self) -> [u8; LIFETIME_BYTES] {
         self.0.get().to_le_bytes()
     }
@@ -117,22 +116,22 @@ impl Lifetime {
     }
 }
 
-/// A time to live as a caller gives it.
+/// A TTL as the caller gives it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ttl {
-    /// What the cache was made with.
+    /// The cache's default TTL.
     #[default]
     OfCache,
-    /// For ever, whatever the cache was made with.
+    /// No expiry, whatever the cache's default is.
     Forever,
-    /// So long, above 0 and at most [`TTL_MAX`].
+    /// This duration, above 0 and at most [`TTL_MAX`].
     For(Duration),
 }
 
-/// A time to live within its range.
+/// Checks that a TTL is in range.
 ///
 /// # Errors
-/// [`Error::Invalid`] for none at all and for more than 100 years.
+/// [`Error::Invalid`] for zero and for more than 100 years.
 pub fn check_ttl(argument: &'static str, ttl: Duration) -> Result<Duration, Error> {
     if ttl.is_zero() || ttl > TTL_MAX {
         let expected = format!("above 0 and at most {} seconds (100 years)", TTL_MAX.as_secs());
@@ -148,7 +147,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn what_is_decided_later_wins_whatever_was_before() {
+    fn ttl_set_last_wins_over_any_earlier_one() {
         let ends = |seconds: u32| Lifetime::new(5, Some(seconds * SECOND));
         let all = [Lifetime::NONE, ends(1), ends(2), ends(9)];
         for first in all {
@@ -158,19 +157,19 @@ mod tests {
                 }
             }
         }
-        assert!(ends(1) < ends(2) && ends(2) < Lifetime::NONE, "what ends later wins as it is");
+        assert!(ends(1) < ends(2) && ends(2) < Lifetime::NONE, "a later expiry wins without adjustment");
         assert_eq!(ends(2).after(ends(1)), Some(ends(2)));
     }
 
     #[test]
-    fn after_two_million_times_it_can_only_end_later() {
+    fn ttl_can_only_be_extended_once_the_shortening_count_is_full() {
         let often = Lifetime::of(SHORTENED_MAX, 1000);
         assert_eq!(Lifetime::new(0, Some(Duration::from_millis(999))).after(often), None);
         assert_eq!(Lifetime::NONE.after(often).map(Lifetime::expires), Some(false));
     }
 
     #[test]
-    fn it_comes_back_from_its_bytes() {
+    fn lifetime_round_trips_through_bytes() {
         for now_ms in [0, 1, 1_700_000_000_123, u64::MAX] {
             for ttl in [None, Some(Duration::from_nanos(1)), Some(SECOND), Some(TTL_MAX)] {
                 let lifetime = Lifetime::new(now_ms, ttl);
@@ -180,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_at_its_end_and_not_before() {
+    fn lifetime_expires_on_time_and_never_early() {
         let short = Lifetime::new(1000, Some(Duration::from_micros(1500)));
         assert!(!short.is_expired(1001) && short.is_expired(1002));
         assert_eq!(short.left(1001), Some(Duration::from_millis(1)));
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn none_at_all_and_more_than_a_century_are_refused() {
+    fn ttl_of_zero_or_above_100_years_is_rejected() {
         assert!(check_ttl("ttl", Duration::ZERO).is_err() && check_ttl("ttl", TTL_MAX + SECOND).is_err());
         assert_eq!(check_ttl("ttl", TTL_MAX), Ok(TTL_MAX));
     }

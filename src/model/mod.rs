@@ -1,11 +1,11 @@
+//! The basic types that all other modules use. Each file imports only those above it here.
 //! ```text
-//!   ids  shown          numbers of nodes and partitions; how text from outside is shown
-//!    |-> error          what went wrong, and what became of the cache
+//!   ids  shown          node and partition ids; escaping of untrusted text
+//!    |-> error          what went wrong, and what happened to the data
 //!    |-> hash  node_set  lifetime  version  hybrid_clock  config  dictionary
 //!          |-> key  value
 //!                |-> write
 //! ```
-//! The nouns that everybody speaks. Each uses only what stands above it here.
 
 pub mod config;
 pub mod dictionary;

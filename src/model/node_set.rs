@@ -1,13 +1,13 @@
+//! A bit set of nodes in two machine words, for sets such as the members, the live nodes or those that replied.
 //! ```text
 //! bit   127 ........ 6 5 4 3 2 1 0
 //!        0  ........ 0 1 0 0 1 1 0     the set {1, 2, 5}
 //! ```
-//! A set of nodes in one machine word pair: who is a member, who is live, who has answered.
-//! Promise: it is `Copy`, never allocates, and lists its nodes in ascending order.
+//! Invariant: it is `Copy`, never allocates, and iterates in ascending order.
 
 use crate::model::ids::NodeId;
 
-/// A set of node ids below [`NodeSet::IDS`]. Aligned like two words, so that what holds one is not padded for it.
+/// A set of node ids below [`NodeSet::IDS`]. Aligned to 8 bytes, so that a containing struct needs no padding.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 #[repr(C, packed(8))]
 pub struct NodeSet(u128);
@@ -34,7 +34,7 @@ impl NodeSet {
         added
     }
 
-    /// Takes a node out; true if it was in the set.
+    /// Removes a node; true if it was in the set.
     #[inline]
     pub fn remove(&mut self, node: NodeId) -> bool {
         let held = self.contains(node);

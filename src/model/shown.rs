@@ -1,29 +1,28 @@
+//! Escaping and truncation of untrusted text in messages: keys, file names, hosts and errors of other software.
 //! ```text
-//!   "a\nb\x1b[31m" -> a\nb\u{1b}[31m        a name of 70,000 letters -> its beginning...its end
+//!   "a\nb\x1b[31m" -> a\nb\u{1b}[31m        a name of 70,000 letters -> head...tail
 //! ```
-//! Text that others wrote, in a message of ours: keys, file names, hosts, what an error of somebody else says.
-//!
-//! Promise: no character of it controls a terminal or turns the direction of a line, and it is at most [`CHARS_MAX`]
-//! characters of the original, however long that was.
+//! Invariant: the output has no terminal control or bidirectional override characters, and at most [`CHARS_MAX`]
+//! characters of the original.
 
 use std::fmt::{self, Write};
 
-/// How much of a text is shown: as much as names a file or a key to who knows it.
+/// The most characters shown: enough for a user to recognize a file or a key.
 pub const CHARS_MAX: usize = 240;
 
-/// Of a text that is longer, its beginning and its end.
+/// Longer text is shown as its head and its tail.
 const HEAD: usize = 160;
 const TAIL: usize = CHARS_MAX - HEAD;
 
-/// Text of others, as a message of ours shows it.
+/// Untrusted text, escaped and truncated for a message.
 #[derive(Clone, Copy, Debug)]
 pub struct Shown<'a>(pub &'a str);
 
-/// The same, however long it is.
+/// Untrusted text, escaped but not truncated.
 #[derive(Clone, Copy, Debug)]
 pub struct ShownWhole<'a>(pub &'a str);
 
-/// The same as [`Shown`], between quotation marks.
+/// Like [`Shown`], in quotation marks.
 #[derive(Clone, Copy, Debug)]
 pub struct Quoted<'a>(pub &'a str);
 
@@ -47,7 +46,7 @@ impl fmt::Display for Quoted<'_> {
     }
 }
 
-/// What has a meaning between quotation marks only.
+/// The characters that need escaping only inside quotation marks.
 const fn stays(c: char) -> bool {
     matches!(c, '"' | '\'' | '\\')
 }
@@ -71,7 +70,7 @@ fn show(text: &str, f: &mut fmt::Formatter<'_>, stays: impl Fn(char) -> bool) ->
     escape(&text[tail..], f)
 }
 
-/// A character, or what stands for one that is no sign on a screen. One that belongs to the letter before it is left alone.
+/// Writes a character, escaped if it is not printable. Combining characters are kept.
 fn escaped(c: char, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut bytes = [b'a', 0, 0, 0, 0];
     let len = c.encode_utf8(&mut bytes[1..]).len();
@@ -84,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_controls_a_terminal_is_escaped_and_letters_are_not() {
+    fn control_characters_are_escaped_and_letters_are_not() {
         for (text, shown) in [
             ("user:1", "user:1"),
             ("caf\u{e9} e\u{301} \u{1f980} it's \"so\" C:\\x", "caf\u{e9} e\u{301} \u{1f980} it's \"so\" C:\\x"),
@@ -99,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_is_its_beginning_and_its_end() {
+    fn long_text_is_truncated_to_head_and_tail() {
         for len in [0, 1, HEAD, CHARS_MAX - 1, CHARS_MAX] {
             let text = "\u{e9}".repeat(len);
             assert_eq!(Shown(&text).to_string(), text);

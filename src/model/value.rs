@@ -1,7 +1,7 @@
+//! Stored values. Invariant: the length is checked on construction, so no other code checks it again.
 //! ```text
-//!   a value's bytes as they were given  --envelope off-->  as a node stores them  --packed-->  smaller, or signed
+//!   serialized bytes  --strip the pickle envelope-->  stored form  --pack-->  compressed or signed
 //! ```
-//! Promise: a `Value` that is too long cannot be built, so nobody inside checks again.
 
 use std::borrow::Cow;
 
@@ -18,21 +18,21 @@ const FRAMED: [u8; 3] = [0x80, 5, 0x95];
 /// Bytes of the envelope: three opcodes and the length.
 pub const ENVELOPE_BYTES: usize = 11;
 
-/// How the bytes of a value are to be read. Nodes carry it with the bytes.
+/// The encoding of a value's bytes. Nodes store it with the bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Form {
-    /// They are what was given.
+    /// The bytes as given.
     #[default]
     Raw = 0,
-    /// They are what was given without the envelope of a protocol 5 pickle.
+    /// The bytes as given, without the envelope of a protocol 5 pickle.
     Unframed = 1,
-    /// Their first byte says how the rest is packed.
+    /// Compressed, signed or tagged: the first byte says which.
     Packed = 2,
 }
 
 impl Form {
-    /// The form with this number, of two bits.
+    /// Decodes a form from its two bits.
     #[inline]
     pub const fn of(number: u16) -> Self {
         match number {
@@ -45,18 +45,18 @@ impl Form {
 
 /// A value's bytes as a node stores them.
 ///
-/// A protocol 5 pickle of one frame begins with 11 bytes that follow from its length. They are left out of memory and put
-/// back by [`Value::whole`]: for values of 100 bytes that is 5 % more entries in a node.
+/// A single-frame protocol 5 pickle starts with 11 bytes that follow from its length. They are not stored, and
+/// [`Value::whole`] restores them: with values of 100 bytes, 5 % more entries fit in a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Value<'a> {
     bytes: &'a [u8],
     form: Form,
-    /// Of what was packed.
+    /// The digest of the value before packing.
     packed_digest: u64,
 }
 
 impl<'a> Value<'a> {
-    /// A value of any bytes: the envelope of a one-frame protocol 5 pickle is taken off, if there is one.
+    /// A value of any bytes. The envelope of a single-frame protocol 5 pickle is stripped.
     pub fn new(bytes: &'a [u8]) -> Result<Self, Error> {
         if let Some((envelope, body)) = bytes.split_first_chunk::<ENVELOPE_BYTES>()
             && *envelope == envelope_of(body.len())
@@ -72,13 +72,13 @@ impl<'a> Value<'a> {
         Self::checked(body, Form::Unframed, 0)
     }
 
-    /// What a value was packed into: it stays the same value, whatever the packing.
+    /// This value with `into` as its packed bytes. The digest stays the same, whatever the packing.
     #[inline]
     pub fn packed(self, into: &[u8]) -> Result<Value<'_>, Error> {
         Value::checked(into, Form::Packed, self.digest())
     }
 
-    /// The same, of a value that was packed before and whose version has this digest.
+    /// A value that is already packed, with the digest from its version.
     #[inline]
     pub fn packed_before(bytes: &'a [u8], digest: u64) -> Result<Self, Error> {
         Self::checked(bytes, Form::Packed, digest)
@@ -96,7 +96,7 @@ impl<'a> Value<'a> {
         Ok(Self { bytes, form, packed_digest })
     }
 
-    /// What a node has in memory, which came from a value built by the others.
+    /// A value from a node's memory, which one of the other constructors has checked.
     #[inline]
     pub(crate) const fn stored(bytes: &'a [u8], form: Form) -> Self {
         Self { bytes, form, packed_digest: 0 }
@@ -108,19 +108,19 @@ impl<'a> Value<'a> {
         self.bytes
     }
 
-    /// How they are to be read.
+    /// The encoding of the bytes.
     #[inline]
     pub const fn form(self) -> Form {
         self.form
     }
 
-    /// True when the envelope was taken off.
+    /// Whether the envelope was stripped.
     #[inline]
     pub fn is_unframed(self) -> bool {
         self.form == Form::Unframed
     }
 
-    /// The envelope that was taken off, if it was.
+    /// The stripped envelope, if any.
     #[inline]
     pub fn envelope(self) -> Option<[u8; ENVELOPE_BYTES]> {
         self.is_unframed().then(|| envelope_of(self.bytes.len()))
@@ -134,8 +134,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The digest that settles equal timestamps: over the bytes before they were packed, which the bytes as given
-    /// determine. Turned over for an unframed value, which is not the same as one that was given without an envelope.
+    /// The digest that breaks timestamp ties, taken before packing so that it depends only on the bytes as given. It is
+    /// inverted for an unframed value, to distinguish that from the same bytes given without an envelope.
     #[inline]
     pub fn digest(self) -> u64 {
         match self.form {
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_envelope_of_a_pickle_is_taken_off_and_put_back() {
+    fn pickle_envelope_is_stripped_and_restored() {
         let pickle = b"\x80\x05\x95\x04\0\0\0\0\0\0\0K\x01K."; // a frame of four bytes
         let value = Value::new(pickle).expect("short");
         assert_eq!((value.bytes(), value.is_unframed()), (&b"K\x01K."[..], true));

@@ -1,20 +1,21 @@
+//! Versions: the last-write-wins order of the writes to one key.
 //! ```text
-//!   timestamp   >   kind (put < remove)   >   lifetime                     >   digest of the value
-//!   the user's      a remove wins a tie       shortened more often, then       a tie between two puts that end
-//!                                             ending later, wins a tie         together falls the same everywhere
+//!   timestamp   >   kind (put < remove)   >   TTL                          >   digest of the value
+//!   the user's      a remove wins a tie       shortened more often, then       breaks the remaining ties the
+//!                                             expiring later, wins a tie       same way on every node
 //! ```
-//! Who compares ends before values never has what nobody can read any more win over what can be read: at one time, a put
-//! that has ended is older than one that has not, whatever the clock of whoever compares says.
+//! Expiry is compared before the digest, so at equal timestamps an expired put loses to an unexpired one, whatever the
+//! comparing node's clock says.
 //!
-//! Promise: `Ord for Version` is the only rule of who wins, it asks no clock, and it is total: two different writes of a key
-//! are never equal.
+//! Invariant: `Ord for Version` is the only rule for which write wins. It reads no clock, and it is total: two
+//! different writes of a key are never equal.
 
 use std::cmp::Ordering;
 use std::fmt;
 
 use crate::model::lifetime::Lifetime;
 
-/// The user's time of a write: 0 to 2^63 - 1, higher is newer. Its unit is the user's.
+/// The timestamp of a write: 0 to 2^63 - 1, higher is newer. The user chooses the unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 
@@ -46,37 +47,37 @@ impl fmt::Display for Timestamp {
 pub enum Kind {
     /// It gives the key a value.
     Put,
-    /// It takes the value away, and beats a put of the same timestamp.
+    /// It deletes the value, and wins over a put with the same timestamp.
     Remove,
 }
 
-/// Bits of a digest. Two values that are put under one key with one timestamp have the same by a chance of 1 in 2^48.
+/// The bits of a digest. Two values with the same key and timestamp collide with probability 2^-48.
 pub const DIGEST_BITS: u32 = 48;
 
-/// What a remove has for a digest: higher than any that a value can have.
+/// The digest of a remove: higher than that of any value.
 const REMOVED: u64 = (1 << DIGEST_BITS) - 1;
 
-/// The digest of a value, from 64 bits that are as good as random.
+/// Derives a value's digest from a uniform 64-bit hash.
 #[inline]
 pub const fn digest_of(hash: u64) -> u64 {
     capped(hash >> (u64::BITS - DIGEST_BITS))
 }
 
-/// The same, or the highest that a value can have.
+/// Caps a digest at the highest that a value can have.
 #[inline]
 const fn capped(digest: u64) -> u64 {
     if digest < REMOVED { digest } else { REMOVED - 1 }
 }
 
-/// What orders two writes of one key. Three words: it is copied in the middle of a read, where that counts.
+/// The version that orders the writes of one key. Kept at three words, because the read path copies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Version {
-    /// The user's time: the newest wins.
+    /// The write's timestamp: the newest wins.
     pub timestamp: Timestamp,
-    /// At equal times a remove wins: it has the highest of all. Between two puts that end together the larger wins. 48 bits.
+    /// A 48-bit tie-break. A remove has the highest value; of two puts with the same TTL, the larger digest wins.
     pub digest: u64,
-    /// Between two puts at one time the lifetime that was shortened more often, and then the one that ends later, wins; none
-    /// for a remove.
+    /// Of two puts with the same timestamp, the TTL that was shortened more often wins, and then the later expiry. A
+    /// remove has none.
     pub lifetime: Lifetime,
 }
 
@@ -97,7 +98,7 @@ impl PartialOrd for Version {
 const _: () = assert!(size_of::<Option<Version>>() == 24);
 
 impl Version {
-    /// The version of a put of a value with this digest, which lives on.
+    /// The version of a put with this value digest and no TTL.
     #[inline]
     pub const fn put(timestamp: Timestamp, digest: u64) -> Self {
         Self { timestamp, digest: capped(digest), lifetime: Lifetime::NONE }
@@ -115,7 +116,7 @@ impl Version {
         if self.digest == REMOVED { Kind::Remove } else { Kind::Put }
     }
 
-    /// The same put, with this lifetime.
+    /// This version with another lifetime.
     #[inline]
     #[must_use]
     pub const fn with_expiry(self, lifetime: Lifetime) -> Self {
@@ -128,8 +129,8 @@ impl Version {
         by_kind.then(self.lifetime.cmp(&other.lifetime)).then(self.digest.cmp(&other.digest))
     }
 
-    /// Whether this put, decided after another of the same time, is to win though it counts as older as it is: it is of the
-    /// same value, which has the lifetime that it was given last; or it ends later than the other, which then may have ended
+    /// Whether this put, made after another with the same timestamp, should win although it sorts lower. It should if
+    /// it has the same value, whose latest TTL counts; or if it expires later than the other, which may have expired
     /// already. [`Lifetime::after`] makes it win.
     #[inline]
     pub fn may_supersede(self, other: Self) -> bool {
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_that_is_decided_last_and_ends_later_can_always_win() {
+    fn later_put_with_a_later_expiry_can_always_win() {
         let put = |digest, expires_at_ms, shortened: bool| {
             let lifetime = Lifetime::new(0, Some(Duration::from_millis(expires_at_ms)));
             let lifetime = if shortened { lifetime.after(Lifetime::NONE).expect("shortened once") } else { lifetime };

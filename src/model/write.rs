@@ -1,4 +1,4 @@
-//! A write as the user gave it: a key, a version, and the value of a put.
+//! A write request: a key, a version, and the value of a put.
 
 use crate::model::hybrid_clock::is_of_clock;
 use crate::model::key::Key;
@@ -7,21 +7,21 @@ use crate::model::lifetime::{LIFETIME_BYTES, Lifetime};
 use crate::model::value::Value;
 use crate::model::version::{Kind, Timestamp, Version};
 
-/// What must hold for a write beside being newer. The owner that decides looks, and writes, in one step.
+/// A precondition of a write, in addition to being newer. The coordinator checks it and writes atomically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing more.
+    /// No condition.
     #[default]
     Always,
     /// The key has no value.
     IfAbsent,
-    /// Nothing more, also not that it is newer than the last clear: it was written before, elsewhere.
+    /// No condition, not even being newer than the last clear: it replays a write that was made elsewhere.
     Copy,
-    /// Nothing newer is known than a put with this timestamp: what was read then is still the newest, or was evicted.
+    /// No version newer than a put with this timestamp is known: the value read then is still current, or was evicted.
     IfNothingSince(Timestamp),
-    /// The key has no value, or this write's: it was sent before, and may have arrived.
+    /// A retry of `IfAbsent`. Also holds if the key has this write's version: the first try may have arrived.
     IfAbsentAgain,
-    /// The same of nothing newer.
+    /// A retry of `IfNothingSince`, which also holds if the key has this write's version.
     IfNothingSinceAgain(Timestamp),
 }
 
@@ -30,13 +30,13 @@ pub enum Condition {
 pub use Condition as Only;
 
 impl Condition {
-    /// Whether the key must be in some way.
+    /// Whether it depends on the key's state.
     #[inline]
     pub const fn is_condition(self) -> bool {
         !matches!(self, Self::Always | Self::Copy)
     }
 
-    /// The timestamp of the value that the write follows from, if it follows from one.
+    /// The timestamp of the value that the write was derived from, if any.
     #[inline]
     pub const fn seen(self) -> Option<Timestamp> {
         match self {
@@ -45,14 +45,14 @@ impl Condition {
         }
     }
 
-    /// Whether the last clear, which has this timestamp, may have taken that value. To the owner that decides it would
-    /// look evicted, and the condition would hold.
+    /// Whether the last clear, which has this timestamp, may have deleted the value that was read. The coordinator
+    /// would take that for an eviction, and the condition would hold.
     #[inline]
     pub fn may_be_cleared(self, last_clear: Option<Timestamp>) -> bool {
         self.seen().zip(last_clear).is_some_and(|(seen, cleared)| seen <= cleared || !is_of_clock(seen))
     }
 
-    /// The condition of a write that is sent once more, because nobody said what became of it.
+    /// The condition for a retry of a write whose outcome is unknown.
     #[must_use]
     pub const fn again(self) -> Self {
         match self {
@@ -62,8 +62,8 @@ impl Condition {
         }
     }
 
-    /// Whether it holds for a write of this version where this is known of the key. Where the same version is in place, somebody
-    /// else put the same value at the same time, and was first; unless it was sent before: then the condition held.
+    /// Whether it holds for a write of `version` to a key in state `known`. If that version is already stored, another
+    /// client wrote it first, unless this is a retry: then the condition held.
     #[inline]
     pub fn holds(self, version: Version, known: Known) -> bool {
         let is_before = |seen| move |known: Version| (known.timestamp, known.kind()) <= (seen, Kind::Put);
@@ -76,23 +76,23 @@ impl Condition {
     }
 }
 
-/// A write as the user gave it.
+/// A write request.
 #[derive(Clone, Copy, Debug)]
 pub struct Write<'a> {
-    /// Which key.
+    /// The key.
     pub key: Key<'a>,
     /// The version of the write.
     pub version: Version,
     /// The value of a put, `None` for a remove.
     pub value: Option<Value<'a>>,
-    /// On which condition.
+    /// The precondition.
     pub only: Condition,
-    /// The user gave no timestamp: it is this process's clock's. A server refuses one that is far ahead of its own.
+    /// The timestamp came from this process's clock, not the user. A server rejects one that is far ahead of its own.
     pub by_clock: bool,
 }
 
 impl<'a> Write<'a> {
-    /// A write of a version that is decided.
+    /// A write with an existing version.
     #[inline(always)]
     pub const fn new(key: Key<'a>, version: Version, value: Option<Value<'a>>) -> Self {
         Self { key, version, value, only: Condition::Always, by_clock: false }
@@ -104,7 +104,7 @@ impl<'a> Write<'a> {
         Self::put_expiring(key, timestamp, value, Lifetime::NONE)
     }
 
-    /// A put of a value that ends.
+    /// A put with a TTL.
     #[inline(always)]
     pub fn put_expiring(key: Key<'a>, timestamp: Timestamp, value: Value<'a>, lifetime: Lifetime) -> Self {
         let version = Version::put(timestamp, value.digest()).with_expiry(lifetime);
@@ -117,20 +117,20 @@ impl<'a> Write<'a> {
         Self::new(key, Version::remove(timestamp), None)
     }
 
-    /// The same on this condition.
+    /// This write with a precondition.
     #[must_use]
     pub const fn only(self, only: Condition) -> Self {
         Self { only, ..self }
     }
 
-    /// The same with a timestamp that the clock gave, or not.
+    /// Marks whether the timestamp came from the clock.
     #[must_use]
     #[inline(always)]
     pub const fn by_clock(self, by_clock: bool) -> Self {
         Self { by_clock, ..self }
     }
 
-    /// Bytes of the value and of what is kept beside it.
+    /// The bytes of the value and its TTL.
     #[inline(always)]
     pub fn value_bytes(&self) -> usize {
         let lifetime = if self.version.lifetime.is_none() { 0 } else { LIFETIME_BYTES };
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_write_is_in_place_by_its_first_sending_or_by_somebody_else() {
+    fn identical_stored_version_satisfies_a_condition_only_on_retry() {
         let at = |time| Timestamp::new(time).expect("small");
         let (mine, seen) = (Version::put(at(8), 1), Condition::IfNothingSince(at(7)));
         assert!(seen.holds(mine, Known::Live(Version::put(at(7), 5))));
