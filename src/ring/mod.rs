@@ -1,3 +1,4 @@
+//! The consistent hash ring, which assigns partitions to nodes.
 //! ```text
 //! KeyHash -- top bits --> partition 17 --> its list   4  0  7 | 2  5  1  3  6
 //!                                                     owners  | fallbacks, in this order
@@ -5,16 +6,16 @@
 //! while node 0 is down                     its list   4     7   2 | 5  1  3  6
 //!                                                     owners      |
 //! ```
-//! The hash space is cut into equal partitions, and every partition has a preference list: an order of all the nodes.
-//! The first `replicas` live nodes on the list own the partition; the others are its fallbacks. `preference.rs` makes
-//! the lists; `placement.rs` fits them to the members.
+//! The hash space is split into equal partitions, and each has a preference list: an order of all nodes. The first
+//! `replicas` live nodes on it own the partition; the others are its fallbacks. `preference.rs` builds the lists, and
+//! `placement.rs` fits them to the members.
 //!
-//! Promise: the same members give the same lists in every process and on every machine. No node owns much more than its
-//! share, one node more or less moves hardly more than that node's own copies, and a node that fails moves nothing
-//! between the healthy ones.
+//! Invariant: the same members give the same lists in every process and on every machine. No node owns much more than
+//! its share; adding or removing a node moves little more than that node's replicas; and a failure moves nothing
+//! between healthy nodes.
 //!
-//! No clock, no chance, no list of who is live: liveness comes in as an argument, and a ring never changes. When a node
-//! is added or removed, a new ring is made and the two are compared.
+//! A ring is immutable, and uses no clock or randomness; liveness is an argument. A membership change builds a new
+//! ring, which is compared with the old one.
 
 mod placement;
 mod preference;
@@ -22,14 +23,14 @@ mod preference;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 
-/// How many partitions a cache of `nodes` nodes of `node_bytes` bytes, with `replicas` copies of everything, is cut
-/// into. It is asked once, when the cache is created: the number stays while nodes come and go.
+/// The number of partitions for `nodes` nodes of `node_bytes` bytes with `replicas` replicas. It is fixed when the
+/// cache is created, and does not change with the membership.
 ///
-/// It is a multiple of `nodes`, so that equal nodes can have equally many, if they can afford one each at all. Many
-/// partitions make the shares even after nodes come and go; few keep the version vectors small. So: as many as the
-/// formulas at the constants below wish for, but no more than a node can keep version vectors for.
+/// It is a multiple of `nodes`, so that equal nodes get equal shares, if they can afford one partition each. Many
+/// partitions keep shares even after membership changes; few keep the version vectors small. So it is the target that
+/// the constants below set, capped by the version vectors that a node has room for.
 pub fn partition_count(nodes: u8, replicas: u8, node_bytes: u64) -> u16 {
-    assert!(nodes > 0 && replicas > 0, "a cache has at least one node and one copy");
+    assert!(nodes > 0 && replicas > 0, "a cache has at least one node and one replica");
     let (nodes, replicas) = (u64::from(nodes), u64::from(replicas));
     let with_many = VECTOR_BYTES + REPLICA_BYTES * replicas.saturating_sub(3);
     let fitting = node_bytes / VECTOR_PART_MAX / with_many;
@@ -45,32 +46,32 @@ pub fn partition_count(nodes: u8, replicas: u8, node_bytes: u64) -> u16 {
     (nodes * per_node) as u16
 }
 
-/// 16 a node: one partition more or less than the mean is 6 % of a node's share.
+/// 16 per node: one partition more or less than the mean is 6 % of a node's share.
 const PER_NODE: u64 = 16;
 
-/// 64 in all, so that a cache that begins with one to three nodes can grow to ten and still give each of them 6 or 7.
+/// At least 64 in total, so that a cache that starts with one to three nodes can grow to ten with 6 or 7 on each.
 const IN_ALL_MIN: u64 = 64;
 
 /// Partition numbers fit into 11 bits.
 const IN_ALL_MAX: u64 = 2000;
 
-/// What a node spends on one partition that it holds with two others: version vectors and the head of a small table,
-/// about 150 bytes.
+/// A node's overhead for one partition with three replicas: version vectors and the head of a small table, about 150
+/// bytes.
 const VECTOR_BYTES: u64 = 150;
 
-/// And more for each holder: 16 bytes for its current incarnation and 8 for the ended ones, in what was seen and in
-/// what is stable.
+/// The overhead for each further holder: 16 bytes for its current incarnation and 8 for the ended ones, in both the
+/// seen and the stable vector.
 const REPLICA_BYTES: u64 = 48;
 
 /// A node holds `partitions * replicas / nodes` version vectors; with three incarnations in each they take at most 3 %
 /// of its bytes.
 const VECTOR_PERCENT_MAX: u64 = 3;
 
-/// With as many incarnations in each as there are copies they take at most an eighth of its bytes.
+/// With one incarnation per replica in each, the version vectors take at most an eighth of a node.
 const VECTOR_PART_MAX: u64 = 8;
 
-/// In a node below 60 KB, 3 % is less than 12 version vectors. It keeps up to 12 all the same, for 4 partitions of 3
-/// copies: with fewer partitions than that, one more or less would be worth a quarter of the node.
+/// In a node below 60 KB, 3 % is less than 12 version vectors. It keeps up to 12 anyway, for 4 partitions of 3
+/// replicas: with fewer partitions, one more or less would be a quarter of the node.
 const SMALL_NODE_VECTORS: u64 = 12;
 
 /// Which nodes hold which partition.
@@ -89,7 +90,7 @@ const SMALL_NODE_VECTORS: u64 = 12;
 pub struct Ring {
     replicas: usize,
     members: NodeSet,
-    /// One preference list after the other, each as long as there are members.
+    /// The preference lists, concatenated. Each has one element per member.
     lists: Vec<NodeId>,
 }
 
@@ -97,11 +98,11 @@ impl Ring {
     /// The largest node id that a ring takes.
     pub const ID_MAX: NodeId = 99;
 
-    /// Places `partitions` partitions, `replicas` copies of each, on the members: pairs of a node id and a weight. A
-    /// node's share of the copies is in proportion to its weight (say, its bytes), but never more than one copy of each.
+    /// Places `partitions` partitions, with `replicas` replicas each, on the members: pairs of a node id and a weight.
+    /// A node's share is proportional to its weight (such as its capacity), but at most one replica of each partition.
     ///
-    /// The order of the members does not matter. Ids that are given out from 0 up, the lowest free one first, move the
-    /// fewest copies; others are correct too.
+    /// The order of the members does not matter. Assigning the lowest free id, from 0 up, moves the fewest replicas;
+    /// other ids are correct too.
     ///
     /// # Panics
     /// If there are no partitions, replicas or members, if an id is above [`Ring::ID_MAX`] or there twice, or if a
@@ -120,13 +121,13 @@ impl Ring {
         ring
     }
 
-    /// How many partitions the hash space is cut into.
+    /// The number of partitions of the hash space.
     #[inline]
     pub fn partitions(&self) -> u16 {
         (self.lists.len() / self.members.len()) as u16
     }
 
-    /// How many owners a partition has while this many nodes are live.
+    /// The replication factor: the number of owners of a partition, if enough nodes are live.
     #[inline]
     pub fn replicas(&self) -> u8 {
         self.replicas as u8
@@ -138,7 +139,7 @@ impl Ring {
         self.members
     }
 
-    /// All members, each once, in the order in which they are asked to own this partition. The first is its primary.
+    /// All members, in their order of preference as owners of this partition. The first is its primary.
     #[inline]
     pub fn preference_list(&self, partition: u16) -> &[NodeId] {
         let start = usize::from(partition) * self.members.len();

@@ -1,16 +1,16 @@
+//! Placement by consistent hashing with virtual nodes and bounded loads (Mirrokni, Thorup and Zadimoghaddam, 2018): a
+//! partition goes to the first nodes on its preference list that are below their bound.
 //! ```text
-//! lists of all ids 0..=5      node 3 is no member        a node at its bound is passed over
+//! lists of all ids 0..=5      node 3 is no member        a node at its bound is skipped
 //! 4  0 | 3  5  1  2           4  0 | 5  1  2             4  0 | 5  1  2
-//! 3  1 | 5  0  2  4           1  5 | 0  2  4             1 (5) 0 | 5  2  4       5 holds the most it may
+//! 3  1 | 5  0  2  4           1  5 | 0  2  4             1 (5) 0 | 5  2  4       5 is at its bound
 //! ```
-//! Consistent hashing with virtual nodes and bounded loads (Mirrokni, Thorup and Zadimoghaddam, 2018): a partition goes
-//! to the first nodes on its preference list that have room. The lists (`preference.rs`) are even already for the nodes
-//! 0 to n, so the bound is there for what they cannot foresee: holes in the numbering, and unequal weights. A bound
-//! that hardly ever binds hardly ever moves anything.
+//! The lists (`preference.rs`) are already balanced for nodes 0 to n, so the bound only corrects for holes in the
+//! numbering and for unequal weights. It rarely applies, so it rarely moves anything.
 //!
-//! Promise: a node holds at most 9/8 of its share, or its share rounded up if that is more, and at least 9/10 of it,
-//! rounded down; of the copies and of the primaries, and as far as the weights leave a way. One of equal nodes that
-//! joins or leaves moves its own copies and next to nothing else (tests_rs/placement.rs measures it for all N).
+//! Invariant: as far as the weights allow, a node holds at most 9/8 of its share of replicas and of primaries (or its
+//! share rounded up, if that is more), and at least 9/10, rounded down. When one of equal nodes joins or leaves, almost
+//! only its own replicas move (`tests_rs/placement.rs` measures this for all N).
 
 use super::preference::{PreferenceLists, order_of};
 use crate::model::ids::NodeId;
@@ -20,7 +20,7 @@ use crate::model::node_set::NodeSet;
 pub(super) fn place(partitions: usize, replicas: usize, members: &[(NodeId, u64)]) -> Vec<NodeId> {
     let copies = replicas.min(members.len());
     let shares = Shares::new(partitions, copies, members);
-    // Absent nodes enter too: nobody's place depends on who has left.
+    // Include absent nodes, so that no node's position depends on which others have left.
     let everybody = PreferenceLists::of_all(partitions, replicas, shares.ids());
     let mut lists = bound(&everybody, copies, &shares);
     level_copies(&mut lists, &shares);
@@ -29,15 +29,15 @@ pub(super) fn place(partitions: usize, replicas: usize, members: &[(NodeId, u64)
     lists.into_nodes()
 }
 
-/// How many copies a node should hold.
+/// How many replicas a node should hold.
 #[derive(Clone, Default)]
 struct Share {
     /// The share, rounded down.
     whole: u32,
     /// 9/10 of it, rounded down.
     least: u32,
-    /// 9/8 of it, rounded down, or the share rounded up. For 16 copies that is 18: with two of slack, the copies of a
-    /// node that has left find room where they come first, and need not push others on.
+    /// 9/8 of it, rounded down, or the share rounded up. For 16 replicas that is 18: with a slack of two, a departed
+    /// node's replicas fit on their first choice, and displace no others.
     most: u32,
 }
 
@@ -48,8 +48,8 @@ struct Shares {
 }
 
 impl Shares {
-    /// In proportion to the weights. A node whose part would be more than one copy of each partition gets exactly that,
-    /// and the rest is for the others.
+    /// Computes shares in proportion to the weights. A share is capped at one replica of each partition, and the excess
+    /// goes to the other nodes.
     fn new(partitions: usize, copies: usize, weights: &[(NodeId, u64)]) -> Self {
         let members: NodeSet = weights.iter().map(|&(node, _)| node).collect();
         let mut by_node = vec![Share::default(); members.iter().last().map_or(0, usize::from) + 1];
@@ -79,20 +79,19 @@ impl Shares {
         &self.by_node[usize::from(node)]
     }
 
-    /// The ids up to the highest member's, there or not.
+    /// The number of ids up to the highest member's, including unused ones.
     fn ids(&self) -> usize {
         self.by_node.len()
     }
 }
 
-/// The preference lists of the members alone. A node that holds the most it may is passed over, and comes among the
-/// fallbacks.
+/// The preference lists of the members alone. A node that is at its bound is skipped, and becomes a fallback.
 fn bound(everybody: &PreferenceLists, copies: usize, shares: &Shares) -> PreferenceLists {
     let partitions = everybody.partitions();
     let mut held = vec![0; shares.ids()];
     let mut owners = vec![Vec::new(); partitions];
-    // Place by place, not partition by partition: whoever stands far behind on a list, as behind a hole, is the one who
-    // finds no room. So those who stood in front without the hole stay where they are.
+    // Go position by position, not partition by partition, so that the node that finds no room is one far back on a
+    // list, such as after a hole. The nodes that were in front without the hole then keep their places.
     for place in 0..shares.ids() {
         for (partition, owners) in owners.iter_mut().enumerate() {
             let node = everybody.list(partition)[place];
@@ -107,9 +106,9 @@ fn bound(everybody: &PreferenceLists, copies: usize, shares: &Shares) -> Prefere
     for (partition, mut owners) in owners.into_iter().enumerate() {
         let mut fallbacks = shares.members.difference(owners.iter().copied().collect());
         while owners.len() < copies {
-            // Whoever has room owns it already. The one that is least above its share takes it nevertheless.
+            // Every node below its bound already owns it, so pick the node that is least above its share.
             let above = |node: &NodeId| i64::from(held[usize::from(*node)]) - i64::from(shares.of(*node).whole);
-            let node = fallbacks.iter().min_by_key(above).expect("there are at least as many members as copies");
+            let node = fallbacks.iter().min_by_key(above).expect("there are at least as many members as replicas");
             fallbacks.remove(node);
             held[usize::from(node)] += 1;
             owners.push(node);
@@ -136,7 +135,7 @@ fn level_copies(lists: &mut PreferenceLists, shares: &Shares) {
     level(|share| share.least, |share| share.least);
 }
 
-/// The same for who comes first, by changing the order of the owners and nothing else.
+/// Balances the primaries as `level_copies` balances replicas, by only reordering the owners.
 fn level_primaries(lists: &mut PreferenceLists, shares: &Shares) {
     for node in shares.members {
         let wanted = shares.of(node).least.saturating_sub(lists.primaries[usize::from(node)]);
@@ -146,7 +145,7 @@ fn level_primaries(lists: &mut PreferenceLists, shares: &Shares) {
     }
     for node in shares.members {
         let has_room = |primaries: &[u32], heir: NodeId| primaries[usize::from(heir)] < shares.of(heir).most;
-        // Weights can leave no way. A node that is first too often is a little busier, nothing else.
+        // The weights may make this impossible. A node that is primary too often is only a little busier.
         while lists.primaries[usize::from(node)] > shares.of(node).most && lists.leave_lead(node, has_room) {}
     }
 }

@@ -1,36 +1,36 @@
+//! Preference lists, built by inserting one node at a time. Used by `placement.rs`.
 //! ```text
-//! 4 partitions, 1 copy       partition 0      1      2      3        copies held
-//! node 0 enters                        0 |    0 |    0 |    0 |      4
-//! node 1 takes 2 from node 0           1|0    0|1    1|0    0|1      2 2
-//! node 2 takes 1 from a fullest        1|2 0  0|1 2  2|1 0  0|2 1    2 1 1
+//!   4 partitions, 1 replica    partition 0      1      2      3        replicas held
+//!   node 0 is inserted                   0 |    0 |    0 |    0 |      4
+//!   node 1 takes 2 from node 0           1|0    0|1    1|0    0|1      2 2
+//!   node 2 takes 1 from a fullest        1|2 0  0|1 2  2|1 0  0|2 1    2 1 1
 //! ```
-//! The preference lists of all partitions, and how a node enters them. A node has one virtual node on every partition:
-//! its place on that list. Which places it gets is hashed; how many of them are among the owners, and how many first,
-//! is counted: its share and no more, from those that hold the most.
+//! A node has one virtual node on every partition: its position on that list. Hashing picks the positions, but the
+//! number of owner and primary positions is counted: the node takes exactly its share, from the fullest nodes.
 //!
-//! Promise: after nodes 0 to n have entered, each holds equally many copies, to within one, whatever n is; and whoever
-//! enters after them changes nothing in who would own what without it.
+//! Invariant: for any n, nodes 0 to n hold equally many replicas, to within one; and inserting a later node does not
+//! change what the others would own without it.
 
 use crate::model::hash::point;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 
 pub(super) struct PreferenceLists {
-    /// One list after the other, `room` apart.
+    /// The lists, concatenated with a stride of `room`.
     nodes: Vec<NodeId>,
     room: usize,
     /// How many nodes are on each list.
     length: usize,
     /// How many of them, from the first on, own the partition.
     copies: usize,
-    /// How many copies each node holds, by node id.
+    /// How many replicas each node holds, by node id.
     pub(super) held: Vec<u32>,
-    /// In how many partitions each node is first, by node id.
+    /// In how many partitions each node is primary, by node id.
     pub(super) primaries: Vec<u32>,
 }
 
 impl PreferenceLists {
-    /// The lists on which the nodes below `ids` have entered, one after the other.
+    /// The lists after inserting the nodes below `ids`, in order.
     pub(super) fn of_all(partitions: usize, replicas: usize, ids: usize) -> Self {
         let nodes = vec![0; partitions * ids];
         let mut lists = Self { nodes, room: ids, length: 0, copies: 0, held: vec![0; ids], primaries: vec![0; ids] };
@@ -40,7 +40,7 @@ impl PreferenceLists {
         lists
     }
 
-    /// Lists that are given, `length` nodes each, of which the first `copies` are owners.
+    /// Wraps existing lists of `length` nodes each, of which the first `copies` are owners.
     pub(super) fn given(nodes: Vec<NodeId>, length: usize, copies: usize, ids: usize) -> Self {
         let mut lists = Self { nodes, room: length, length, copies, held: vec![0; ids], primaries: vec![0; ids] };
         for list in lists.nodes.chunks_exact(length) {
@@ -77,7 +77,7 @@ impl PreferenceLists {
         for partition in 0..partitions {
             self.list_mut(partition)[length - 1] = node;
         }
-        // Up to `replicas` nodes all own everything, and the first of them has nobody to take the lead from.
+        // The first `replicas` nodes own everything, and the very first is primary everywhere.
         self.held[id] = if length == copies { partitions as u32 } else { 0 };
         self.primaries[id] = if length == 1 { partitions as u32 } else { 0 };
 
@@ -90,7 +90,7 @@ impl PreferenceLists {
         for keep in [partitions.div_ceil(length) as u32, share] {
             self.lead(node, share.saturating_sub(self.primaries[id]), &order, |_| keep);
         }
-        // Where it owns nothing, it enters anywhere among the fallbacks, so that a failed node's work falls on many.
+        // Where it is not an owner, place it randomly among the fallbacks, so that a failed node's load spreads widely.
         for (partition, &point) in points.iter().enumerate() {
             let fallbacks = &mut self.list_mut(partition)[copies..];
             if fallbacks.last() == Some(&node) {
@@ -100,8 +100,8 @@ impl PreferenceLists {
         }
     }
 
-    /// The node becomes an owner of up to `wanted` partitions more, the first in the order that will do. Each is given
-    /// by the owner that is furthest above what it keeps, which becomes the first fallback.
+    /// Makes the node an owner of up to `wanted` more partitions, the first suitable ones in `order`. In each it
+    /// replaces the owner that is furthest above its `keeps` quota, which becomes the first fallback.
     pub(super) fn take(&mut self, node: NodeId, mut wanted: u32, order: &[u16], keeps: impl Fn(NodeId) -> u32) {
         for &partition in order {
             if wanted == 0 {
@@ -110,7 +110,7 @@ impl PreferenceLists {
             let list = &mut self.nodes[usize::from(partition) * self.room..][..self.length];
             let (owners, fallbacks) = list.split_at_mut(self.copies);
             let spare = |owner: NodeId| self.held[usize::from(owner)].saturating_sub(keeps(owner));
-            // Of several, the last: the primary is the one that is asked first, and should rather stay.
+            // On a tie take the last, because the primary is read first and should stay.
             let Some((seat, giver)) = owners.iter().copied().enumerate().max_by_key(|&(_, owner)| spare(owner)) else {
                 return;
             };
@@ -129,8 +129,8 @@ impl PreferenceLists {
         }
     }
 
-    /// The node becomes first in up to `wanted` more of the partitions that it owns, in place of nodes that are first
-    /// more often than they keep.
+    /// Makes the node primary of up to `wanted` more of the partitions that it owns, in place of primaries that are
+    /// above their `keeps` quota.
     pub(super) fn lead(&mut self, node: NodeId, mut wanted: u32, order: &[u16], keeps: impl Fn(NodeId) -> u32) {
         for &partition in order {
             if wanted == 0 {
@@ -148,10 +148,10 @@ impl PreferenceLists {
         }
     }
 
-    /// Makes a node first in one partition less, if there is any way to nodes that have room for it: it leaves a
-    /// partition to an heir, who may leave another to a further heir, and so on. The shortest such chain is taken.
+    /// Makes a node primary of one partition less, if a chain leads to a node with room: it passes one partition to an
+    /// heir, which may pass another to a further heir, and so on. The shortest chain is used.
     pub(super) fn leave_lead(&mut self, node: NodeId, has_room: impl Fn(&[u32], NodeId) -> bool) -> bool {
-        // Breadth first. A step is: the step before it, the partition that is left, and to whom.
+        // Breadth-first search. A step is its predecessor, the partition that is passed on, and the heir.
         let mut steps = vec![(0, 0, node)];
         let mut reached: NodeSet = [node].into_iter().collect();
         let mut here = 0;
@@ -173,7 +173,7 @@ impl PreferenceLists {
         false
     }
 
-    /// Carries out the chain that ends with the last of the steps.
+    /// Applies the chain that ends with the last step.
     fn inherit(&mut self, steps: &[(usize, usize, NodeId)]) {
         let mut step = steps.len() - 1;
         while step > 0 {
@@ -186,7 +186,7 @@ impl PreferenceLists {
         }
     }
 
-    /// Orders the owners behind the first by hash, so that when a node fails its lead falls on many.
+    /// Orders the owners after the primary by hash, so that a failed node's primary role spreads over many nodes.
     pub(super) fn mix_seconds(&mut self) {
         for partition in 0..self.partitions() {
             let copies = self.copies;
@@ -201,7 +201,7 @@ fn hand_over(counts: &mut [u32], from: NodeId, to: NodeId) {
     counts[usize::from(to)] += 1;
 }
 
-/// The order in which a node looks at the partitions when it takes from others.
+/// The order in which a node considers the partitions when it takes them from others.
 pub(super) fn order_of(node: NodeId, partitions: usize) -> Vec<u16> {
     shuffled(&virtual_nodes(node, partitions))
 }
