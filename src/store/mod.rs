@@ -241,7 +241,7 @@ pub const TRIES_MAX: u32 = 8;
 pub enum RejectReason {
     /// A newer version is known. This is normal.
     Older,
-    /// A put lost to a different value with the same timestamp, which the user chose. The timestamp may have been meant as a TTL.
+    /// A put lost to another value with the same user-chosen timestamp, which may have been meant as a TTL.
     Tied,
     /// It lost to a clock that is this far ahead. The local clock has caught up, so a retry will be newer.
     ByClockAhead(Duration),

@@ -1,8 +1,8 @@
-//! The retry after clock skew. Used by every put that takes its timestamp from the cache's clock: sync and async, single and
-//! bulk, conditional or not, and in the simulator.
+//! The retry after clock skew. Used by every put that takes its timestamp from the cache's clock: sync and async,
+//! single and bulk, conditional or not, and in the simulator.
 //!
-//! A put can lose to an earlier write whose clock ran ahead. Finding out why it lost advances the local clock past that write,
-//! so the put is repeated with a new timestamp.
+//! A put can lose to an earlier write whose clock ran ahead. Finding out why it lost advances the local clock past that
+//! write, so the put is repeated with a new timestamp.
 
 use super::{Outcome, RejectReason, TRIES_MAX};
 use crate::model::version::Timestamp;
@@ -24,8 +24,8 @@ pub type Written = (Attempt, Option<RejectReason>);
 
 /// Repeats a put that lost only to clock skew, at most [`TRIES_MAX`] times.
 ///
-/// `why_rejected` looks up what a rejected attempt lost to. `write_again` writes with a new timestamp. Synchronous callers
-/// return ready futures from both.
+/// `why_rejected` looks up what a rejected attempt lost to. `write_again` writes with a new timestamp. Synchronous
+/// callers return ready futures from both.
 ///
 /// # Errors
 /// The first error of either function.
