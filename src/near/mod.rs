@@ -87,7 +87,7 @@ pub struct Near {
 /// What a lookup counts as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// Nothing.
+    /// No effect on the LRU order or the statistics.
     Peek,
     /// A use of the key, for the LRU order here and on its server.
     Uncounted,
@@ -238,7 +238,7 @@ impl Near {
         let _ = node.answer(&Request::Write { write, force: true });
     }
 
-    /// Keeps this many bytes free for decoded values, and returns how many of them are free now: 0 if the cache is locked.
+    /// Keeps this many bytes free for decoded values. Returns how many of them are free now: 0 if the cache is locked.
     pub fn lend(&self, bytes: usize) -> usize {
         self.lent_bytes.store(bytes, Ordering::Relaxed);
         self.node.try_lock().map_or(0, |mut node| node.lend(bytes))

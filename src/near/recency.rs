@@ -1,5 +1,5 @@
-//! Collects the keys of near-cache hits, so that the client can touch them on their servers. A server sees no near hit, and
-//! would otherwise evict the hottest keys first.
+//! Collects the keys of near-cache hits, so that the client can touch them on their servers. A server sees no
+//! near-cache hit, and would otherwise evict the hottest keys first.
 //!
 //! Invariant: a key is queued about once per period, and at most [`KEYS_PER_PERIOD`] keys are.
 
