@@ -1,29 +1,28 @@
+//! The compression codecs, their estimated costs, and their reusable contexts.
 //! ```text
 //!   LZ4   block format, without a length          quick to read
 //!   zstd  one frame, without its 4 magic bytes    smaller; with a dictionary also for small values
 //! ```
-//! The codecs, how much they can make of how little, how long they take, and the memory they work in.
-//!
-//! Promise: a decoder writes no more bytes than it is given room for, and room is taken only for what can come out.
+//! Invariant: a decoder never writes past its output buffer, and that buffer is no larger than the input can produce.
 
 use crate::system::lock::{Mutex, RawLock, raw};
 use zstd::zstd_safe::{CCtx, CDict, DCtx, DDict, SafeResult};
 
 use crate::values::layout::{BROKEN, Codec};
 
-/// The level of Zstandard: the quickest of the levels that are meant for memory. Level 3 saves 3 % more with a dictionary,
-/// and takes 360 KiB more for each of them.
+/// The Zstandard level: the fastest regular one. Level 3 saves 3 % more with a dictionary, but takes 360 KiB more for
+/// each dictionary.
 pub(super) const LEVEL: i32 = 1;
 
-/// What every frame of Zstandard begins with. It is not stored.
+/// The magic number that starts every Zstandard frame. It is not stored.
 const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// Idle contexts that are kept, and the room to work in that each keeps: about as many as compute at a time, not as many as
-/// there are threads, because one that has packed large values has a megabyte.
+/// The most idle contexts, and the scratch space that each keeps. The pool is sized for the cores, not the threads,
+/// because a context that has compressed large values takes a megabyte.
 const IDLE_MAX: usize = 4;
 const SCRATCH_KEPT_BYTES: usize = 256 * 1024;
 
-/// About how long packing takes. Measured on source text of 7 kB: 1.2, 3.5 and 3.5 ns a byte.
+/// The estimated time to compress. Measured on 7 kB of source text: 1.2, 3.5 and 3.5 ns per byte.
 pub(super) const fn pack_ns(codec: Codec, bytes: usize) -> u64 {
     let bytes = bytes as u64;
     match codec {
@@ -34,7 +33,7 @@ pub(super) const fn pack_ns(codec: Codec, bytes: usize) -> u64 {
     }
 }
 
-/// About how long unpacking takes, the digest (0.22 ns a byte) included: 0.3 and 1.2 ns a byte.
+/// The estimated time to decompress (0.3 and 1.2 ns per byte) and to check the digest (0.22 ns per byte).
 pub(super) const fn unpack_ns(codec: Codec, bytes: usize) -> u64 {
     let bytes = bytes as u64;
     match codec {
@@ -45,7 +44,7 @@ pub(super) const fn unpack_ns(codec: Codec, bytes: usize) -> u64 {
     }
 }
 
-/// What a codec works in: made once, used again and again.
+/// Reusable codec contexts and scratch space.
 #[derive(Default)]
 pub(super) struct Contexts {
     encoder: Option<CCtx<'static>>,
@@ -57,7 +56,7 @@ impl Contexts {
     pub(super) fn lz4(&mut self, bytes: &[u8], room: usize) -> Option<&[u8]> {
         let most = lz4_flex::block::get_maximum_output_size(bytes.len());
         if self.scratch.len() < most {
-            // Without memory for it nothing is gained.
+            // If the allocation fails, leave the value uncompressed.
             self.scratch.try_reserve(most - self.scratch.len()).ok()?;
             self.scratch.resize(most, 0);
         }
@@ -72,7 +71,7 @@ impl Contexts {
         };
         self.scratch.clear();
         self.scratch.try_reserve(room + MAGIC.len()).ok()?;
-        // What does not fit in the room is an error, and no gain.
+        // Output that exceeds `room` is an error, and means that compression does not pay.
         match dictionary {
             Some(dictionary) => encoder.compress_using_cdict(&mut self.scratch, bytes, dictionary).ok()?,
             None => encoder.compress(&mut self.scratch, bytes, LEVEL).ok()?,
@@ -95,7 +94,7 @@ impl Contexts {
         }
     }
 
-    /// Whether more comes out than there is room for, after what fits came out as it should.
+    /// Checks that the input decompresses cleanly until `to` is full, and has more output after that.
     pub(super) fn zstd_begins(
         &mut self,
         dictionary: Option<&DDict<'_>>,
@@ -132,13 +131,13 @@ impl Contexts {
 
 pub(super) const NO_MEMORY: &str = "there is not enough memory for it";
 
-/// What Zstandard answers when what comes out does not fit: error 70, as all of its errors below zero.
+/// Zstandard's error 70, "destination buffer is too small". Its error codes are negative.
 const TOO_LITTLE_ROOM: usize = 0_usize.wrapping_sub(70);
 
-/// What it answers when there is no memory for what it needs: error 64.
+/// Zstandard's error 64, "allocation failed".
 const NO_ROOM_TO_WORK: usize = 0_usize.wrapping_sub(64);
 
-/// Whether more comes out than there is room for.
+/// Checks that the input decompresses to more bytes than `to` holds.
 pub(super) fn lz4_begins(packed: &[u8], to: &mut [u8]) -> Result<(), &'static str> {
     match lz4_flex::block::decompress_into(packed, to) {
         Err(lz4_flex::block::DecompressError::OutputTooSmall { .. }) => Ok(()),
@@ -153,19 +152,19 @@ pub(super) fn unlz4(packed: &[u8], to: &mut [u8]) -> Result<(), &'static str> {
     }
 }
 
-/// Contexts that are not in use.
+/// A pool of idle contexts.
 #[derive(Default)]
 pub(super) struct Pool {
     idle: Mutex<Vec<Contexts>>,
 }
 
 impl Pool {
-    /// Its lock.
+    /// Visits the pool's lock.
     pub(super) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.idle));
     }
 
-    /// Runs something in a context of its own.
+    /// Runs a closure with exclusive use of a context.
     pub(super) fn with<T>(&self, run: impl FnOnce(&mut Contexts) -> T) -> T {
         let mut contexts = self.idle.lock().pop().unwrap_or_default();
         let result = run(&mut contexts);
@@ -185,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_unpacks_to_more_than_its_codec_can() {
+    fn decompressed_size_is_within_the_codec_bound() {
         let zeros = vec![0; 10 << 20];
         let mut contexts = Contexts::default();
         let lz4 = contexts.lz4(&zeros, zeros.len()).expect("smaller").len();

@@ -5,7 +5,7 @@
 //!   signed     [ flag | signature | the same pickle ]                         the flag has COUNTER and SIGNED
 //! ```
 //!
-//! The signature covers the key and the fact that it holds a counter. It covers neither the number nor the timestamp, which the
+//! The signature covers the key and the fact that it holds a counter, but not the number or the timestamp, which the
 //! server changes. So anyone who can write to the server can set a key on which `incr` was called to any integer.
 //!
 //! Invariant: a counter's signature is valid for no other key, and for no bytes but such a pickle.

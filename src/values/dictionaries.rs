@@ -1,12 +1,11 @@
+//! Dictionary training: samples values, trains a Zstandard dictionary, and retrains when the compression ratio drops.
 //! ```text
 //!   puts --one in k--> samples --full--> train --better?--> every node has it --> in use --gain decays--> samples ..
 //!                                                                                  |
-//!                                            a newer one is in use  ->  no value needs it, looked at twice  ->  forgotten
+//!                                            a newer one is in use  ->  unused in two scans  ->  dropped
 //! ```
-//! The dictionaries of a cache that trains them: which are known, which is in use, and when the next is due.
-//!
-//! Promise: a dictionary is on the nodes before a value needs it, and stays there as long as one does, or as somebody is
-//! between packing such a value and putting it. Training never happens in a call: only in [`Dictionaries::train_if_due`].
+//! Invariant: a dictionary reaches the nodes before any value needs it, and stays while a stored value or a put in
+//! progress needs it. Training never runs in a cache call, only in [`Dictionaries::train_if_due`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,44 +21,44 @@ use crate::model::config::{Compression, Config};
 use crate::model::dictionary::{DICTIONARY_BYTES_MAX, Dictionary, DictionaryId, Library};
 use crate::telemetry::stats::DictionaryState;
 
-/// A dictionary takes a 64th of a node, within these bounds: fewer bytes hold nothing that values share, more gain
-/// little (values are 2.8 times smaller with 16 KiB, 2.9 with 32 KiB).
+/// A dictionary takes a 64th of a node, within these bounds. A smaller one captures too little, and a larger one gains
+/// little (the ratio is 2.8 with 16 KiB, and 2.9 with 32 KiB).
 const NODE_PART: u64 = 64;
 const BYTES_MIN: u64 = 1024;
 const BYTES_MAX: u64 = DICTIONARY_BYTES_MAX as u64;
 
-/// How many dictionaries are kept at most: this many trained here, and this many of others. Four take a sixteenth of a
+/// The most dictionaries kept, both of those trained here and of those trained elsewhere. Four take a sixteenth of a
 /// node.
 const KNOWN_MAX: usize = 4;
 
-/// Which values are samples. Longer ones are compressed well without.
+/// The sizes of values that are sampled. Longer ones compress well without a dictionary.
 const SAMPLE_BYTES: std::ops::RangeInclusive<usize> = 64..=8 * 1024;
 
-/// Samples for a training, in bytes: 32 times the dictionary. With twice as many it gets 1 % better.
+/// The sample bytes for one training, as a multiple of the dictionary's size. Twice as many gain only 1 %.
 const SAMPLES_TIMES: usize = 32;
 
-/// One value in this many is a sample, so that they are not all from one moment. Trainings that brought nothing make
-/// them rarer.
+/// One value in this many is sampled, so that the samples span some time. Each training without a gain makes sampling
+/// rarer.
 const EVERY_MIN: u64 = 4;
 const EVERY_MAX: u64 = 4096;
 
-/// One sample in this many is not trained with but tells whether the dictionary is good.
+/// One sample in this many is held out, to validate the dictionary.
 const JUDGES: usize = 4;
 
-/// A new dictionary must pack the judges into less than this part of what they took before.
+/// A new dictionary must compress the held-out samples to less than this fraction of their previous size.
 const BETTER: f64 = 0.95;
 
-/// A dictionary is replaced when it saves only this part of what it saved when it was new, measured on this many
-/// values.
+/// A dictionary is retrained when its compression ratio, measured over `WINDOW` values, drops to this fraction of the
+/// initial one.
 const DECAYED: f64 = 0.8;
 const WINDOW: u64 = 2000;
 
-/// How long lies between two looks for values that need a dictionary. It is forgotten when two looks in a row find
-/// none: what was on its way between two nodes has arrived by then.
+/// The time between scans for values that need a dictionary. It is dropped when two consecutive scans find none: a
+/// value that was in flight between two nodes has arrived by then.
 const LOOK_INTERVAL: Duration = Duration::from_secs(30);
 const LOOKS_APART: Duration = Duration::from_secs(1);
 
-/// Bytes of a dictionary that say its number to Zstandard. They are 0, so that no frame repeats it: each value has ours.
+/// The bytes of Zstandard's own dictionary id. They are zeroed so that frames omit it: each value has our id.
 const ZSTD_NUMBER: std::ops::Range<usize> = 4..8;
 
 /// A dictionary, ready for use.
@@ -90,12 +89,12 @@ impl Prepared {
     }
 }
 
-/// Those that are known.
+/// The known dictionaries.
 #[derive(Clone, Default)]
 struct Shelf {
     /// Trained here, oldest first: the last is in use.
     own: Vec<Arc<Prepared>>,
-    /// Trained by others and met in values. They are looked up again when they are not here.
+    /// Trained by other caches, and seen in values. One that is missing here is looked up again.
     others: Vec<Arc<Prepared>>,
 }
 
@@ -107,7 +106,7 @@ impl Shelf {
     }
 }
 
-/// What was learned, for stats.
+/// Training statistics.
 pub(super) struct Learned {
     pub(super) samples: u64,
     pub(super) dictionaries: u64,
@@ -119,9 +118,9 @@ pub(super) struct Learned {
 pub(super) struct Dictionaries {
     bytes_max: usize,
     shelf: ArcSwap<Shelf>,
-    /// One change of the shelf at a time.
+    /// Serializes training steps.
     turn: Mutex<()>,
-    /// What is remembered between two trainings.
+    /// The state kept between two training steps.
     studies: Mutex<TrainingState>,
     collecting: AtomicBool,
     training: AtomicBool,
@@ -131,16 +130,16 @@ pub(super) struct Dictionaries {
     every: AtomicU64,
     samples_seen: AtomicU64,
     trainings: AtomicU64,
-    /// Values, their bytes and the bytes they were packed into, since the dictionary in use was last judged.
+    /// The count, input bytes and output bytes of values since the current dictionary was last evaluated.
     window: [AtomicU64; 3],
 }
 
 #[derive(Default)]
 struct TrainingState {
-    /// What the dictionary in use brought when it was new; 0 when that is not known yet.
+    /// The current dictionary's initial compression ratio; 0 if it is not known yet.
     ratio: f64,
     looked: Option<Instant>,
-    /// Dictionaries that no value needed when they were looked for.
+    /// Dictionaries that no value needed at the last scan, and the time of that scan.
     unneeded: Option<(Vec<DictionaryId>, Instant)>,
 }
 
@@ -164,7 +163,7 @@ impl Samples {
         })
     }
 
-    /// Those to train with, and those to judge by.
+    /// Splits the samples into a training set and a validation set.
     fn split(&self) -> (Self, Self) {
         let (mut pupils, mut judges) = (Self::default(), Self::default());
         for (at, sample) in self.each().enumerate() {
@@ -195,36 +194,36 @@ impl Dictionaries {
         }
     }
 
-    /// Its locks, but not the one that says whose turn it is to train: a training takes longer than anybody waits.
+    /// Visits its locks, except `turn`: a training holds that one for too long to wait for.
     pub(super) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.studies));
         each(raw(&self.samples));
     }
 
-    /// In a forked child: a training that was under way is not.
+    /// Resets the state in a forked child, where a training in progress no longer runs.
     pub(super) fn in_child(&self, alone: &OnlyThread) {
         renew_turn(&self.turn, alone);
         self.training.store(false, Ordering::Relaxed);
     }
 
-    /// The bytes of a dictionary, 0 when none is trained.
+    /// The size of a dictionary in bytes; 0 when training is off.
     pub(super) const fn bytes_max(&self) -> usize {
         self.bytes_max
     }
 
-    /// The one in use. Whoever has it keeps it from being forgotten.
+    /// The current dictionary. It is not dropped while the caller holds this reference.
     pub(super) fn current(&self) -> Option<Arc<Prepared>> {
         self.shelf.load().own.last().cloned()
     }
 
-    /// One that a value needs: known here, or from the library.
+    /// The dictionary that a value needs, from the local list or from the library.
     pub(super) fn find(&self, id: DictionaryId, library: &dyn Library) -> Option<Arc<Prepared>> {
         let known =
             |shelf: &Shelf| shelf.own.iter().chain(&shelf.others).find(|known| known.dictionary.id() == id).cloned();
         known(&self.shelf.load()).or_else(|| self.look_up(id, library))
     }
 
-    /// Another cache of the same nodes has trained it.
+    /// Fetches a dictionary that another cache on the same nodes trained.
     #[cold]
     fn look_up(&self, id: DictionaryId, library: &dyn Library) -> Option<Arc<Prepared>> {
         let found = Arc::new(Prepared::new(library.find(id)?)?);
@@ -237,7 +236,7 @@ impl Dictionaries {
         Some(found)
     }
 
-    /// Looks at a value on its way to the nodes, and copies it as a sample if it is one. Never waits.
+    /// Offers a value that is being written for sampling. Never blocks.
     #[inline]
     pub(super) fn offer(&self, value: &[u8]) {
         if self.collecting.load(Ordering::Relaxed) && SAMPLE_BYTES.contains(&value.len()) {
@@ -249,7 +248,7 @@ impl Dictionaries {
         if !self.offered.fetch_add(1, Ordering::Relaxed).is_multiple_of(self.every.load(Ordering::Relaxed)) {
             return;
         }
-        // Another thread has a sample just now: one is enough.
+        // Another thread is adding a sample, so skip this one.
         let Some(mut samples) = self.samples.try_lock() else { return };
         if self.collecting.load(Ordering::Relaxed) {
             samples.push(value);
@@ -263,7 +262,7 @@ impl Dictionaries {
         self.bytes_max * SAMPLES_TIMES
     }
 
-    /// What a dictionary made of a value.
+    /// Records how well a dictionary compressed a value.
     pub(super) fn note(&self, prepared: &Prepared, bytes_in: usize, bytes_out: usize) {
         let is_current = self.shelf.load().own.last().is_some_and(|last| std::ptr::eq(&raw const **last, prepared));
         if is_current && SAMPLE_BYTES.contains(&bytes_in) {
@@ -300,7 +299,7 @@ impl Dictionaries {
         if is_better {
             self.every.store(EVERY_MIN, Ordering::Relaxed);
         } else {
-            // What it has is as good as it gets for now.
+            // The current dictionary is as good as it gets for now, so sample less often.
             let every = self.every.load(Ordering::Relaxed);
             self.every.store((every * 4).min(EVERY_MAX), Ordering::Relaxed);
             self.collecting.store(self.current().is_none(), Ordering::Relaxed);
@@ -308,7 +307,7 @@ impl Dictionaries {
         self.window.iter().for_each(|sum| sum.store(0, Ordering::Relaxed));
     }
 
-    /// Takes a dictionary that came with a snapshot into use, when there is none of its own.
+    /// Adopts a dictionary from a snapshot, if this cache has trained none.
     fn claim(&self, library: &dyn Library) {
         if !self.shelf.load().own.is_empty() || self.bytes_max == 0 {
             return;
@@ -328,7 +327,7 @@ impl Dictionaries {
         });
     }
 
-    /// Whether the dictionary in use still brings what it brought when it was new; if not, samples are collected.
+    /// Evaluates the current dictionary, and starts sampling if its compression ratio has dropped.
     fn judge(&self, studies: &mut TrainingState) {
         let [values, bytes_in, bytes_out] = [0, 1, 2].map(|at: usize| self.window[at].load(Ordering::Relaxed));
         if values < WINDOW {
@@ -339,13 +338,13 @@ impl Dictionaries {
         if studies.ratio == 0.0 {
             studies.ratio = ratio;
         } else if ratio < DECAYED * studies.ratio {
-            // The next is compared with what this one brings by now.
+            // Use the current ratio as the new baseline.
             studies.ratio = ratio;
             self.collecting.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Trains a dictionary. True if it is better, every node has it, and it is in use.
+    /// Trains a dictionary. True if it is better, was registered with the nodes, and is now in use.
     fn train(&self, studies: &mut TrainingState, samples: &Samples, library: &dyn Library) -> bool {
         let (pupils, judges) = samples.split();
         let Ok(mut bytes) = zstd::dict::from_continuous(&pupils.bytes, &pupils.sizes, self.bytes_max) else {
@@ -366,10 +365,10 @@ impl Dictionaries {
         true
     }
 
-    /// Forgets the dictionaries but the one in use that no node holds a value for and nobody is about to put one with.
+    /// Drops the retired dictionaries that no stored value and no put in progress needs.
     fn give_up(&self, studies: &mut TrainingState, library: &dyn Library, now: Instant) {
         let shelf = self.shelf.load();
-        // Of those that are not in use any more nobody gets a share to pack with; one share is the shelf's.
+        // No new put gets a reference to a retired dictionary, so a count of one, the shelf's, means it is unused.
         let own = shelf.own.split_last().map_or(&[][..], |(_, others)| others);
         let own = own.iter().filter(|known| Arc::strong_count(known) == 1).map(|known| known.dictionary.id());
         let mut candidates: Vec<_> = own.chain(library.unclaimed()).collect();
@@ -411,7 +410,7 @@ impl Dictionaries {
     }
 }
 
-/// The bytes that samples are packed into, each at most as long as it is.
+/// The total compressed size of the samples. An incompressible sample counts with its own length.
 fn packed_bytes(samples: &Samples, prepared: Option<&Prepared>) -> usize {
     let mut contexts = Contexts::default();
     let encoder = prepared.map(Prepared::encoder);

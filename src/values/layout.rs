@@ -1,13 +1,12 @@
+//! The byte layout of a packed (compressed, signed or tagged) value. `values` writes and reads it, and the dictionary
+//! registry uses it to find which dictionary a value needs.
 //! ```text
 //!   [ flag | signature? | tags? | length | dictionary? | packed bytes ]      compressed
 //!   [ flag | signature? | tags? | bytes ]                                    only signed, or only with tags
 //!
 //!   flag   0 0 | counter | with tags | signed | unframed | codec: none, LZ4, zstd, zstd with a dictionary
 //! ```
-//! A packed value, taken apart: the one description of its layout. `values` makes and reads them; whoever keeps dictionaries
-//! asks which one a value needs.
-//!
-//! Promise: nothing is believed but that the parts are there, and that no codec is asked for more bytes than it can make.
+//! Invariant: parsing guarantees only that all parts are present, and that the codec can produce the declared size.
 
 use crate::model::dictionary::DictionaryId;
 use crate::model::value::{Form, VALUE_BYTES_MAX, Value};
@@ -15,15 +14,15 @@ use crate::model::value::{Form, VALUE_BYTES_MAX, Value};
 /// 128 bits: a forger who tries 2^40 values has one chance in 2^88.
 pub const SIGNATURE_BYTES: usize = 16;
 
-/// A length takes this many bytes at most, 7 bits in each.
+/// The most bytes of a length, which is a varint with 7 bits per byte.
 pub const LENGTH_BYTES_MAX: usize = 5;
 
 const CODEC_BITS: u8 = 0b11;
-/// The envelope of a pickle was taken off before.
+/// The pickle's envelope was stripped before packing.
 pub const UNFRAMED: u8 = 1 << 2;
 /// A signature follows.
 pub const SIGNED: u8 = 1 << 3;
-/// Tags follow, and their length before them.
+/// Tags follow, preceded by their length.
 pub const TAGGED: u8 = 1 << 4;
 /// A signed counter follows: see [`counter`](super::counter).
 pub const COUNTER: u8 = 1 << 5;
@@ -31,16 +30,16 @@ pub const COUNTER: u8 = 1 << 5;
 /// How the pickle of a counter starts: `PROTO 5`, and `LONG1` of 8 bytes.
 pub const COUNTER_START: [u8; 4] = [0x80, 5, 0x8A, 8];
 
-/// What a value may take unpacked, in bytes of the largest node: 64 nodes full of it. A few bytes say "a gigabyte of zeros",
-/// and who gets them takes memory for it.
+/// The limit on a value's decompressed size, as a multiple of the largest node. It guards against decompression bombs:
+/// a few bytes can declare a gigabyte of zeros, which every reader would allocate.
 const UNPACKED_NODES_MAX: u64 = 64;
 
-/// The most bytes that a value may unpack to, where the largest node has so many.
+/// The limit on a value's decompressed size, given the capacity of the largest node.
 pub const fn unpacked_bytes_max_of(node_bytes_max: u64) -> u64 {
     node_bytes_max.saturating_mul(UNPACKED_NODES_MAX)
 }
 
-/// The bytes that a stored value says it unpacks to; 0 for what says nothing that can be read.
+/// The declared decompressed size of a stored value; 0 if it cannot be parsed.
 pub fn unpacked_bytes(stored: Value<'_>) -> u64 {
     match stored.form() {
         Form::Packed => Parts::read(stored.bytes()).map_or(0, |parts| parts.bytes as u64),
@@ -48,20 +47,20 @@ pub fn unpacked_bytes(stored: Value<'_>) -> u64 {
     }
 }
 
-/// What is said of packed bytes that cannot have been packed so.
+/// The error message for malformed packed bytes.
 pub const BROKEN: &str = "its compressed bytes are corrupt";
 
-/// How a value's bytes are coded: the low bits of its flag byte.
+/// A value's compression codec: the low bits of its flag byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Codec {
-    /// As they are.
+    /// Uncompressed.
     None,
     /// LZ4's block format, without a length.
     Lz4,
     /// One frame of Zstandard, without its magic bytes.
     Zstd,
-    /// The same, with a dictionary.
+    /// Like `Zstd`, with a dictionary.
     ZstdDictionary,
 }
 
@@ -75,8 +74,8 @@ impl Codec {
         }
     }
 
-    /// The most bytes that this many packed ones can unpack to. LZ4: a byte of length stands for 255 bytes. Zstandard:
-    /// the shortest block has 4 bytes and stands for 128 KiB.
+    /// The most bytes that this many compressed bytes can expand to. In LZ4, one length byte stands for 255 bytes. In
+    /// Zstandard, the shortest block has 4 bytes and stands for 128 KiB.
     pub const fn unpacked_bytes_max(self, packed_bytes: usize) -> u64 {
         let factor = match self {
             Self::None => 1,
@@ -87,32 +86,32 @@ impl Codec {
     }
 }
 
-/// A packed value, taken apart.
+/// A parsed packed value.
 #[derive(Clone, Copy, Debug)]
 pub struct Parts<'a> {
-    /// What it says of itself.
+    /// The flag byte.
     pub flag: u8,
-    /// How it is coded.
+    /// The compression codec.
     pub codec: Codec,
     /// Its signature, if it has one.
     pub signature: Option<&'a [u8; SIGNATURE_BYTES]>,
-    /// All that is signed of it beside the flag.
+    /// The signed bytes, apart from the flag.
     pub body: &'a [u8],
     /// Its tags: see [`tags`](super::tags).
     pub tags: &'a [u8],
     /// The dictionary that it needs.
     pub dictionary: Option<DictionaryId>,
-    /// The bytes that it says it unpacks to.
+    /// The declared decompressed size.
     pub bytes: usize,
-    /// What they were packed into.
+    /// The compressed bytes.
     pub packed: &'a [u8],
 }
 
 impl<'a> Parts<'a> {
-    /// Takes it apart.
+    /// Parses a packed value.
     ///
     /// # Errors
-    /// Why it cannot be a packed value.
+    /// The reason why it is malformed.
     pub fn read(stored: &'a [u8]) -> Result<Self, &'static str> {
         let (&flag, mut rest) = stored.split_first().ok_or(BROKEN)?;
         // The signature of a counter does not cover its pickle, so that must hold a number and nothing else.
@@ -129,7 +128,7 @@ impl<'a> Parts<'a> {
             let (first, others) = rest.split_first_chunk().ok_or(BROKEN)?;
             (signature, rest) = (Some(first), others);
         } else if codec == Codec::None && flag & TAGGED == 0 {
-            // What is neither compressed nor signed, and has no tags, has no flag byte.
+            // A value that is not compressed, signed or tagged has no flag byte.
             return Err(BROKEN);
         }
         let (body, mut tags) = (rest, &[][..]);
@@ -146,20 +145,20 @@ impl<'a> Parts<'a> {
             let (id, others) = rest.split_first_chunk().ok_or(BROKEN)?;
             (dictionary, rest) = (Some(DictionaryId::from_le_bytes(*id)), others);
         }
-        // No codec makes more of so few bytes, so no more memory is taken for them.
+        // Reject a size that the codec cannot produce, before memory is allocated for it.
         if bytes > VALUE_BYTES_MAX || bytes as u64 > codec.unpacked_bytes_max(rest.len()) {
             return Err("its compressed bytes are corrupt: the declared size is impossibly large");
         }
         Ok(Self { flag, codec, signature, body, tags, dictionary, bytes, packed: rest })
     }
 
-    /// The form of what it unpacks to.
+    /// The form of the unpacked value.
     pub const fn form(&self) -> Form {
         if self.flag & UNFRAMED == 0 { Form::Raw } else { Form::Unframed }
     }
 }
 
-/// The tags of a stored value; nothing for most.
+/// The tags of a stored value; empty for most.
 #[inline]
 pub fn tags_of(stored: Value<'_>) -> &[u8] {
     match stored.bytes().first() {
@@ -178,7 +177,7 @@ pub fn dictionary_of(stored: Value<'_>) -> Option<DictionaryId> {
     }
 }
 
-/// Writes a length in front, 7 bits a byte, the lowest first; returns how many bytes it took.
+/// Writes a length as a varint, 7 bits per byte with the lowest first. Returns the number of bytes written.
 pub fn write_length(to: &mut [u8], length: usize) -> usize {
     let (mut rest, mut at) = (length, 0);
     while rest >= 0x80 {
@@ -190,7 +189,7 @@ pub fn write_length(to: &mut [u8], length: usize) -> usize {
     at + 1
 }
 
-/// Reads a length, and gives what comes after it. `None` when it does not end, or has more bytes than it needs.
+/// Reads a varint length, and returns it with the rest. `None` if it is unterminated or not minimally encoded.
 fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut length = 0u64;
     for (at, &byte) in bytes.iter().take(LENGTH_BYTES_MAX).enumerate() {
@@ -208,12 +207,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_length_comes_back_and_has_one_form() {
+    fn length_round_trips_and_has_one_encoding() {
         for length in [0, 1, 127, 128, 300, 16_383, 16_384, u32::MAX as usize] {
             let mut bytes = [0; LENGTH_BYTES_MAX + 1];
             let len = write_length(&mut bytes, length);
             assert_eq!(read_length(&bytes[..len]), Some((length, &[][..])));
-            assert_eq!(read_length(&bytes[..len - 1]), None, "a length that does not end");
+            assert_eq!(read_length(&bytes[..len - 1]), None, "an unterminated length");
         }
         assert_eq!(read_length(&[0x80, 0]), None, "a length that is longer than it needs to be");
         assert_eq!(read_length(&[0xff; 6]), None);

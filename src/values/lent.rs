@@ -1,19 +1,19 @@
+//! Borrowed and owned values, as a read returns them.
 //! ```text
-//!   node  --BorrowedValue-->  a reader   at once: decoded or copied while the node waits
-//!                               later:   a share of a large value, copied when the node is no longer held
+//!   node  --BorrowedValue-->  a reader   at once: decoded or copied while the node is locked
+//!                               later:   a reference to a large value, copied after the lock is released
 //! ```
-//! A value on its way out of where it is kept, and after.
 
 use crate::model::value::{Form, Value};
 use crate::system::shared::SharedBytes;
 use crate::values::layout::tags_of;
 
-/// A value on its way out of a node, while the node still holds it.
+/// A value borrowed from a locked node.
 #[derive(Clone)]
 pub enum BorrowedValue<'a> {
-    /// To be copied or decoded at once: the node waits.
+    /// A value to copy or decode at once, while the node is locked.
     Now(Value<'a>),
-    /// A share of a large value, to be copied when the node is no longer held.
+    /// A counted reference to a large value, which can be copied after the lock is released.
     Shared(SharedValue),
 }
 
@@ -39,7 +39,7 @@ impl BorrowedValue<'_> {
         has_tags.then(|| self.keep())
     }
 
-    /// The value for later, when the node is not held any more.
+    /// Converts it to an owned value, which outlives the node's lock.
     pub fn keep(self) -> OwnedValue {
         match self {
             Self::Now(value) => OwnedValue::Copy(value.bytes().to_vec(), value.form()),
@@ -48,12 +48,12 @@ impl BorrowedValue<'_> {
     }
 }
 
-/// A value that was lent, after the node went on.
+/// A value that was read, and no longer borrows from the node.
 #[derive(Clone, Debug)]
 pub enum OwnedValue {
     /// Its bytes as stored.
     Copy(Vec<u8>, Form),
-    /// A share of a large value.
+    /// A counted reference to a large value.
     Shared(SharedValue),
 }
 
@@ -67,7 +67,7 @@ impl OwnedValue {
     }
 }
 
-/// A share of a large value's memory.
+/// A counted reference to a large value's memory.
 #[derive(Clone)]
 pub struct SharedValue {
     bytes: SharedBytes,

@@ -1,15 +1,13 @@
+//! Value packing: compresses and signs values before they are stored, and verifies and unpacks them on reads. It
+//! depends only on bytes, versions and a dictionary registry, not on nodes, the cluster or Python.
 //! ```text
 //!   serialized bytes --compress?--> --sign?--> [ flag | signature | length | dictionary | packed bytes ]  -> nodes
 //!                  \------- neither: as they are, no flag byte, no cost ----------------------------------> nodes
 //!
-//!   nodes -> signature right?  ->  length true?  ->  decompress  ->  digest that of the version?  ->  serialized bytes
+//!   nodes -> signature valid?  ->  length plausible?  ->  decompress  ->  digest matches?  ->  serialized bytes
 //! ```
-//! How a value's bytes are compressed and signed before they go to the nodes, and checked and unpacked after they come
-//! back. It knows no node, no cluster and no Python: only bytes, versions, and a library of dictionaries.
-//!
-//! Promise: what is unpacked is what was packed, byte for byte, or an error that names the key. The signature is checked
-//! before anything else is looked at, the length before memory is taken for it, and what a codec gives against the digest
-//! of the version, which was made of the bytes before they were packed.
+//! Invariant: unpacking returns exactly the original bytes, or an error that names the key. The signature is checked
+//! first, the declared length before any allocation, and the output against the version's digest of the original.
 
 mod codec;
 pub mod counter;
@@ -40,14 +38,14 @@ use sign::{Signed, Signer};
 
 pub use unpack::Opened;
 
-/// LZ4 and plain Zstandard make little of shorter values.
+/// LZ4 and Zstandard without a dictionary gain little on shorter values.
 const COMPRESSED_FROM_BYTES: usize = 1024;
 /// A dictionary makes shorter values smaller, too.
 const DICTIONARY_FROM_BYTES: usize = 64;
-/// What is packed stays packed when it saves one part in this many: a smaller gain is not worth a slower read.
+/// A value is stored compressed only if that saves `1 / GAIN_PART`: a smaller gain is not worth a slower read.
 const GAIN_PART: usize = 8;
 
-/// Work that takes longer is done without what others wait for: letting go of the GIL costs about as much.
+/// Longer work runs without the GIL or a lock. Releasing the GIL costs about this much.
 const LONG_NS: u64 = 5_000;
 
 const NOT_SIGNED: &str = "it is not signed, and this cache has a signing key";
@@ -60,7 +58,7 @@ const fn compressed_from(compression: Compression) -> usize {
     }
 }
 
-/// How a cache compresses and signs its values, and what became of them.
+/// A cache's compression and signing of values, with their statistics.
 pub struct ValueCodec {
     compression: Compression,
     /// Shorter values are left as they are.
@@ -81,10 +79,10 @@ struct Counts {
     refused: AtomicU64,
 }
 
-/// A write that is ready for the nodes. While it lives, the dictionary that its value needs stays.
+/// A write whose value is ready to store. It keeps the value's dictionary from being dropped.
 pub struct Packed<'a> {
     as_given: Write<'a>,
-    /// What the value became, if it was packed.
+    /// The packed bytes, if the value was packed.
     packed: Option<Vec<u8>>,
     _dictionary: Option<Arc<Prepared>>,
 }
@@ -93,7 +91,7 @@ impl Packed<'_> {
     /// The write.
     pub fn write(&self) -> Write<'_> {
         match &self.packed {
-            // The digest stays that of the value as it was given.
+            // The version keeps the digest of the original value.
             Some(packed) => Write { value: Some(Value::stored(packed, Form::Packed)), ..self.as_given },
             None => self.as_given,
         }
@@ -101,22 +99,22 @@ impl Packed<'_> {
 }
 
 impl ValueCodec {
-    /// Its locks.
+    /// Visits its locks.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         self.contexts.locks(each);
         self.dictionaries.locks(each);
     }
 
-    /// In a forked child: what other threads were doing is not done.
+    /// Resets the state in a forked child, where other threads' work no longer runs.
     pub fn in_child(&self, alone: &OnlyThread) {
         self.dictionaries.in_child(alone);
     }
 
-    /// As the configuration says.
+    /// A codec for this configuration.
     pub fn new(config: &Config) -> Self {
         let (dictionaries, signer) = (Dictionaries::new(config), Signer::new(config.keys()));
         let compression = match config.compression_wanted() {
-            // Nodes that have no room for a dictionary get what comes nearest.
+            // Fall back to plain Zstandard if the nodes are too small for a dictionary.
             Compression::ZstdDict if dictionaries.bytes_max() == 0 => Compression::Zstd,
             compression => compression,
         };
@@ -136,7 +134,7 @@ impl ValueCodec {
         self.signer.is_some()
     }
 
-    /// Whether a write goes to the nodes as it is.
+    /// Whether a write is stored without packing.
     #[inline]
     pub fn passes_through(&self, write: &Write<'_>) -> bool {
         write.value.is_none_or(|value| self.passes_value_through(value))
@@ -147,13 +145,13 @@ impl ValueCodec {
         value.bytes().len() < self.packs_from || value.form() == Form::Packed
     }
 
-    /// Whether a value that came back in this form is as it was given.
+    /// Whether a stored value of this form needs no unpacking or verification.
     #[inline]
     pub fn is_raw(&self, form: Form) -> bool {
         form != Form::Packed && self.signer.is_none()
     }
 
-    /// Whether packing a value takes longer than others should wait for.
+    /// Whether packing this value takes too long to hold the GIL or a lock.
     #[inline]
     pub fn packs_long(&self, value: Value<'_>) -> bool {
         if self.passes_value_through(value) {
@@ -163,7 +161,7 @@ impl ValueCodec {
         self.lasts_long(bytes, codec::pack_ns(self.codec_wanted(bytes), bytes))
     }
 
-    /// Whether unpacking a value takes longer than others should wait for.
+    /// Whether unpacking this value takes too long to hold the GIL or a lock.
     pub fn unpacks_long(&self, stored: Value<'_>) -> bool {
         if self.is_raw(stored.form()) {
             return false;
@@ -187,7 +185,7 @@ impl ValueCodec {
         }
     }
 
-    /// Packs the value of a write for the nodes. One that is not made smaller by an eighth and is not signed stays as it is.
+    /// Packs the value of a write. An unsigned value stays unchanged unless compression saves an eighth.
     ///
     /// # Errors
     /// [`Error::ValueTooLarge`] for a value that is too long once it is signed, [`Error::OutOfMemory`].
@@ -195,7 +193,7 @@ impl ValueCodec {
         self.pack_with(write, &[])
     }
 
-    /// The same of a value with these [`tags`].
+    /// Like [`ValueCodec::pack`], and also stores these [`tags`] with the value.
     ///
     /// # Errors
     /// Those of [`ValueCodec::pack`].
@@ -227,7 +225,7 @@ impl ValueCodec {
         }
         let mut compressed = None;
         if codec != Codec::None {
-            // What is not shorter than this is no gain.
+            // Compression must get below this size to be worthwhile.
             let room =
                 (bytes.len() - bytes.len() / GAIN_PART).saturating_sub(head_len - (body_start - 1) + tagged.len());
             compressed = self.contexts.with(|contexts| {
@@ -262,12 +260,12 @@ impl ValueCodec {
             let signature = signer.sign(&signed);
             packed[1..=SIGNATURE_BYTES].copy_from_slice(&signature);
         }
-        // A value that was as long as it may be is too long with its signature.
+        // The signature may have pushed the value over the length limit.
         Value::packed_before(&packed, write.version.digest)?;
         Ok(Packed { as_given: write, packed: Some(packed), _dictionary: dictionary })
     }
 
-    /// The codec for a value, and its dictionary. In passing, the value may be kept as a sample for the next.
+    /// Chooses the codec and dictionary for a value, and offers the value as a training sample.
     fn choose(&self, bytes: &[u8]) -> (Codec, Option<Arc<Prepared>>) {
         match self.codec_wanted(bytes.len()) {
             Codec::ZstdDictionary => {
@@ -289,8 +287,8 @@ impl ValueCodec {
         self.counts.bytes_out.fetch_add(bytes_out as u64, Ordering::Relaxed);
     }
 
-    /// One step in the background: trains a dictionary when enough samples are there, has every node know it, and only then
-    /// uses it; and gives up one that no value needs any more. It can take a few tenths of a second.
+    /// Runs one background step, which can take a few tenths of a second. With enough samples it trains a dictionary,
+    /// and registers it with every node before using it. It also drops dictionaries that no value needs.
     pub fn train_if_due(&self, library: &dyn Library, now: Instant) {
         if self.compression == Compression::ZstdDict {
             self.dictionaries.train_if_due(library, now);
@@ -302,7 +300,7 @@ impl ValueCodec {
         self.compression == Compression::ZstdDict
     }
 
-    /// What became of values until now.
+    /// The compression and signing statistics so far.
     pub fn stats(&self) -> ValueStats {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let learned = self.dictionaries.stats();

@@ -1,28 +1,28 @@
+//! Value signatures (a keyed MAC): without the key, an attacker cannot forge or modify a value, or move it to another
+//! cache key or timestamp.
 //! ```text
 //!   secret --derive--> 32 bytes --keyed BLAKE3--> 16 bytes
 //!                                    ^
 //!           length of the key, key, timestamp, kind, flag, hash of the dictionary, packed bytes
 //! ```
-//! Signatures: whoever does not know a key can neither make a value, nor change one, nor move it to another key or time.
+//! The signature covers everything that determines the unpacked bytes, including the codec and the dictionary.
 //!
-//! All that decides what the packed bytes unpack to is signed: how they are coded, and with which dictionary, byte for byte.
-//!
-//! Promise: a value whose signature is wrong is not looked at any further. The first key signs; all are accepted, so that
-//! keys can be exchanged one after the other. What was signed and is sent again is not told apart from the first time.
+//! Invariant: a value with a bad signature is not processed further. The first key signs and all keys verify, which
+//! allows key rotation. A replay of a signed value is not detected.
 
 use crate::model::config::SigningKey;
 use crate::model::version::{Kind, Timestamp, Version};
 use crate::values::layout::{COUNTER, SIGNATURE_BYTES, SIGNED};
 
-/// What sets these keys apart from others that are derived from the same secret.
+/// The domain separator, which distinguishes these keys from others derived from the same secret.
 const CONTEXT: &str = "distributed-consistent-cache 2026-11 signatures of values";
 
-/// About how long signing takes: BLAKE3 does 1 to 2 bytes a nanosecond, and needs 200 ns for the least.
+/// The estimated time to sign: BLAKE3 hashes 1 to 2 bytes per nanosecond, and takes at least 200 ns.
 pub(super) const fn sign_ns(bytes: usize) -> u64 {
     200 + bytes as u64 * 7 / 10
 }
 
-/// What is signed.
+/// The fields that a signature covers.
 pub(super) struct Signed<'a> {
     pub(super) key: &'a [u8],
     pub(super) version: Version,
@@ -33,7 +33,7 @@ pub(super) struct Signed<'a> {
 }
 
 impl<'a> Signed<'a> {
-    /// What is signed of a counter. No other value has its flag.
+    /// The signed fields of a counter. No other value has its flag.
     pub(super) fn counter(key: &'a [u8]) -> Self {
         Self {
             key,
@@ -45,7 +45,7 @@ impl<'a> Signed<'a> {
     }
 }
 
-/// The keys.
+/// Signs and verifies with the derived keys.
 pub(super) struct Signer {
     keys: Vec<[u8; 32]>,
 }
@@ -81,7 +81,7 @@ fn sign(key: &[u8; 32], signed: &Signed<'_>) -> [u8; SIGNATURE_BYTES] {
     signature
 }
 
-/// Compares without telling by its time how much was right.
+/// Compares in constant time.
 fn is_same(a: &[u8; SIGNATURE_BYTES], b: &[u8; SIGNATURE_BYTES]) -> bool {
     std::hint::black_box(a.iter().zip(b).fold(0, |differs, (a, b)| differs | (a ^ b))) == 0
 }

@@ -1,16 +1,16 @@
-//! The stored form of a value's tags: for each, its length, its name, and the timestamp that its marker had before the value was
-//! computed. The marker of "products" is the entry "dcc:tag:products", which each `clear_tag` overwrites. A value is valid only
-//! while all its markers have those timestamps, so a missing marker invalidates it too.
+//! The stored form of a value's tags: each tag's length, its name, and its marker's timestamp from before the value was
+//! computed. The marker of "products" is the entry "dcc:tag:products", which each `clear_tag` overwrites. A value is
+//! valid only while all its markers have those timestamps, so a missing marker invalidates it too.
 
 use crate::model::version::Timestamp;
 
-/// What the key of a tag's entry begins with.
+/// The prefix of a tag marker's key.
 const KEY: &[u8] = b"dcc:tag:";
 
-/// A name is no longer than this, in bytes.
+/// The longest tag name, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// The tags of a value, as they are stored with it. The caller shortens longer names by hashing; here they are cut, and never match.
+/// Encodes a value's tags. The caller hashes longer names; any that remain are truncated here, and never match.
 pub fn write<'a>(tags: impl IntoIterator<Item = (&'a str, Timestamp)>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (name, stamp) in tags {
@@ -22,7 +22,7 @@ pub fn write<'a>(tags: impl IntoIterator<Item = (&'a str, Timestamp)>) -> Vec<u8
     bytes
 }
 
-/// The keys of their entries, and the timestamps that these are to have. Nothing for bytes that are no tags.
+/// Decodes tags into their marker keys and expected timestamps. `None` if the bytes are malformed.
 pub fn read(mut tags: &[u8]) -> Option<Vec<(Vec<u8>, Timestamp)>> {
     let mut all = Vec::new();
     while let Some((&len, rest)) = tags.split_first() {
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_come_back_and_what_is_cut_short_is_none() {
+    fn tags_round_trip_and_truncated_tags_are_rejected() {
         let stamp = |number| Timestamp::new(number).expect("small");
         let bytes = write([("products", stamp(7)), ("", stamp(1 << 50))]);
         let expected = vec![(b"dcc:tag:products".to_vec(), stamp(7)), (b"dcc:tag:".to_vec(), stamp(1 << 50))];

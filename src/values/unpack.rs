@@ -1,9 +1,8 @@
+//! Verification and decompression of stored values.
 //! ```text
-//!   nodes -> signature right?  ->  length true?  ->  decompress  ->  digest that of the version?  ->  serialized bytes
+//!   nodes -> signature valid?  ->  length plausible?  ->  decompress  ->  digest matches?  ->  serialized bytes
 //! ```
-//! What comes back from the nodes: checked, and unpacked.
-//!
-//! Promise: the signature is checked before anything else is looked at, and the length before memory is taken for it.
+//! Invariant: the signature is checked before any decompression, and the declared length before any allocation.
 
 use super::codec::Contexts;
 use super::dictionaries::Prepared;
@@ -21,12 +20,12 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// A value is believed to unpack to this many bytes, or to this many times of what it was packed into, because it says
-/// so. Of a longer one the beginning is unpacked first.
+/// A declared size is trusted up to this many bytes, or up to `BELIEVED_TIMES` the compressed size. For a larger one, a
+/// prefix is decompressed first.
 const BELIEVED_BYTES_MAX: usize = 1 << 20;
 const BELIEVED_TIMES: usize = 16;
 
-/// A value as it came back, found to be signed as it should be. It is still to be decompressed, if it was compressed.
+/// A stored value whose signature has been verified. If it is compressed, it has not been decompressed yet.
 pub struct Opened<'a> {
     key: Key<'a>,
     version: Version,
@@ -38,12 +37,12 @@ pub struct Opened<'a> {
 }
 
 impl<'a> Opened<'a> {
-    /// The form of what it unpacks to: never [`Form::Packed`].
+    /// The form of the unpacked value: never [`Form::Packed`].
     pub const fn form(&self) -> Form {
         self.form
     }
 
-    /// The bytes that it unpacks to.
+    /// The unpacked size in bytes.
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -55,12 +54,12 @@ impl<'a> Opened<'a> {
 }
 
 impl ValueCodec {
-    /// Looks at what came back from the nodes under this key and version: first its signature, then its length, then
-    /// the dictionary that it needs. The library is asked for one that is not known here.
+    /// Validates a stored value under this key and version: its signature, its length and its dictionary. A dictionary
+    /// that is not known here is fetched from the library.
     ///
     /// # Errors
-    /// [`Error::Serialization`] when it is not signed as this cache asks for, is corrupt, or needs a dictionary that is gone.
-    /// It names the key, and is counted.
+    /// [`Error::Serialization`] when it is not signed as this cache requires, is corrupt, or needs a missing
+    /// dictionary. The error names the key, and is counted.
     pub fn open<'a>(
         &self,
         key: Key<'a>,
@@ -96,8 +95,8 @@ impl ValueCodec {
     /// Unpacks into `to`, which has exactly [`Opened::bytes`] bytes, and checks them against the digest of the version.
     ///
     /// # Errors
-    /// [`Error::Serialization`] when the bytes are not what was packed; then `to` holds anything. It names the key, and is
-    /// counted.
+    /// [`Error::Serialization`] when the bytes are corrupt; the contents of `to` are then unspecified. The error names
+    /// the key, and is counted.
     pub fn unpack_into(&self, opened: &Opened<'_>, to: &mut [u8]) -> Result<(), Error> {
         let Opened { key, version, codec, packed, dictionary, .. } = opened;
         if *codec == Codec::None && packed.len() == to.len() {
@@ -112,7 +111,7 @@ impl ValueCodec {
         Ok(())
     }
 
-    /// Unpacks what came back from the nodes: the bytes, and their form. See [`ValueCodec::open`].
+    /// Verifies and unpacks a stored value, and returns the bytes and their form. See [`ValueCodec::open`].
     ///
     /// # Errors
     /// Those of [`ValueCodec::open`] and [`ValueCodec::unpack_into`].
@@ -135,7 +134,7 @@ impl ValueCodec {
         Ok((Cow::Owned(unpacked), opened.form))
     }
 
-    /// Whether it is signed if it must be, and is not if it must not.
+    /// Checks that the value is signed if and only if this cache has a signing key.
     fn check_signed(&self, key: Key<'_>, parts: &Parts<'_>) -> Result<(), Error> {
         match (&self.signer, parts.signature) {
             (None, None) | (Some(_), Some(_)) => Ok(()),
@@ -159,14 +158,14 @@ impl ValueCodec {
         if signer.verifies(&signed, signature) {
             return Ok(());
         }
-        // Earlier releases did not sign the dictionary: anybody could have exchanged it.
+        // Earlier releases did not sign the dictionary, so an attacker could have replaced it.
         if dictionary.is_some() && signer.verifies(&Signed { dictionary: None, ..signed }, signature) {
             return Err(self.refuse(key, "its signature, of an earlier release, does not cover its dictionary"));
         }
         Err(self.refuse(key, "its signature is wrong: it was changed, or signed under another key"))
     }
 
-    /// Whether a long value can be as long as it says: before memory is taken for it.
+    /// Checks that a large declared size is plausible, before memory is allocated for it.
     #[cold]
     fn check_length(&self, opened: &Opened<'_>, library: &dyn Library) -> Result<(), Error> {
         if opened.bytes as u64 > library.unpacked_bytes_max() {
@@ -174,7 +173,7 @@ impl ValueCodec {
         }
         let Opened { codec, packed, bytes, dictionary, .. } = opened;
         let prepared = dictionary.as_deref();
-        // What comes out of the beginning shows how much is yet to come, and memory is taken for four times as much at most.
+        // Decompress growing prefixes, so that an allocation is at most four times the output seen so far.
         let mut room = BELIEVED_BYTES_MAX;
         while *codec != Codec::None && room < *bytes && packed.len().saturating_mul(BELIEVED_TIMES) < *bytes {
             let begins = self.contexts.with(|contexts| contexts.begins(*codec, prepared, packed, room));
@@ -184,7 +183,7 @@ impl ValueCodec {
         Ok(())
     }
 
-    /// Where there was no memory, nothing is wrong with the value.
+    /// The error for a failed decompression. Running out of memory does not count as corruption.
     #[cold]
     fn not_unpacked(&self, key: Key<'_>, why: &str, bytes: usize) -> Error {
         match why {
@@ -209,7 +208,7 @@ impl ValueCodec {
 }
 
 impl Contexts {
-    /// Whether at least this many bytes come out of this, as far as can be told from the first of them.
+    /// Checks that the input decompresses to more than `room` bytes, by decompressing that prefix.
     fn begins(
         &mut self,
         codec: Codec,
