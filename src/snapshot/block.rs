@@ -1,9 +1,9 @@
+//! Snapshot blocks, each written, verified and read independently: about 256 KiB of records, or one longer record.
 //! ```text
 //!   kind  compression  0 0  | stored bytes | unpacked bytes | records | checksum     24 bytes
 //!   1     1                   4              4                4         8
 //!   stored bytes: records, one after the other, perhaps compressed
 //! ```
-//! A part of a snapshot that is written, checked and read by itself: about 256 KiB of records, or a single longer one.
 
 use xxhash_rust::xxh3::Xxh3;
 
@@ -13,30 +13,30 @@ use crate::model::value::Value;
 use crate::model::version::Version;
 use crate::model::write::Write;
 
-/// Bytes before what a block stores.
+/// The size of a block's header.
 pub const HEAD_BYTES: usize = 24;
 
-/// Records are gathered until a block has so many bytes: enough for compression to find what repeats, and for a
-/// block's head not to count; little enough for every core to have some.
+/// The target size of a block: large enough to compress well and to amortize the header, and small enough to give every
+/// core some blocks.
 pub const BLOCK_BYTES: usize = 256 * 1024;
 
-/// A longer record is not compressed: it would be held twice.
+/// A longer record is not compressed, because it would be in memory twice.
 const COMPRESSED_BYTES_MAX: usize = 64 << 20;
 
-/// LZ4 makes no more than this many bytes of one.
+/// The maximum expansion factor of LZ4.
 const EXPANSION_MAX: u64 = 255;
 
-/// What a block is.
+/// The kind of a block of records.
 pub const RECORDS: u8 = 1;
-/// Its body is one dictionary that values in later blocks may need; its number follows from its bytes.
+/// The kind of a block with one dictionary that values in later blocks may need. The id is derived from its bytes.
 pub const DICTIONARY: u8 = 2;
-/// The last: its body is not records, but the totals.
+/// The kind of the last block, which holds the totals.
 pub const FOOTER: u8 = 0xff;
 
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 
-/// Gathers records.
+/// Builds a block of records.
 #[derive(Debug, Default)]
 pub struct Builder {
     body: Vec<u8>,
@@ -62,23 +62,23 @@ impl Builder {
         self.entries += u32::from(!is_remove);
     }
 
-    /// Whether nothing more of this many bytes should be added.
+    /// Whether a record of this many bytes should go into a new block.
     pub fn is_full_for(&self, bytes: usize) -> bool {
         !self.body.is_empty() && self.body.len() + bytes > BLOCK_BYTES
     }
 
-    /// Whether there is nothing in it.
+    /// Whether it has no records.
     pub fn is_empty(&self) -> bool {
         self.body.is_empty()
     }
 
-    /// Room for a record with this many bytes of key and value.
+    /// Reserves room for a record with this many bytes of key and value.
     ///
     /// # Errors
     /// [`Fault::NoMemory`].
     pub fn reserve(&mut self, bytes: usize) -> Result<(), Fault> {
         let more = record::HEAD_BYTES_MAX + bytes;
-        // A long one is the only one in its block: not twice as much.
+        // A long record is alone in its block, so do not double the capacity.
         let reserved =
             if bytes > BLOCK_BYTES { self.body.try_reserve_exact(more) } else { self.body.try_reserve(more) };
         reserved.map_err(|_| Fault::NoMemory(bytes as u64))
@@ -107,7 +107,7 @@ pub fn seal_dictionary(dictionary: &Dictionary) -> Result<Sealed, Fault> {
     Sealed::new(DICTIONARY, dictionary.bytes(), 0, Totals { blocks: 1, ..Totals::default() })
 }
 
-/// A block as it is written.
+/// An encoded block, ready to be written.
 #[derive(Debug)]
 pub struct Sealed {
     pub(super) bytes: Vec<u8>,
@@ -164,7 +164,7 @@ fn checksum(head: &[u8], stored: &[u8]) -> u64 {
     hasher.digest()
 }
 
-/// What stands before a block.
+/// A block's header.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Head {
     bytes: [u8; HEAD_BYTES],
@@ -195,7 +195,7 @@ impl Head {
         word(&self.bytes, 16)
     }
 
-    /// What is wrong with it, as far as it can be told without what is stored.
+    /// Validates the header, as far as that is possible without the body.
     pub(super) fn check(self) -> Result<(), String> {
         let [kind, compression, reserved @ ..] = self.bytes;
         let is_sane = match compression {
@@ -233,17 +233,17 @@ pub struct Packed {
 }
 
 impl Packed {
-    /// Where in the file it begins.
+    /// Its offset in the file.
     pub const fn at(&self) -> u64 {
         self.at
     }
 
-    /// The checksum that it says it has.
+    /// Its declared checksum.
     pub fn checksum(&self) -> u64 {
         self.head.checksum()
     }
 
-    /// Bytes that it says it has when it is unpacked.
+    /// Its declared decompressed size.
     pub fn unpacked_bytes(&self) -> u64 {
         self.head.unpacked_bytes()
     }
@@ -274,7 +274,7 @@ impl Packed {
     }
 }
 
-/// A block that is what was written.
+/// A decompressed block whose checksum is valid.
 #[derive(Debug)]
 pub struct Block {
     at: u64,
@@ -284,7 +284,7 @@ pub struct Block {
 }
 
 impl Block {
-    /// How many records it says it has.
+    /// Its declared number of records.
     pub const fn records(&self) -> usize {
         self.records as usize
     }
@@ -305,7 +305,7 @@ impl Block {
             number = number.saturating_add(1);
             let write = record::decode(&mut rest);
             if write.is_err() {
-                // Nothing is looked for behind what cannot be read.
+                // Stop after the first unreadable record.
                 (rest, number) = (&[], self.records);
             }
             let wrong = |why| Fault::format(self.at, format!("record {number} of this block cannot be read: {why}"));
@@ -313,11 +313,11 @@ impl Block {
         })
     }
 
-    /// Looks at every record: lengths, keys, timestamps, and digests against values. A dictionary is right when its checksum
-    /// is: its number follows from its bytes.
+    /// Validates every record: lengths, keys, timestamps, and digests against values. A dictionary needs only its
+    /// checksum, because its id is derived from its bytes.
     ///
     /// # Errors
-    /// [`Fault::Format`] for the first that is wrong.
+    /// [`Fault::Format`] for the first invalid record.
     pub fn check(&self) -> Result<Totals, Fault> {
         if self.kind == DICTIONARY {
             return Ok(Totals { blocks: 1, ..Totals::default() });

@@ -1,14 +1,13 @@
+//! Atomic file replacement, which holds even if the process is killed or the machine loses power.
 //! ```text
 //!   create   .name.<process>-<number>.dccache in the same folder, locked
 //!   write    ..
-//!   finish   to the disk -> renamed over the old one -> the folder to the disk
+//!   finish   sync the file -> rename it over the old one -> sync the folder
 //!   dropped  before that: the temporary file is removed, the old file is untouched
 //! ```
-//! A file that is replaced as a whole or not at all, also when the process is killed or the machine loses power.
-//!
-//! A process that is killed leaves its temporary file; a later one that writes to the same place removes it, when it is a
-//! minute old and nobody holds its lock. Whoever writes one holds its lock, whatever number the process has and on whatever
-//! machine it is; where files cannot be locked, none is removed. Nothing with another name is touched.
+//! A killed process leaves its temporary file. A later writer of the same path removes it once it is a minute old and
+//! unlocked. Every writer locks its temporary file, so this does not depend on process ids or machines. Where files
+//! cannot be locked, none is removed. Files with other names are never touched.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
@@ -20,10 +19,10 @@ use std::time::Duration;
 use super::reader::{FOOTER_BYTES_ALL, Reader, read_footer, read_header};
 use super::{ENDS_HERE, Fault, Info};
 
-/// A temporary file that is younger may be about to be locked.
+/// A younger temporary file may not have been locked yet.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
-/// A file that is being written, and is not there yet.
+/// A file that is being written under a temporary name.
 #[derive(Debug)]
 pub struct NewFile {
     path: PathBuf,
@@ -33,11 +32,11 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Begins a file that will be at `path`, where there may be one. A symbolic link is followed. Only its owner may read
-    /// a new one; one that is replaced keeps its permissions and, where the system allows it, its owner and group.
+    /// Starts a file that will be created at `path` or replace the one there. Follows a symbolic link. A new file is
+    /// readable only by its owner; a replaced one keeps its permissions and, if the system allows, owner and group.
     ///
     /// # Errors
-    /// Those of the operating system, and [`io::ErrorKind::InvalidInput`] for what is no regular file.
+    /// OS errors, and [`io::ErrorKind::InvalidInput`] if the path is not a regular file.
     pub fn create(path: &Path) -> io::Result<Self> {
         let path = followed(path)?;
         let old = match fs::metadata(&path) {
@@ -55,7 +54,7 @@ impl NewFile {
         let folder = folder_of(&path);
         remove_abandoned(folder, &prefix_of(name));
         let (temporary, file) = create_temporary(folder, &prefix_of(name))?;
-        // From here on it is removed when anything fails.
+        // From here on, any failure removes the temporary file.
         let new = Self { path: path.clone(), temporary, file, is_kept: false };
         // Where files cannot be locked, an abandoned one stays.
         let _ = new.file.try_lock();
@@ -65,18 +64,18 @@ impl NewFile {
         Ok(new)
     }
 
-    /// Has what was written so far go to the disk.
+    /// Syncs the data written so far to disk.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// OS errors.
     pub fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 
-    /// Puts it in its place. When the folder cannot be made to remember that through a loss of power, it says why.
+    /// Renames the file into place. Returns `Some(error)` if the folder could not be synced afterwards.
     ///
     /// # Errors
-    /// Those of the operating system; the old file is as it was.
+    /// OS errors; the old file is unchanged.
     pub fn finish(mut self) -> io::Result<Option<io::Error>> {
         self.file.sync_all()?;
         fs::rename(&self.temporary, &self.path)?;
@@ -98,37 +97,37 @@ impl Write for NewFile {
 impl Drop for NewFile {
     fn drop(&mut self) {
         if !self.is_kept {
-            // It cannot be told any more, and what was asked for has failed with an error of its own.
+            // A destructor cannot report this error, and the operation has already failed with its own.
             let _ = fs::remove_file(&self.temporary);
         }
     }
 }
 
-/// `EISDIR`, and what Windows says of a folder.
+/// `EISDIR`, or the error that Windows returns for a folder.
 const IS_A_DIRECTORY: i32 = if cfg!(windows) { 5 } else { 21 };
 
-/// `ENOENT`, which Windows numbers alike.
+/// `ENOENT`, which has the same number on Windows.
 const NO_SUCH_FILE: i32 = 2;
 
-/// Links that lead to each other are followed so often.
+/// The most symbolic links followed, which bounds a loop.
 const LINKS_MAX: usize = 40;
 
-/// Where a path leads, which need not be there yet.
+/// Resolves a chain of symbolic links. The target need not exist.
 fn followed(path: &Path) -> io::Result<PathBuf> {
     let mut found = path.to_owned();
     for _ in 0..LINKS_MAX {
         match fs::read_link(&found) {
             Ok(to) => found = folder_of(&found).join(to),
-            // It is no link, or not there.
+            // It is not a link, or does not exist.
             Err(_) => return Ok(found),
         }
     }
-    // The system has an error for it.
+    // Let the OS report the loop.
     fs::canonicalize(path)
 }
 
-/// Gives a new file the owner, the group and the permissions of the one that it will replace. Where it must have another
-/// group, that group may not do what the old one's was allowed.
+/// Gives a new file the owner, group and permissions of the one that it will replace. If the group cannot be kept, the
+/// group permissions are cleared.
 #[cfg(unix)]
 fn take_after(new: &File, old: &fs::Metadata) -> io::Result<()> {
     use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
@@ -152,9 +151,9 @@ fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// How the names of temporary files begin.
+/// The prefix of temporary file names.
 fn prefix_of(name: &OsStr) -> String {
-    // A name may have 255 bytes, and a letter four of them.
+    // A file name may have 255 bytes, and a character up to four.
     let name: String = name.to_string_lossy().chars().take(48).collect();
     format!(".{name}.")
 }
@@ -170,14 +169,14 @@ fn create_temporary(folder: &Path, prefix: &str) -> io::Result<(PathBuf, File)> 
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         match options.open(&temporary) {
             Ok(file) => return Ok((temporary, file)),
-            // A process of the same number left it.
+            // An earlier process with the same id left it.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Removes what processes that were killed left behind. What cannot be looked at stays: it is nobody's error.
+/// Removes the temporary files of killed processes. Best effort: errors are ignored.
 fn remove_abandoned(folder: &Path, prefix: &str) {
     let Ok(found) = fs::read_dir(folder) else { return };
     for entry in found.flatten() {
@@ -215,7 +214,7 @@ fn sync_folder(_: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A snapshot that is open. What it says is read from the same file, also when another one comes to its place.
+/// An open snapshot. It keeps reading the same file, even if another is renamed over it.
 #[derive(Debug)]
 pub struct Source {
     file: File,
@@ -226,9 +225,9 @@ impl Source {
     /// Opens it.
     ///
     /// # Errors
-    /// [`Fault::File`], also for what is no regular file.
+    /// [`Fault::File`], also if the path is not a regular file.
     pub fn open(path: &Path) -> Result<Self, Fault> {
-        // Opening a pipe would wait for somebody to write to it.
+        // Opening a pipe would block until it has a writer.
         let found = fs::metadata(path)?;
         if found.is_dir() {
             return Err(io::Error::from_raw_os_error(IS_A_DIRECTORY).into());
@@ -241,12 +240,12 @@ impl Source {
         Ok(Self { file, length })
     }
 
-    /// Bytes it has.
+    /// The file's length in bytes.
     pub const fn length(&self) -> u64 {
         self.length
     }
 
-    /// Reads it from the front. One at a time: readers share one place in the file.
+    /// Reads it from the start. Use one reader at a time, because they share the file position.
     ///
     /// # Errors
     /// [`Fault`].
@@ -254,7 +253,7 @@ impl Source {
         Reader::new(self.from(0)?, self.length)
     }
 
-    /// Its header and footer. What lies between is not looked at.
+    /// Reads its header and footer, but none of its blocks.
     ///
     /// # Errors
     /// [`Fault`].
@@ -279,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_named_as_a_temporary_file_is_one() {
+    fn only_exact_temporary_names_are_recognized() {
         for name in [".users.7-0.dccache", ".users.4194304-18446744073709551615.dccache"] {
             assert!(is_temporary(name.as_bytes(), ".users."), "{name}");
         }

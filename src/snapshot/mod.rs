@@ -1,18 +1,16 @@
+//! Snapshots: the contents of a cache as a file, for any engine. `record`, `block`, `writer` and `reader` define the
+//! format; `file` replaces a file atomically; `output`, `verify` and `restore` are the operations.
 //! ```text
-//!   magic, format version, header      what the cache was made with, and when this was saved
+//!   magic, format version, header      the cache's configuration, and the time of the save
 //!   block                              a dictionary that values in later blocks need, or
 //!                                      records: keys with their versions and values, the coldest first
-//!   block ..                           each with its length, its count and its checksum, compressed if that saves
+//!   block ..                           each with its length, its count and its checksum, compressed if that helps
 //!   footer                             how many blocks and records, and a checksum over all checksums
 //! ```
-//! A snapshot: the contents of a cache as a file, whatever keeps its entries. `record`, `block`, `writer` and `reader` are its
-//! format and know bytes only; `file` replaces a file as a whole or not at all; `output`, `verify` and `restore` are what is
-//! done with one.
+//! Invariant: for any input, reading returns the original data or a [`Fault`]. Every byte is covered by a checksum, no
+//! length is trusted beyond the size of the file, and nothing panics.
 //!
-//! Promise: whatever bytes are read, the answer is what was written or a [`Fault`]: every byte is under a checksum, no
-//! length is believed that the file does not have, and nothing panics.
-//!
-//! The checksums find damage, not malice: values are pickles, and who can write the file decides what they do.
+//! Checksums detect corruption, not tampering: values are pickles, so write access to the file allows code execution.
 
 pub mod block;
 pub mod file;
@@ -31,7 +29,7 @@ use crate::model::config::{Compression, Config, Quorum};
 use crate::model::error::{Error, Need};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// How a snapshot begins. No text begins so, and a transfer that changes line ends or cuts the eighth bit damages it.
+/// The magic bytes. No text starts with them, and a transfer that converts line ends or strips bit 8 corrupts them.
 pub const MAGIC: [u8; 8] = *b"\x8fDCC\r\n\x1a\n";
 
 /// The format that is written, and the only one that is read.
@@ -40,25 +38,25 @@ pub const FORMAT: u16 = 1;
 /// Bytes before the header's body: magic, format version, length of the body.
 pub const PREFIX_BYTES: usize = 12;
 
-/// Bytes of the header's body that this format knows. A longer one has more to say, which may be left unread.
+/// The size of the header's body in this format. A longer body has extra fields, which may be ignored.
 const BODY_BYTES: usize = 40;
 
 /// The longest body of a header.
 const BODY_BYTES_MAX: usize = u16::MAX as usize;
 
-/// What is wrong with a snapshot, or with reading it.
+/// An error in a snapshot, or in reading or writing it.
 #[derive(Debug)]
 pub enum Fault {
-    /// It is none, is damaged, or of another format.
+    /// The file is not a snapshot, is corrupt, or is in another format.
     Format {
-        /// At which byte of the file.
+        /// The byte offset in the file.
         at: u64,
-        /// What is wrong there.
+        /// The problem.
         why: String,
     },
     /// The file cannot be read or written.
     File(io::Error),
-    /// There is no memory for this many bytes of it.
+    /// An allocation of this many bytes failed.
     NoMemory(u64),
 }
 
@@ -67,7 +65,7 @@ impl Fault {
         Self::Format { at, why: why.into() }
     }
 
-    /// What a caller is told about the file at this path.
+    /// Converts it to the public error for the file at this path.
     pub fn of(self, path: &Path) -> Error {
         match self {
             Self::NoMemory(bytes) => Error::OutOfMemory { what: Need::File, bytes },
@@ -85,10 +83,10 @@ impl From<io::Error> for Fault {
     }
 }
 
-/// What a snapshot says of the cache before its contents.
+/// The header of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What the cache was made with.
+    /// The cache's configuration.
     pub config: Config,
     /// When it was saved, by the cache's own clock: microseconds since 1970.
     pub saved_at_us: u64,
@@ -115,16 +113,16 @@ impl Header {
         });
         bytes.push(0);
         bytes.extend(config.ttl().map_or(0, |ttl| ttl.as_nanos() as u64).to_le_bytes());
-        // Room for what later releases have to say of a cache.
+        // Reserved for fields of later releases.
         bytes.resize(PREFIX_BYTES + BODY_BYTES, 0);
         bytes.extend(xxh3_64(&bytes).to_le_bytes());
         bytes
     }
 
-    /// How many bytes the header has in all, by its first [`PREFIX_BYTES`].
+    /// The total size of the header, read from its first [`PREFIX_BYTES`].
     ///
     /// # Errors
-    /// [`Fault::Format`] for what is no snapshot, or one of another format.
+    /// [`Fault::Format`] if the file is not a snapshot, or is in another format.
     pub fn length(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, Fault> {
         if prefix[..8] != MAGIC {
             let at = prefix.iter().zip(MAGIC).position(|(is, should)| *is != should).unwrap_or_default();
@@ -142,7 +140,7 @@ impl Header {
         Ok(PREFIX_BYTES + body + 8)
     }
 
-    /// Reads a header, given whole.
+    /// Decodes a complete header.
     ///
     /// # Errors
     /// [`Fault::Format`].
@@ -170,28 +168,28 @@ impl Header {
     }
 }
 
-/// What is said of a file that is shorter than it says.
+/// The error message for a file that is shorter than it declares.
 pub(crate) const ENDS_HERE: &str = "the file is truncated";
 
-/// What a snapshot holds in all.
+/// The total counts of a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Blocks, of records and of dictionaries.
     pub blocks: u64,
     /// Keys with their values.
     pub entries: u64,
-    /// Keys that were removed, and are remembered so that older puts stay refused.
+    /// Tombstones, which are saved so that older puts are still rejected.
     pub removes: u64,
     /// Bytes of the records, before they were compressed.
     pub record_bytes: u64,
 }
 
-/// All that is known of a snapshot without its contents.
+/// The metadata of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Info {
-    /// What its header says.
+    /// The header.
     pub header: Header,
-    /// What its footer says.
+    /// The totals from the footer.
     pub totals: Totals,
     /// Bytes of the file.
     pub file_bytes: u64,
@@ -230,13 +228,13 @@ fn compression(number: u8) -> Result<Compression, Error> {
     }
 }
 
-/// The little-endian word at a place; 0 where there is none.
+/// The little-endian `u64` at an offset; 0 if it is out of bounds.
 pub(crate) fn word(bytes: &[u8], at: usize) -> u64 {
     let word = bytes.get(at..).and_then(<[u8]>::first_chunk::<8>);
     word.map_or(0, |word| u64::from_le_bytes(*word))
 }
 
-/// The little-endian half word at a place; 0 where there is none.
+/// The little-endian `u32` at an offset; 0 if it is out of bounds.
 pub(crate) fn half(bytes: &[u8], at: usize) -> u32 {
     let half = bytes.get(at..).and_then(<[u8]>::first_chunk::<4>);
     half.map_or(0, |half| u32::from_le_bytes(*half))

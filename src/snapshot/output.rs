@@ -1,9 +1,8 @@
+//! The output file of a save.
 //! ```text
-//!   blocks  ->  a temporary file, synced from time to time  ->  finish: to the disk, and in the place of the old one
+//!   blocks  ->  a temporary file, synced periodically  ->  finish: sync, and rename over the old file
 //! ```
-//! A snapshot on its way into its file.
-//!
-//! Promise: dropping it leaves no file, and the old one as it was.
+//! Invariant: dropping it leaves no new file, and the old one unchanged.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use crate::model::error::Error;
 use crate::model::shown::Shown;
 use crate::telemetry::stats::SaveReport;
 
-/// After this many bytes the file is synced: what waits for the disk at the end, when nobody hears Ctrl-C, is no more.
+/// The file is synced after this many bytes. That bounds the final sync, which Ctrl-C cannot interrupt.
 const SYNC_BYTES: u64 = 16 << 20;
 
 /// A snapshot that is being written.
@@ -25,15 +24,15 @@ pub struct Output {
     path: PathBuf,
     started: Instant,
     writer: Writer<NewFile>,
-    /// Bytes that are on the disk for certain.
+    /// The bytes that have been synced to disk.
     synced: u64,
 }
 
 impl Output {
-    /// Begins with the header.
+    /// Creates the temporary file and writes the header.
     ///
     /// # Errors
-    /// [`Error::File`], as from the other verbs.
+    /// [`Error::File`].
     pub fn new(path: &Path, header: &Header) -> Result<Self, Error> {
         let started = Instant::now();
         let file = NewFile::create(path).map_err(|error| Fault::from(error).of(path))?;
@@ -41,7 +40,7 @@ impl Output {
         Ok(Self { path: path.to_owned(), started, writer, synced: 0 })
     }
 
-    /// What a caller is told of a fault.
+    /// Converts a fault to the public error for this file.
     pub fn error(&self, fault: Fault) -> Error {
         fault.of(&self.path)
     }
@@ -59,10 +58,10 @@ impl Output {
         Ok(())
     }
 
-    /// Puts the file in its place.
+    /// Writes the footer and renames the file into place.
     ///
     /// # Errors
-    /// [`Error::File`], and [`Error::FileReplaced`]: the file is there, but a loss of power may undo that.
+    /// [`Error::File`], and [`Error::FileReplaced`]: the file was written, but may not survive a power loss.
     pub fn finish(self) -> Result<SaveReport, Error> {
         let Self { path, started, writer, .. } = self;
         let (file, totals, bytes) = writer.finish().map_err(|fault| fault.of(&path))?;
@@ -75,7 +74,7 @@ impl Output {
     }
 }
 
-/// The file is in its place, and its folder cannot be synced. Where that is not possible at all it is no error.
+/// Reports that the folder could not be synced after the rename. Only a warning where syncing is not possible at all.
 fn say_not_synced(path: &Path, error: &io::Error) -> Result<(), Error> {
     let why = error.to_string();
     if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported) {

@@ -1,8 +1,8 @@
+//! The snapshot reader: reads sequentially from any byte source. It yields blocks that are still compressed, so that
+//! they can be decompressed in parallel.
 //! ```text
-//!   header  ->  blocks, one after the other, as they were stored  ->  footer: was that all, and in this order?
+//!   header  ->  blocks, as stored  ->  footer: are all blocks present, and in order?
 //! ```
-//! Reads a snapshot front to back from anything that gives bytes. It hands out blocks that are not unpacked yet, so that
-//! many can be unpacked at a time.
 
 use std::io::{ErrorKind, Read};
 
@@ -34,13 +34,13 @@ impl<R: Read> Reader<R> {
         Ok(Self { from, header, at: bytes.len() as u64, length, blocks: 0, chain })
     }
 
-    /// What the header says.
+    /// The header.
     pub const fn header(&self) -> &Header {
         &self.header
     }
 
-    /// The next block of records, or, after the last, what the footer says there were. The caller has counted whether
-    /// that is true of the records; of the blocks it is.
+    /// The next block or, after the last, the footer's totals. The reader verifies the block count; the caller must
+    /// verify the record counts.
     ///
     /// # Errors
     /// [`Fault`].
@@ -90,20 +90,20 @@ impl<R: Read> Reader<R> {
     }
 }
 
-/// What comes next in a snapshot.
+/// The next part of a snapshot.
 #[derive(Debug)]
 pub enum Next {
-    /// Records.
+    /// A block of records, or a dictionary.
     Block(Packed),
-    /// Nothing more: what there was.
+    /// The end of the file, with its totals.
     Footer(Totals),
 }
 
-/// Reads a header, and gives its bytes as well.
+/// Reads a header, and also returns its raw bytes.
 pub(super) fn read_header(from: &mut impl Read, length: u64) -> Result<(Header, Vec<u8>), Fault> {
     let mut prefix = [0; PREFIX_BYTES];
     if length < PREFIX_BYTES as u64 {
-        // Too short to be one; but what it has may say that it never was.
+        // Too short for a snapshot. The bytes that it has show whether it is a truncated one or another file.
         let begun = &mut prefix[..length as usize];
         fill(from, begun, 0)?;
         let is_begun = begun.iter().zip(super::MAGIC).all(|(is, should)| *is == should) && length > 0;
@@ -121,10 +121,10 @@ pub(super) fn read_header(from: &mut impl Read, length: u64) -> Result<(Header, 
     Ok((Header::decode(&bytes)?, bytes))
 }
 
-/// Bytes of a footer, its head included.
+/// The size of a footer, including its block header.
 pub(super) const FOOTER_BYTES_ALL: usize = HEAD_BYTES + FOOTER_BYTES;
 
-/// Reads a footer that begins at this byte of the file, as far as it can be told without the blocks before it.
+/// Reads a footer at this offset, and validates it as far as that is possible without the preceding blocks.
 pub(super) fn read_footer(from: &mut impl Read, at: u64) -> Result<Totals, Fault> {
     let (mut head, mut stored) = ([0; HEAD_BYTES], vec![0; FOOTER_BYTES]);
     fill(from, &mut head, at)?;
@@ -142,7 +142,7 @@ fn totals_of(body: &[u8]) -> Totals {
 
 fn fill(from: &mut impl Read, to: &mut [u8], at: u64) -> Result<(), Fault> {
     from.read_exact(to).map_err(|error| match error.kind() {
-        // It was longer a moment ago.
+        // The file shrank while it was being read.
         ErrorKind::UnexpectedEof => Fault::format(at, ENDS_HERE),
         _ => Fault::File(error),
     })

@@ -1,13 +1,13 @@
+//! Snapshot records, one per write. Only `encode` and `decode` know this layout.
 //! ```text
-//!   tag          1 byte: what it is, and how its value is stored; the other bits are 0
-//!   key length   1 to 3 bytes, 7 bits in each, the low ones first
-//!   value length 1 to 5 bytes, the same
-//!   timestamp    8 bytes, little-endian, as the digest
+//!   tag          1 byte: the kind of write and the form of its value; the other bits are 0
+//!   key length   a varint of 1 to 3 bytes, 7 bits in each, the low ones first
+//!   value length a varint of 1 to 5 bytes
+//!   timestamp    8 bytes, little-endian, like the digest
 //!   digest       8 bytes, for a put
-//!   lifetime     8 bytes, for a put that has one
+//!   lifetime     8 bytes, for a put with a TTL
 //!   key, value   as a node stores them
 //! ```
-//! One write in a snapshot: this pair of functions is all that knows how it is laid out.
 
 use crate::model::key::{KEY_BYTES_MAX, Key};
 use crate::model::lifetime::Lifetime;
@@ -19,12 +19,12 @@ use crate::model::write::Write;
 const REMOVED: u8 = 1;
 /// A value that is stored without its envelope.
 const UNFRAMED: u8 = 2;
-/// A value that is stored packed: its digest is that of what was packed, and is checked when it is unpacked.
+/// A packed value. Its digest is that of the original bytes, and is checked when it is unpacked.
 const PACKED: u8 = 4;
-/// Added to the tag of a value that has a lifetime.
+/// Added to the tag of a value that has a TTL.
 const WITH_LIFETIME: u8 = 8;
 
-/// A record takes this many bytes at most beside its key and its value.
+/// The most bytes that a record takes, excluding its key and value.
 pub const HEAD_BYTES_MAX: usize = 41;
 
 /// Appends a write.
@@ -55,10 +55,10 @@ pub fn encode(to: &mut Vec<u8>, key: &[u8], version: Version, value: Option<Valu
     to.extend_from_slice(bytes);
 }
 
-/// Takes a write off the front. Its digest is as it was written: [`is_true`] says whether it is the value's.
+/// Decodes the next write. Its digest is not verified: [`is_true`] does that.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The reason why the record is malformed.
 #[inline]
 pub fn decode<'a>(from: &mut &'a [u8]) -> Result<Write<'a>, &'static str> {
     let [tag] = *take::<1>(from)?;
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_comes_back() {
+    fn records_round_trip() {
         let long = vec![b'x'; 70_000];
         let pickle = b"\x80\x05\x95\x04\0\0\0\0\0\0\0K\x01K.";
         let key = |bytes| Key::new(bytes).expect("short");
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_encoded_is_refused() {
+    fn malformed_records_are_rejected() {
         let mut good = Vec::new();
         encode(&mut good, b"key", Version::put(at(1), 0), Some(Value::new(b"value").expect("short")));
         let changed = |at: usize, to: u8| {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pickle_with_its_envelope_on_is_not_what_a_node_stores() {
+    fn raw_record_with_a_pickle_envelope_is_rejected() {
         let pickle = b"\x80\x05\x95\x04\0\0\0\0\0\0\0K\x01K.";
         let mut bytes = Vec::new();
         encode(&mut bytes, b"key", Version::put(at(1), 0), Some(Value::stored(pickle, Form::Raw)));

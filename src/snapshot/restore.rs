@@ -1,14 +1,12 @@
+//! Snapshot restore: merges a snapshot into a cache of any engine, in cancellable steps.
 //! ```text
 //!   verify   every block (verify.rs)
-//!   apply    the same blocks again, in their order: each record written like a user's, with its own version
+//!   apply    the same blocks again, in their order: each record is a write with its saved version
 //! ```
-//! Reads a snapshot into a cache that may hold something, whatever keeps its entries. Done in steps, so that whoever drives it
-//! can stop in between.
+//! Invariant: nothing is written until the whole file has been verified, and newer entries in the cache are kept.
 //!
-//! Promise: nothing is written before all of the file was found to be what was saved; and what is newer in the cache stays.
-//!
-//! Blocks are unpacked by all cores and written by one thread, the coldest record first: the order in which entries are
-//! written is the order in which they will be evicted, and writes take less time than making sure that they keep it.
+//! Blocks are decompressed on all cores but written by one thread, coldest record first. The write order becomes the
+//! eviction order, and keeping it across threads would cost more than the writes do.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -30,84 +28,84 @@ use crate::model::write::Write;
 use crate::system::workers;
 use crate::telemetry::stats::RestoreReport;
 
-/// A snapshot that was saved later than now by more than this came from a machine whose clock is ahead, and is told so.
+/// A timestamp further in the future than this came from a clock that is ahead, and causes a warning.
 const AHEAD_MIN: Duration = Duration::from_secs(60);
 
-/// Clocks may differ by so much without any lifetime being thought of, in milliseconds.
+/// Clock skew up to this many milliseconds causes no adjustment of TTLs.
 const AHEAD_MIN_MS: u64 = 1000;
 
-/// So many records are written in one step: some milliseconds, also by messages to servers.
+/// The records written in one step: a few milliseconds, even to servers.
 const RECORDS_A_STEP: usize = 1_000;
 
-/// What became of a record.
+/// The outcome of restoring a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It is the newest known, or was in place.
+    /// It is the newest known version, or was already stored.
     Applied,
-    /// The same, and a miss: its lifetime is over. It is written all the same: nothing older is an answer.
+    /// It is the newest, but has expired. It is still written, so that it hides older versions.
     Expired,
-    /// Something newer is known.
+    /// A newer version is known.
     Superseded,
-    /// There is no room for it anywhere.
+    /// It fits on no node.
     TooLarge,
 }
 
-/// What a snapshot is restored into.
+/// An engine that a snapshot can be restored into.
 pub trait Target {
-    /// An error once it is closed.
+    /// Fails if the engine is closed.
     ///
     /// # Errors
     /// [`Error::Closed`].
     fn check_open(&self) -> Result<(), Error>;
 
-    /// The time by which lifetimes are measured there, in milliseconds since 1970.
+    /// The engine's time for TTLs, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
-    /// Has timestamps that its clock gives from now on be above this one. How far that is ahead, if it is.
+    /// Advances the engine's clock past this timestamp. Returns how far ahead the timestamp is, if it is.
     fn observe(&self, timestamp: Timestamp) -> Option<Duration>;
 
-    /// Takes a dictionary that values after it may need.
+    /// Registers a dictionary that later values may need.
     fn learn(&mut self, dictionary: &Dictionary);
 
-    /// Writes these, each with its own version, and says what became of each.
+    /// Applies these writes, each with its own version, and passes each outcome to `each`.
     ///
     /// # Errors
-    /// Those of a write, and of `writes`. What was not told of by then may be written or not.
+    /// Those of a write, and of `writes`. A write whose outcome was not reported may or may not have been applied.
     fn write(&mut self, writes: Writes<'_, '_>, each: &mut dyn FnMut(Fate)) -> Result<(), Error>;
 }
 
-/// Records, as they are read.
+/// An iterator over decoded records.
 pub type Writes<'i, 'b> = &'i mut dyn Iterator<Item = Result<Write<'b>, Error>>;
 
-/// A restore that is under way. Dropping it leaves in the cache what was written so far.
+/// A restore in progress. Dropping it leaves the records written so far in the cache.
 pub struct Restoring<T> {
     target: T,
     started: Instant,
     verifying: Verifying,
     applying: Option<Applying>,
-    /// The file was saved this many milliseconds from now.
+    /// How far in the future the file's save time is, in milliseconds.
     ahead_ms: u64,
-    /// What in it is furthest ahead of the clock.
+    /// The record whose timestamp is furthest in the future.
     newest: Option<Ahead>,
     report: RestoreReport,
 }
 
-/// Something in a snapshot that is ahead of this machine's clock.
+/// A record whose timestamp is ahead of this machine's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ahead {
-    /// The key with the newest timestamp that a clock gave.
+    /// The key with the newest clock timestamp.
     pub key: String,
-    /// By how much that is ahead.
+    /// How far ahead it is.
     pub by: Duration,
 }
 
-/// The second time the file is read.
+/// The second pass over the file.
 struct Applying {
     reader: Reader<BufReader<File>>,
-    /// How many of its blocks were read; whether all were.
+    /// The number of blocks read; `is_read` is set after the last.
     blocks: usize,
     is_read: bool,
-    /// Those that are yet to be written, and how many records of the first were.
+    /// The blocks waiting to be written; `written` counts the finished records of the first.
     ready: VecDeque<Block>,
     written: usize,
 }
@@ -124,7 +122,7 @@ impl<T: Target> Restoring<T> {
         Ok(Self { target, started, verifying, applying: None, ahead_ms: 0, newest: None, report })
     }
 
-    /// Goes on to the end.
+    /// Runs the restore to completion.
     ///
     /// # Errors
     /// Those of [`Restoring::step`].
@@ -136,11 +134,11 @@ impl<T: Target> Restoring<T> {
         }
     }
 
-    /// Goes on for some milliseconds. A report when it is done.
+    /// Works for a few milliseconds. Returns the report when the restore is complete.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::Snapshot`] and [`Error::Closed`]: nothing was written. [`Error::BrokenOff`]: it ended early,
-    /// and says how much was written. It is to be dropped then.
+    /// [`Error::File`], [`Error::Snapshot`] and [`Error::Closed`]: nothing was written. [`Error::BrokenOff`]: it
+    /// stopped early, and the error says how much was written. Drop the restore after an error.
     pub fn step(&mut self) -> Result<Option<RestoreReport>, Error> {
         if self.applying.is_none() {
             self.target.check_open()?;
@@ -166,7 +164,7 @@ impl<T: Target> Restoring<T> {
         self.report.entries + self.report.removes
     }
 
-    /// What in the snapshot is ahead of this machine's clock by more than a minute, if anything is.
+    /// The record that is furthest ahead of this machine's clock, if any is more than a minute ahead.
     pub const fn ahead(&self) -> Option<&Ahead> {
         self.newest.as_ref()
     }
@@ -182,12 +180,12 @@ impl<T: Target> Restoring<T> {
             ready: VecDeque::new(),
             written: 0,
         });
-        // A timestamp of this cache's own clock must be newer than those of the saved one's.
+        // This cache's next clock timestamps must be newer than those of the saved cache.
         if let Some(saved_at) = Timestamp::new(info.header.saved_at_us) {
             self.target.observe(saved_at);
         }
-        // Nobody knows how long ago it was saved when that is still to come: then no time has passed since, and nothing
-        // lives longer from now on than it did from then on.
+        // If the save time is in the future, the elapsed time is unknown. Assume that none has passed, so that no entry
+        // has more TTL left now than it had at the save.
         let ahead_ms = (info.header.saved_at_us / 1000).saturating_sub(self.target.now_ms());
         self.ahead_ms = if ahead_ms > AHEAD_MIN_MS { ahead_ms } else { 0 };
         Ok(())
@@ -213,7 +211,7 @@ impl<T: Target> Restoring<T> {
         self.read().map(|()| None)
     }
 
-    /// Unpacks the next blocks, which are as they were when they were verified.
+    /// Decompresses the next blocks, after checking that they have not changed since verification.
     fn read(&mut self) -> Result<(), Error> {
         let Some(applying) = &mut self.applying else { return Ok(()) };
         let path = &self.verifying.path;
@@ -232,7 +230,7 @@ impl<T: Target> Restoring<T> {
         Ok(())
     }
 
-    /// Writes some records of a block, from this one on.
+    /// Writes one batch of a block's records, starting at index `from`.
     fn write(&mut self, block: &Block, from: usize) -> Result<(), Error> {
         if let Some(dictionary) = block.dictionary() {
             self.target.learn(&dictionary);
@@ -240,7 +238,7 @@ impl<T: Target> Restoring<T> {
         }
         let Self { target, verifying, ahead_ms, newest, report, .. } = self;
         let some = || block.writes().skip(from).take(RECORDS_A_STEP);
-        // What is ahead is looked for first: the target is busy while it writes.
+        // Check for future timestamps first, because the target is borrowed while it writes.
         for write in some().flatten() {
             if let Some(by) = target.observe(write.version.timestamp).filter(|&by| by > AHEAD_MIN)
                 && newest.as_ref().is_none_or(|newest| by > newest.by)

@@ -1,7 +1,7 @@
+//! Snapshot verification: reads a whole file and checks its integrity, in cancellable steps.
 //! ```text
-//!   every block, all cores: checksums, lengths, keys, timestamps, digests  ->  the footer: was that all?
+//!   every block, all cores: checksums, lengths, keys, timestamps, digests  ->  the footer: do the totals match?
 //! ```
-//! Reads all of a snapshot, and whether it is what was saved. Done in steps, so that whoever drives it can stop in between.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -16,7 +16,7 @@ use super::{Fault, Info, Totals};
 use crate::model::error::Error;
 use crate::system::workers;
 
-/// Blocks that are read, and unpacked by all cores, in one step: some milliseconds.
+/// The blocks read in one step and decompressed on all cores: a few milliseconds of work.
 const BLOCKS_A_STEP: usize = 16;
 
 /// A snapshot that is being verified.
@@ -24,7 +24,7 @@ pub struct Verifying {
     pub(super) path: PathBuf,
     pub(super) source: Source,
     reader: Reader<BufReader<File>>,
-    /// What was found so far.
+    /// The totals so far.
     totals: Totals,
     /// The checksums of the blocks, in their order.
     pub(super) checksums: Vec<u64>,
@@ -42,12 +42,12 @@ impl Verifying {
         Ok(Self { path, source, reader, totals: Totals::default(), checksums: Vec::new() })
     }
 
-    /// Blocks that were found to be right so far.
+    /// The number of blocks verified so far.
     pub const fn blocks_done(&self) -> u64 {
         self.totals.blocks
     }
 
-    /// Goes on for some milliseconds. What there is, when all is found to be right.
+    /// Works for a few milliseconds. Returns the snapshot's metadata once all of it is verified.
     ///
     /// # Errors
     /// [`Error::File`] and [`Error::Snapshot`].
@@ -72,7 +72,7 @@ impl Verifying {
     }
 }
 
-/// What a snapshot says of itself; its blocks are not looked at.
+/// Reads a snapshot's metadata, without checking its blocks.
 ///
 /// # Errors
 /// [`Error::File`] and [`Error::Snapshot`].
@@ -81,7 +81,7 @@ pub fn info(path: impl AsRef<Path>) -> Result<Info, Error> {
     Source::open(path).and_then(|source| source.info()).map_err(|fault| fault.of(path))
 }
 
-/// Some blocks, and the footer when it was reached.
+/// Reads a batch of blocks, and the footer if it is reached.
 pub(super) fn read_some(reader: &mut Reader<BufReader<File>>) -> Result<(Vec<Packed>, Option<Totals>), Fault> {
     let (mut packed, mut bytes) = (Vec::new(), 0);
     while packed.len() < BLOCKS_A_STEP && bytes < (BLOCKS_A_STEP * BLOCK_BYTES) as u64 {

@@ -1,7 +1,7 @@
+//! The snapshot writer: writes sequentially to any byte sink.
 //! ```text
 //!   header  ->  blocks, as they are sealed  ->  footer
 //! ```
-//! Writes a snapshot, front to back, into anything that takes bytes.
 
 use std::io::Write;
 
@@ -22,10 +22,10 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins with the header.
+    /// Writes the header.
     ///
     /// # Errors
-    /// [`Fault::File`], as from the other verbs.
+    /// [`Fault::File`].
     pub fn new(mut to: W, header: &Header) -> Result<Self, Fault> {
         let header = header.encode();
         to.write_all(&header)?;
@@ -51,12 +51,12 @@ impl<W: Write> Writer<W> {
         self.bytes
     }
 
-    /// What is written to.
+    /// The underlying sink.
     pub const fn to(&self) -> &W {
         &self.to
     }
 
-    /// Writes the footer, and gives back what was written to, the totals, and how many bytes there are.
+    /// Writes the footer, and returns the sink, the totals and the number of bytes written.
     ///
     /// # Errors
     /// [`Fault::File`].
@@ -69,7 +69,7 @@ impl<W: Write> Writer<W> {
 }
 
 impl Totals {
-    /// Adds what another part holds.
+    /// Adds the totals of another part.
     pub const fn add(&mut self, other: Self) {
         self.blocks += other.blocks;
         self.entries += other.entries;
