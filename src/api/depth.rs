@@ -1,33 +1,31 @@
+//! Pickle validation before decoding. The decoder recurses for each level and copies shared values, so a few hundred
+//! untrusted bytes could crash the process. Only plain data passes: no opcode that imports or calls anything.
 //! ```text
 //!   opcodes of a pickle  ->  a stack of depths, not of values  ->  plain, and not nested too deep?
 //! ```
-//! A look over a pickle before it is read: the reader recurses once for each level and copies what is shared, so a few
-//! hundred bytes from elsewhere could end the process. Only plain data passes: no opcode that imports or calls anything.
-//!
-//! Promise: it takes memory and time in proportion to the pickle, and never recurses; what passes is read in memory in
-//! proportion to the pickle, too.
+//! Invariant: the check is iterative and linear in time and memory, and a pickle that passes decodes in linear memory.
 
-/// Levels of containers that are read. Python's own recursion limit is 1,000 levels of calls.
+/// The deepest accepted nesting of containers. Python's own recursion limit is 1,000 calls.
 const DEPTH_MAX: u32 = 128;
 
-/// Strings that are named once and used again are copied: into so many times the bytes of the pickle, and a little more.
-/// A table whose columns have names of 100 letters and values of one digit stays below.
+/// The decoder copies a memoized string at each use. The copies may total this many times the pickle's size, plus
+/// `COPIED_FREE`. A table with 100-letter column names and one-digit values stays below that.
 const COPIES_MAX: usize = 64;
 const COPIED_FREE: usize = 1 << 20;
 
-/// A value, as far as it matters here.
+/// The properties of a value that the check tracks.
 #[derive(Clone, Copy)]
 struct Seen {
-    /// Levels of containers in it; 0 for a value that holds nothing.
+    /// Its nesting depth; 0 for a scalar.
     depth: u32,
     /// Bytes of a string.
     bytes: usize,
-    /// The reader has it among what can be used again: whatever it does with it then, it copies it.
+    /// It is in the pickle's memo, so the decoder copies it on every use.
     is_named: bool,
 }
 
 impl Seen {
-    /// A number, or something as small.
+    /// A number, or another small scalar.
     const SMALL: Self = Self { depth: 0, bytes: 0, is_named: false };
 
     const fn container(depth: u32) -> Self {
@@ -44,7 +42,7 @@ pub(super) fn check(pickle: &[u8]) -> Result<(), &'static str> {
             return if scan.stack.len() == 1 { Ok(()) } else { Err(BROKEN) };
         }
         scan.step(opcode).ok_or(BROKEN)??;
-        // Each mark is a container that is begun, for which the reader takes four kilobytes.
+        // Each mark is an open container, for which the decoder allocates four kilobytes.
         let begun = u32::try_from(scan.marks.len()).unwrap_or(u32::MAX);
         if begun > DEPTH_MAX || scan.stack.last().is_some_and(|seen| seen.depth > DEPTH_MAX) {
             return Err("it is nested too deeply");
@@ -60,17 +58,17 @@ const GROWS: &str = "decoding it would take many times its size in memory";
 
 struct Scan<'a> {
     rest: &'a [u8],
-    /// What is on the pickle's stack.
+    /// The pickle's stack.
     stack: Vec<Seen>,
     marks: Vec<usize>,
     memo: Vec<Seen>,
-    /// Bytes of strings that were used again.
+    /// The total bytes of reused strings.
     copied: usize,
     copied_max: usize,
 }
 
 impl Scan<'_> {
-    /// One opcode; `None` when the pickle ends within it or takes what is not there.
+    /// Processes one opcode; `None` if the pickle ends within it, or it refers to a missing value.
     fn step(&mut self, opcode: u8) -> Option<Result<(), &'static str>> {
         match opcode {
             b'N' | 0x88 | 0x89 => self.stack.push(Seen::SMALL),
@@ -132,13 +130,13 @@ impl Scan<'_> {
         Some(())
     }
 
-    /// A length of so many bytes, and as many bytes as it says.
+    /// Skips a string with a length prefix of `length_bytes` bytes.
     fn string(&mut self, length_bytes: usize) -> Option<()> {
         let bytes = self.number(length_bytes)?;
         self.skip_and_push(bytes)
     }
 
-    /// The greatest depth of the last so many values.
+    /// Pops `count` values and returns their greatest depth.
     fn pop(&mut self, count: usize) -> Option<u32> {
         let start = self.stack.len().checked_sub(count)?;
         self.stack.drain(start..).map(|seen| seen.depth).max()
@@ -154,7 +152,7 @@ impl Scan<'_> {
         self.deepen(depth + 1)
     }
 
-    /// Something so deep was put into the container on top.
+    /// Raises the depth of the container on top of the stack to at least `depth`.
     fn deepen(&mut self, depth: u32) -> Option<()> {
         let container = self.stack.last_mut()?;
         container.depth = container.depth.max(depth);
@@ -170,7 +168,7 @@ impl Scan<'_> {
         self.name(at)
     }
 
-    /// The value on top can be used again from now on. One that could already is copied.
+    /// Memoizes the value on top of the stack. Memoizing it again counts as a copy.
     fn name(&mut self, at: usize) -> Option<Result<(), &'static str>> {
         let seen = *self.stack.last()?;
         self.memo.truncate(at);
@@ -179,7 +177,7 @@ impl Scan<'_> {
         Some(if seen.is_named { self.copy(seen) } else { Ok(()) })
     }
 
-    /// A value that was met before.
+    /// Pushes a value from the memo.
     fn recall(&mut self, bytes: usize) -> Option<Result<(), &'static str>> {
         let at = self.number(bytes)?;
         let seen = *self.memo.get(at)?;
@@ -187,7 +185,7 @@ impl Scan<'_> {
         Some(self.copy(seen))
     }
 
-    /// A string is copied; a container would be copied with all it holds.
+    /// Counts the copy of a string. Rejects a container, which would be copied with all its contents.
     fn copy(&mut self, seen: Seen) -> Result<(), &'static str> {
         if seen.depth > 0 {
             return Err(SHARED);
@@ -214,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_string_used_again_is_not_copied_without_limit() {
+    fn copies_of_a_reused_string_are_limited() {
         let uses = |bytes: usize, times: usize| -> Vec<u8> {
             let name = [&b"\x80\x05]\x94(X"[..], &(bytes as u32).to_le_bytes(), &b"a".repeat(bytes), b"\x94"];
             [&name.concat()[..], &b"h\x01".repeat(times), b"e."].concat()
@@ -225,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_used_again_is_named_once() {
+    fn memoizing_a_value_again_counts_as_a_copy() {
         let nested = |name: &[u8]| [&b"\x80\x05)"[..], &b"\x85".repeat(40), &name.repeat(400), b"."].concat();
         assert_eq!(check(&nested(b"")), Ok(()));
         assert_eq!(check(&nested(b"\x94")), Err(SHARED));
@@ -236,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_that_are_begun_and_never_ended_take_no_memory() {
+    fn too_many_open_containers_are_rejected() {
         let begun = |times: usize| [&b"\x80\x05"[..], &b"(".repeat(times), b"N", &b"t".repeat(times), b"."].concat();
         assert_eq!(check(&begun(100)), Ok(()));
         assert_eq!(check(&begun(10_000)), Err("it is nested too deeply"));
@@ -244,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_code_sharing_and_broken_pickles_do_not() {
+    fn deep_executable_shared_and_malformed_pickles_are_rejected() {
         let deep: Vec<u8> = [&b"\x80\x05"[..], &b"]".repeat(200_000), &b"a".repeat(199_999), b"."].concat();
         assert_eq!(check(&deep), Err("it is nested too deeply"));
         assert_eq!(check(b"\x80\x05\x8c\x02os\x94\x8c\x06system\x94\x93."), Err(NOT_PLAIN));

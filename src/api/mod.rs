@@ -1,8 +1,8 @@
+//! The Rust API: the same cache that Python uses, with bytes or typed values.
 //! ```text
-//!   Cache  ->  its engine (Store): put, get, remove, ..          and what only that engine can: fail_node, ..
+//!   Cache  ->  its engine (Store): put, get, remove, ..          and engine-specific methods: fail_node, ..
 //!      put_value, get_value  ->  serde-pickle: typed values that Python reads and writes too
 //! ```
-//! The Rust face: the same cluster that Python sees, with bytes or typed values.
 
 mod depth;
 
@@ -39,14 +39,14 @@ use crate::telemetry::stats::{RestoreReport, ValueStats};
 use crate::values::ValueCodec;
 use crate::values::lent::BorrowedValue;
 
-/// What a read gives: bytes and timestamp, nothing for a miss, or why it failed.
+/// The result of a read: the bytes and timestamp, `None` for a miss, or an error.
 pub type Found = Result<Option<(Vec<u8>, u64)>, Error>;
 
 /// A cache of N nodes in this process that keeps every entry on R of them. The newest timestamp wins.
 ///
-/// Values are bytes, or anything that serde can turn into a pickle. What only nodes in this process can do, such as
-/// [`fail_node`](Cluster::fail_node), [`sync`](Cluster::sync) and [`nodes`](Cluster::nodes), is the [`Cluster`]'s, to which
-/// this dereferences. It can be called from any thread, and ends when it is dropped.
+/// Values are bytes, or anything that serde can pickle. The cache dereferences to its [`Cluster`], which has the
+/// in-process methods such as [`fail_node`](Cluster::fail_node), [`sync`](Cluster::sync) and [`nodes`](Cluster::nodes).
+/// It can be called from any thread, and closes when it is dropped.
 ///
 /// ```
 /// use distributed_consistent_cache::{Cache, Config};
@@ -65,9 +65,9 @@ pub struct Cache<S: Store = Cluster<Embedded>> {
 }
 
 impl Cache {
-    /// Starts the nodes; and in the background, if the configuration has an interval for it, gossip, and the training of
-    /// dictionaries if it asks for them. Without an interval every [`gossip`](Cluster::gossip) and [`sync`](Cluster::sync)
-    /// does a step of training.
+    /// Starts the nodes. With a gossip interval, it also starts background gossip and, if configured, dictionary
+    /// training. Without one, each call of [`gossip`](Cluster::gossip) and [`sync`](Cluster::sync) runs a training
+    /// step.
     pub fn new(config: Config) -> Self {
         let codec = Arc::new(ValueCodec::new(&config));
         let cluster = Arc::new(Cluster::new(config, Embedded::default()));
@@ -79,24 +79,24 @@ impl Cache {
         Self { store: cluster, codec }
     }
 
-    /// Another cache of the same nodes, which packs its values as this configuration says. The rest of it is not looked at,
-    /// and dictionaries are trained only by [`ValueCodec::train_if_due`] on [`Cache::codec`].
+    /// Another handle to the same nodes, with this configuration's compression and signing. Its other settings are
+    /// ignored, and dictionaries are trained only by calling [`ValueCodec::train_if_due`] on [`Cache::codec`].
     #[must_use]
     pub fn with_codec(&self, config: &Config) -> Self {
         Self { store: Arc::clone(&self.store), codec: Arc::new(ValueCodec::new(config)) }
     }
 
-    /// How its values are packed.
+    /// The codec that compresses and signs its values.
     pub fn codec(&self) -> &ValueCodec {
         &self.codec
     }
 
-    /// What became of values on their way to the nodes and back.
+    /// The compression and signing statistics.
     pub fn value_stats(&self) -> ValueStats {
         self.codec.stats()
     }
 
-    /// The live nodes that own a key, in the order in which they are asked.
+    /// The live nodes that own a key, in read order.
     ///
     /// # Errors
     /// [`Error::KeyTooLarge`] and [`Error::Closed`].
@@ -104,13 +104,13 @@ impl Cache {
         self.store.owners(Key::new(key.as_bytes())?)
     }
 
-    /// A timestamp from the cache's own clock: microseconds since 1970, never twice the same in this process.
+    /// A timestamp from the cache's own clock: microseconds since 1970, unique within this process.
     pub fn now() -> u64 {
         hybrid_clock::now().get()
     }
 
-    /// A cache as it was saved by [`save`](Cluster::save): made with the same configuration, and filled. For another
-    /// configuration, make a cache with it and let it [`restore`](Cluster::restore).
+    /// Loads a snapshot written by [`save`](Cluster::save) into a new cache with the saved configuration. For another
+    /// configuration, create the cache yourself and call [`restore`](Cluster::restore).
     ///
     /// ```
     /// # use distributed_consistent_cache::{Cache, Config};
@@ -140,8 +140,8 @@ impl Cache {
 
 #[cfg(feature = "fleet")]
 impl Cache<Servers> {
-    /// A cache on Valkey or Redis servers, which all processes share that connect with one prefix. Of the configuration counts
-    /// how values are packed and signed; dictionaries are for nodes in this process.
+    /// Connects to Valkey or Redis servers. All processes that use the same prefix share the cache. Only the
+    /// compression and signing settings of `config` apply, and dictionaries are only for in-process nodes.
     ///
     /// ```no_run
     /// use distributed_consistent_cache::fleet::servers::Options;
@@ -162,35 +162,35 @@ impl Cache<Servers> {
 }
 
 impl<S: Store> Cache<S> {
-    /// Writes bytes under a key, unless something newer is known. The value lives as long as the configuration says.
-    /// `timestamp` is 0 to 2^63 - 1, higher is newer.
+    /// Writes bytes under a key, with the default TTL, unless a newer version is known. `timestamp` is 0 to 2^63 - 1,
+    /// and higher is newer.
     ///
-    /// True if this is now the newest write known (also if the very same was in place), false if a newer one is known, and
-    /// then nothing changed.
+    /// Returns true if this is now the newest known write, even if an identical one was already stored. Returns false,
+    /// and changes nothing, if a newer one is known.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], [`Error::NoLiveNode`], [`Error::Invalid`] for the timestamp and
-    /// [`Error::Closed`]: nothing was written. [`Error::Quorum`]: fewer owners have it than asked for, and it spreads.
+    /// [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], [`Error::NoLiveNode`], [`Error::Invalid`] for the timestamp
+    /// and [`Error::Closed`]: nothing was written. [`Error::Quorum`]: too few replicas have it; it still spreads.
     pub fn put(&self, key: &str, value: &[u8], timestamp: u64) -> Result<bool, Error> {
         self.put_expiring(key, value, timestamp, Ttl::OfCache)
     }
 
-    /// As [`Cache::put`], for a value that lives so long: until then it is found, and not a moment later. `None`: for ever,
-    /// whatever the configuration says.
+    /// Like [`Cache::put`], with a TTL: the value is found until it expires, and never after. With `None` it never
+    /// expires, whatever the default TTL is.
     ///
     /// ```
     /// # use std::time::Duration;
     /// # use distributed_consistent_cache::{Cache, Config};
     /// let cache = Cache::new(Config::new(3, None)?);
     /// cache.put_with_ttl("session:1", b"Ada", 1, Some(Duration::from_secs(60)))?;
-    /// assert!(cache.ttl("session:1")?.expect("found").expect("it ends") <= Duration::from_secs(60));
-    /// assert!(cache.touch("session:1", None)?, "from now on it lives for ever");
+    /// assert!(cache.ttl("session:1")?.expect("found").expect("it has a TTL") <= Duration::from_secs(60));
+    /// assert!(cache.touch("session:1", None)?, "it no longer expires");
     /// assert_eq!(cache.ttl("session:1")?, Some(None));
     /// # Ok::<(), distributed_consistent_cache::Error>(())
     /// ```
     ///
     /// # Errors
-    /// Those of [`Cache::put`], and [`Error::Invalid`] for a time of 0 or above 100 years.
+    /// Those of [`Cache::put`], and [`Error::Invalid`] for a TTL of 0 or above 100 years.
     pub fn put_with_ttl(&self, key: &str, value: &[u8], timestamp: u64, ttl: Option<Duration>) -> Result<bool, Error> {
         self.put_expiring(key, value, timestamp, check_or_forever(ttl)?)
     }
@@ -201,8 +201,8 @@ impl<S: Store> Cache<S> {
         Ok(self.store.write(packed.write(), None)?.newest)
     }
 
-    /// Has the value of a key live so long from now on, or for ever. Its timestamp stays, and it becomes its nodes' most
-    /// recently used. True if the key was found and has this time to live now; false for a miss.
+    /// Resets a key's TTL, counted from now; `None` removes it. The timestamp stays, and the entry becomes the most
+    /// recently used. True if the key was found and now has this TTL; false for a miss.
     ///
     /// # Errors
     /// Those of [`Cache::put_with_ttl`] and of [`Cache::get`].
@@ -210,7 +210,7 @@ impl<S: Store> Cache<S> {
         self.store.touch(Key::new(key.as_bytes())?, check_or_forever(ttl)?)
     }
 
-    /// How long the value of a key goes on living: `Some(None)` for ever, and `None` for a miss. Not a use.
+    /// A key's remaining TTL: `Some(None)` if it never expires, and `None` for a miss. Does not affect LRU order.
     ///
     /// # Errors
     /// Those of [`Cache::get`].
@@ -218,12 +218,12 @@ impl<S: Store> Cache<S> {
         self.store.time_left(Key::new(key.as_bytes())?)
     }
 
-    /// The bytes and the timestamp of the newest write known of a key, or `None`. A use: the entry becomes its node's most
+    /// The bytes and timestamp of a key's newest known write, or `None` for a miss. The entry becomes its node's most
     /// recently used.
     ///
     /// # Errors
-    /// [`Error::KeyTooLarge`], [`Error::Quorum`], [`Error::Closed`], and [`Error::Serialization`] for a value that is corrupt
-    /// or not signed as this cache asks for. The cache stays as it was.
+    /// [`Error::KeyTooLarge`], [`Error::Quorum`], [`Error::Closed`], and [`Error::Serialization`] for a value that is
+    /// corrupt or not signed as this cache requires. The cache is unchanged.
     pub fn get(&self, key: &str) -> Found {
         let key = Key::new(key.as_bytes())?;
         let mut taken = None;
@@ -238,7 +238,7 @@ impl<S: Store> Cache<S> {
         Ok(Some((bytes, timestamp.get())))
     }
 
-    /// Removes a key if its timestamp is not newer than this one, and remembers it. True if it removed a value.
+    /// Removes a key unless its timestamp is newer than this one, and leaves a tombstone. True if it removed a value.
     ///
     /// # Errors
     /// Those of [`Cache::put`].
@@ -262,7 +262,7 @@ impl<S: Store> Cache<S> {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Serialization`] when the value is none that a pickle can hold, and those of [`Cache::put`].
+    /// [`Error::Serialization`] when the value cannot be pickled, and those of [`Cache::put`].
     pub fn put_value<T: Serialize>(&self, key: &str, value: &T, timestamp: u64) -> Result<bool, Error> {
         let pickle = serde_pickle::to_vec(value, serde_pickle::SerOptions::new());
         let pickle = pickle
@@ -270,11 +270,11 @@ impl<S: Store> Cache<S> {
         self.put(key, &pickle, timestamp)
     }
 
-    /// Reads a typed value from a pickle that Rust or Python wrote. No code runs: only plain data is accepted, nested no
-    /// deeper than 128, without shared containers, and without strings that would be copied into many times its bytes.
+    /// Reads a typed value from a pickle that Rust or Python wrote. No code runs: only plain data is accepted, nested
+    /// at most 128 deep, without shared containers or reused strings that expand to many times the pickle's size.
     ///
     /// # Errors
-    /// [`Error::Serialization`] when it is something else, and those of [`Cache::get`].
+    /// [`Error::Serialization`] for any other value, and those of [`Cache::get`].
     pub fn get_value<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(T, u64)>, Error> {
         let Some((pickle, timestamp)) = self.get(key)? else { return Ok(None) };
         let wrong = |why: String| Error::Serialization(format!("the value of {} cannot be read: {why}", Quoted(key)));
@@ -283,12 +283,12 @@ impl<S: Store> Cache<S> {
         value.map(|value| Some((value, timestamp))).map_err(|why| wrong(why.to_string()))
     }
 
-    /// Writes many, by all cores. For each item, in order: as [`Cache::put`].
+    /// Calls [`Cache::put`] for each item, in parallel on all cores. The results are in the order of the items.
     pub fn put_many(&self, items: &[(&str, &[u8], u64)]) -> Vec<Result<bool, Error>> {
         workers::divide(|| items.par_iter().map(|(key, value, timestamp)| self.put(key, value, *timestamp)).collect())
     }
 
-    /// Reads many, by all cores. For each key, in order: as [`Cache::get`].
+    /// Calls [`Cache::get`] for each key, in parallel on all cores. The results are in the order of the keys.
     pub fn get_many(&self, keys: &[&str]) -> Vec<Found> {
         workers::divide(|| keys.par_iter().map(|key| self.get(key)).collect())
     }
