@@ -1,4 +1,4 @@
-//! What a full node really takes, from the allocator and in heaps of its own, is at most 1.25 times what it accounts for.
+//! Memory accounting: a full node allocates at most 1.25 times the bytes that it counts, its own heaps included.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -13,34 +13,34 @@ use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
 
-/// The system's allocator, with a count for each thread of what its live allocations take.
+/// The system allocator, with a per-thread count of the bytes in live allocations.
 struct Counting;
 
 thread_local! {
     static TAKEN: Cell<i64> = const { Cell::new(0) };
 }
 
-/// What glibc's malloc takes for an allocation: a word before it, rounded to 16, at least 32.
+/// The size of a glibc malloc chunk: the allocation plus one word, rounded up to 16, at least 32.
 fn taken(layout: Layout) -> i64 {
     ((layout.size() + 8 + 15) & !15).max(32) as i64
 }
 
 fn count(bytes: i64) {
-    // A thread that ends counts no more.
+    // The thread-local is gone while a thread exits.
     let _ = TAKEN.try_with(|taken| taken.set(taken.get() + bytes));
 }
 
-// Safety: every call goes to the system's allocator as it came.
+// Safety: every call is forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(taken(layout));
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         count(-taken(layout));
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
@@ -48,10 +48,10 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// A pool of such a node's heaps. Pools are mapped, which the allocator does not see.
+/// The pool size of these nodes' heaps. Pools are memory-mapped, so the allocator does not see them.
 const POOL_BYTES: f64 = 64.0 * 1024.0;
 
-/// `expires_at_ms` says when the entry of a number ends.
+/// `expires_at_ms` maps an entry's number to its expiry time.
 fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64) -> Option<u64>) {
     const PARTITIONS: u16 = 16;
     let value = vec![7; sizes.iter().copied().max().unwrap_or(0)];
@@ -65,9 +65,9 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
     while written < 3 * bytes_max {
         let size = sizes[number % sizes.len()];
         let key = format!("key {number}");
-        let value = Value::new(&value[..size]).expect("short");
+        let value = Value::new(&value[..size]).expect("valid");
         let lifetime = Lifetime::new(0, expires_at_ms(number as u64).map(Duration::from_millis));
-        let key = Key::new(key.as_bytes()).expect("short");
+        let key = Key::new(key.as_bytes()).expect("valid");
         let write = Write::put_expiring(key, Timestamp::default(), value, lifetime);
         node.answer(&Request::Write { write, force: false }).expect("room");
         written += 64 + size as u64;
@@ -75,17 +75,17 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
         if number.is_multiple_of(997) {
             let measured = TAKEN.with(Cell::get) - before + node.bytes_held() as i64;
             let accounted = node.stats().bytes_used as f64;
-            // Each of three heaps may have a pool more.
+            // Each of the three heaps may have one spare pool.
             assert!(
                 measured as f64 <= 1.25 * accounted + 3.0 * POOL_BYTES,
-                "{name}: {measured} are taken, {accounted} accounted for"
+                "{name}: {measured} bytes allocated, {accounted} counted"
             );
         }
     }
     node.check();
     let measured = (TAKEN.with(Cell::get) - before + node.bytes_held() as i64) as f64;
     let accounted = node.stats().bytes_used as f64;
-    assert!(measured <= 1.25 * accounted + POOL_BYTES, "{name}: {measured} are taken, {accounted} accounted for");
+    assert!(measured <= 1.25 * accounted + POOL_BYTES, "{name}: {measured} bytes allocated, {accounted} counted");
     assert!(
         accounted >= 0.90 * bytes_max as f64 || sizes.len() == 1,
         "{name}: a full node has {accounted} of {bytes_max}"
@@ -93,7 +93,7 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
 }
 
 #[test]
-fn the_allocator_agrees_with_the_account() {
+fn allocated_bytes_match_counted_bytes() {
     check("integers", 1 << 20, &[5], |_| None);
     check("100 bytes", 1 << 20, &[104], |_| None);
     check("awkward sizes", 1 << 20, &[0, 9, 25, 57, 121, 1000], |_| None);
@@ -102,10 +102,10 @@ fn the_allocator_agrees_with_the_account() {
 }
 
 #[test]
-fn the_allocator_agrees_while_entries_end() {
-    check("in the order in which they were put", 1 << 20, &[5], |number| Some(number + 1));
-    check("the last first", 1 << 20, &[5, 104], |number| Some(1_000_000 - number));
-    check("in any order", 1 << 20, &[5, 104], |number| Some(1 + (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32)));
-    check("one of three", 1 << 20, &[5, 104], |number| number.is_multiple_of(3).then_some(number + 1));
+fn allocated_bytes_match_counted_bytes_with_ttls() {
+    check("expiry in insertion order", 1 << 20, &[5], |number| Some(number + 1));
+    check("expiry in reverse order", 1 << 20, &[5, 104], |number| Some(1_000_000 - number));
+    check("random expiry", 1 << 20, &[5, 104], |number| Some(1 + (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32)));
+    check("every third expires", 1 << 20, &[5, 104], |number| number.is_multiple_of(3).then_some(number + 1));
     check("large", 8 << 20, &[16 * 1024, 40_000], |number| Some(number + 1));
 }

@@ -1,4 +1,4 @@
-//! A clear forgets everything at once, wherever it is, and shuts out nothing that comes after it.
+//! `clear` on in-process nodes: it deletes every entry on every node at once, and does not reject later writes.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -22,80 +22,80 @@ fn name(number: usize) -> String {
 }
 
 #[test]
-fn everything_is_gone_also_where_a_node_cannot_be_reached_and_what_follows_counts() {
+fn clear_empties_unreachable_nodes_too_and_later_writes_succeed() {
     let cache = cache(4, 2);
     for number in 0..400 {
         assert!(cache.put(&name(number), b"old", 10).expect("written"));
     }
-    cache.fail_node(0, false).expect("cut off");
+    cache.fail_node(0, false).expect("isolated");
     cache.fail_node(1, true).expect("failed");
     cache.clear().expect("open");
     assert_eq!((cache.len(), cache.keys().len()), (0, 0));
-    // Nothing is remembered of what was there: an older timestamp is one like any other.
+    // A clear leaves no tombstones, so an older timestamp is accepted.
     assert!(cache.put(&name(7), b"new", 9).expect("written"));
-    cache.recover_node(0).expect("back");
-    cache.recover_node(1).expect("back");
+    cache.recover_node(0).expect("recovered");
+    cache.recover_node(1).expect("recovered");
     assert!(cache.sync().converged);
     assert_eq!(cache.keys(), [name(7).into_bytes()]);
     assert_eq!(cache.get(&name(7)).expect("answered"), Some((b"new".to_vec(), 9)));
     for node in 0..4 {
         let incarnation = cache.runtime().incarnation(node);
-        assert!(incarnation.is_some(), "node {node} is there");
+        assert!(incarnation.is_some(), "node {node} is running");
     }
 }
 
 #[test]
-fn what_a_clock_decided_before_a_clear_is_late_also_for_a_node_that_begins_later() {
+fn clock_timestamp_from_before_a_clear_is_rejected_even_by_a_restarted_node() {
     let cache = cache(3, 2);
     let before = hybrid_clock::now().get();
     cache.clear().expect("open");
     for node in 0..3 {
         assert!(!cache.put("report", b"made of what was there before", before).expect("answered"));
         cache.fail_node(node, true).expect("failed");
-        cache.recover_node(node).expect("back");
+        cache.recover_node(node).expect("recovered");
     }
     assert!(cache.put("report", b"new", hybrid_clock::now().get()).expect("written"));
-    // A snapshot is a copy: what is in it was written when it was.
+    // Restored entries are copies of earlier writes, so their timestamps may predate the clear.
     let path = std::env::temp_dir().join(format!("clear-test-{}", std::process::id()));
     cache.save(&path).expect("saved");
     cache.clear().expect("open");
     assert_eq!(cache.restore(&path).expect("restored").applied, 1);
     assert!(cache.get("report").expect("answered").is_some());
-    std::fs::remove_file(&path).expect("it was there");
+    std::fs::remove_file(&path).expect("it exists");
 }
 
 #[test]
-fn what_a_write_was_to_give_to_others_is_given_to_nobody_after_a_clear() {
+fn write_in_progress_sends_no_repair_after_a_clear() {
     let cache = cache(2, 2);
-    let key = Key::new(b"key").expect("short");
+    let key = Key::new(b"key").expect("valid");
     let write = |timestamp: u64| {
-        let value = Value::new(b"value").expect("short");
-        Write::put(key, Timestamp::new(timestamp).expect("small"), value)
+        let value = Value::new(b"value").expect("valid");
+        Write::put(key, Timestamp::new(timestamp).expect("valid"), value)
     };
     let carry = |to, request: &_| cache.runtime().carry(to, request, Wait::Blocking);
-    // One owner knows of a newer version than the other, which accepts an older one.
+    // One owner has a newer version, while the other accepts an older one.
     let mut writing = cache.begin(write(4), None, None).expect("it fits");
-    let mut has_heard = false;
+    let mut is_updated = false;
     while let Turn::Send(to, request) = cache.turn(&mut writing).expect("all are live") {
         if matches!(request, Request::Update { .. }) {
             carry(to, &Request::Write { write: write(5), force: true }).expect("accepted");
-            has_heard = true;
+            is_updated = true;
         }
         if matches!(request, Request::Repair { .. }) {
-            panic!("it was cleared before");
+            panic!("a repair was sent after the clear");
         }
         writing.reply(to, carry(to, &request)).expect("written");
-        if has_heard {
+        if is_updated {
             cache.clear().expect("open");
             assert!(cache.put("key", b"new", 1).expect("written"));
-            has_heard = false;
+            is_updated = false;
         }
     }
     assert_eq!(cache.get("key").expect("answered"), Some((b"new".to_vec(), 1)));
 }
 
 #[test]
-fn clears_beside_writers_and_failing_nodes_end_and_what_is_put_afterwards_is_there() {
+fn clear_completes_during_writes_and_node_failures_and_later_puts_survive() {
     let (cache, is_over, puts) = (cache(5, 2), AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|threads| {
         for writer in 0..4 {
@@ -103,7 +103,7 @@ fn clears_beside_writers_and_failing_nodes_end_and_what_is_put_afterwards_is_the
             threads.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
                     let number = puts.fetch_add(1, Ordering::Relaxed);
-                    // Nodes may be on their way back.
+                    // Calls may fail while nodes recover.
                     let _ = cache.put(&format!("{writer} {}", number % 500), b"value", number as u64);
                     let _ = cache.get(&format!("{writer} {}", number % 300));
                 }
@@ -113,7 +113,7 @@ fn clears_beside_writers_and_failing_nodes_end_and_what_is_put_afterwards_is_the
         for round in 0.. {
             cache.clear().expect("open");
             cache.fail_node(round % 5, round % 2 == 0).expect("failed");
-            cache.recover_node(round % 5).expect("back");
+            cache.recover_node(round % 5).expect("recovered");
             if began.elapsed() > Duration::from_millis(500) {
                 break;
             }

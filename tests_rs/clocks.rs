@@ -1,5 +1,5 @@
-//! What clocks do to lifetimes and timestamps: nobody moves an end by setting one, and a snapshot of a clock that was wrong
-//! has nothing live longer.
+//! Clocks, TTLs and timestamps: setting a clock moves no expiry time, and a snapshot saved under a wrong clock extends
+//! no TTL.
 
 use std::time::Duration;
 
@@ -19,20 +19,20 @@ fn cluster_at(now_ms: u64) -> Cluster<Embedded> {
     Cluster::new(Config::new(3, None).expect("valid"), Embedded::in_virtual_time(now_ms))
 }
 
-fn write_living(cluster: &Cluster<Embedded>, ttl: Duration) {
+fn write_with_ttl(cluster: &Cluster<Embedded>, ttl: Duration) {
     let write = put("key", b"value", 1, 0);
     let version = write.version.with_expiry(cluster.lifetime(Ttl::For(ttl)));
     assert!(cluster.write(Write { version, ..write }, None, None).expect("written").newest);
 }
 
 #[test]
-fn what_was_saved_by_a_clock_that_was_ahead_lives_no_longer_than_it_did_from_then_on() {
+fn snapshot_saved_by_a_fast_clock_does_not_extend_ttls() {
     const NOW_MS: u64 = 1_800_000_000_000;
     let folder = Folder::new();
-    // Saved this many milliseconds from now, or before: with how much left of a minute.
+    // The offset of the saving clock, and how much of a one-minute TTL remains after the restore.
     for (ahead_ms, left_ms) in [(0, 60_000), (-20_000, 40_000), (900, 60_900), (3_600_000, 60_000), (1 << 40, 60_000)] {
-        let saved = cluster_at(NOW_MS.checked_add_signed(ahead_ms).expect("small"));
-        write_living(&saved, ms(60_000));
+        let saved = cluster_at(NOW_MS.checked_add_signed(ahead_ms).expect("valid"));
+        write_with_ttl(&saved, ms(60_000));
         saved.save(folder.file()).expect("saved");
         let restored = cluster_at(NOW_MS);
         assert_eq!(restored.restore(folder.file()).expect("restored").applied, 1, "saved {ahead_ms} ms from now");
@@ -41,10 +41,10 @@ fn what_was_saved_by_a_clock_that_was_ahead_lives_no_longer_than_it_did_from_the
 }
 
 #[test]
-fn a_manual_clock_measures_what_ends_and_nothing_else_does() {
+fn manual_clock_alone_decides_expiry() {
     let clock = ManualClock::default();
     let cluster = Cluster::new(Config::new(3, None).expect("valid"), Embedded::in_time_of(&clock));
-    write_living(&cluster, ms(60_000));
+    write_with_ttl(&cluster, ms(60_000));
     clock.advance(ms(59_999));
     assert_eq!(cluster.time_left(key("key")), Ok(Some(Some(ms(1)))));
     clock.advance(ms(1));
@@ -52,7 +52,7 @@ fn a_manual_clock_measures_what_ends_and_nothing_else_does() {
 }
 
 #[test]
-fn a_remove_by_the_clock_has_the_timestamp_of_what_is_there_if_that_is_of_another_unit() {
+fn remove_by_clock_takes_the_stored_timestamp_if_that_is_in_another_unit() {
     let cluster = cluster_at(1);
     for timestamp in [at(5), at(1_800_000_000), Timestamp::MAX] {
         let write = put("key", b"value", timestamp.get(), 0);
@@ -60,17 +60,17 @@ fn a_remove_by_the_clock_has_the_timestamp_of_what_is_there_if_that_is_of_anothe
         let stamp = hybrid_clock::now();
         let removed = cluster.remove_by_clock(key("key"), stamp, None, None).expect("removed");
         assert!(removed.newest && removed.was_live);
-        // Also once more, when nothing is there.
+        // Again, now that the value is gone.
         let removed = cluster.remove_by_clock(key("key"), stamp, None, None).expect("removed");
         assert!(removed.newest && !removed.was_live);
-        assert!(!cluster.write(write, None, None).expect("refused").newest, "not the same again");
+        assert!(!cluster.write(write, None, None).expect("refused").newest, "the same put is rejected");
         if let Some(next) = Timestamp::new(timestamp.get() + 1) {
             assert!(cluster.write(put("key", b"value", next.get(), 0), None, None).expect("written").newest);
         }
     }
-    // Where nothing was ever, and where the clock wrote, it has the clock's: what is filled in late is refused.
+    // For an unknown key, or one written by the clock, the tombstone has the clock's timestamp and rejects a late fill.
     let (before, stamp) = (hybrid_clock::now(), hybrid_clock::now());
-    cluster.remove_by_clock(key("never there"), stamp, None, None).expect("remembered");
+    cluster.remove_by_clock(key("never there"), stamp, None, None).expect("removed");
     assert!(!cluster.write(put("never there", b"late", before.get(), 0), None, None).expect("refused").newest);
     assert!(matches!(cluster.why_refused(key("never there"), at(6), false), RejectReason::ByClock(_)));
     assert_eq!(cluster.why_refused(key("never there"), before, false), RejectReason::Older);

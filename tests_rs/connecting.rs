@@ -84,7 +84,7 @@ fn a_sentinel_is_accepted_only_where_one_is_expected() {
         std::fs::write(&wrapper, script).expect("a script");
         std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o700)).expect("a mode");
         let real = RealServer::start(&wrapper, &[]);
-        std::fs::remove_file(&wrapper).expect("it was there");
+        std::fs::remove_file(&wrapper).expect("it exists");
         let info = connect(&accepting(&real.url(), Accepts::Sentinel)).expect("a Sentinel");
         assert_eq!((info.mode, info.scripts.len(), info.value_bytes_max), (Mode::Sentinel, 0, None));
         assert_eq!(connect(&accepting(&real.url(), Accepts::Deployment)), Err(ServerErrorKind::Sentinel));

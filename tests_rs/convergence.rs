@@ -1,4 +1,5 @@
-//! Nodes agree after whatever happened to them; eviction is not deletion; and what is settled costs nothing.
+//! Convergence of in-process nodes: replicas agree after any fault, eviction is not deletion, and converged nodes
+//! exchange almost no traffic.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -20,14 +21,14 @@ fn cluster(nodes: usize, replicas: usize, node_bytes: u64) -> Nodes {
 }
 
 fn put(cluster: &Nodes, key: &str, value: &[u8], timestamp: u64) -> bool {
-    let timestamp = Timestamp::new(timestamp).expect("small");
-    let write = Write::put(Key::new(key.as_bytes()).expect("short"), timestamp, Value::new(value).expect("short"));
+    let timestamp = Timestamp::new(timestamp).expect("valid");
+    let write = Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, Value::new(value).expect("valid"));
     cluster.write(write, None, None).expect("written").newest
 }
 
-/// The time at which each owner knows a key.
+/// The timestamp that each owner has for a key.
 fn known(cluster: &Nodes, key: &str) -> Vec<Option<u64>> {
-    let key = Key::new(key.as_bytes()).expect("short");
+    let key = Key::new(key.as_bytes()).expect("valid");
     let owners = cluster.owners(key).expect("open");
     owners.iter().map(|&owner| cluster.read_at(owner, key, &mut |_, _| {}).expect("live").map(Timestamp::get)).collect()
 }
@@ -37,14 +38,14 @@ fn evictions(cluster: &Nodes) -> u64 {
 }
 
 #[test]
-fn a_write_once_scan_through_full_nodes_loses_no_knowledge_and_leaves_no_markers() {
+fn write_once_scan_through_full_nodes_loses_no_markers_and_keeps_few() {
     let cluster = cluster(3, 3, 1 << 20);
     std::thread::scope(|scope| {
         for thread in 0..3_u64 {
             let cluster = &cluster;
             scope.spawn(move || {
                 for number in 0..20_000_u64 {
-                    // Arbitrary times, as of files.
+                    // Unordered timestamps, like file modification times.
                     let timestamp = (number * 7919 + thread) % 1_000_003;
                     put(cluster, &format!("key {thread} {number}"), &[7; 100], timestamp);
                     if number % 500 == 0 {
@@ -64,7 +65,7 @@ fn a_write_once_scan_through_full_nodes_loses_no_knowledge_and_leaves_no_markers
 }
 
 #[test]
-fn repair_evicts_nothing_and_an_idle_cluster_is_silent() {
+fn repair_evicts_nothing_and_an_idle_cluster_sends_no_items() {
     let cluster = cluster(5, 3, 128 * 1024);
     for number in 0..20_000 {
         put(&cluster, &format!("key {number}"), &[7; 100], number);
@@ -83,22 +84,22 @@ fn repair_evicts_nothing_and_an_idle_cluster_is_silent() {
     assert!(cluster.sync().converged);
     for _ in 0..20 {
         let report = cluster.gossip();
-        assert!(report.items == 0 && report.bytes <= 64 * 5, "idle nodes talk: {report:?}");
+        assert!(report.items == 0 && report.bytes <= 64 * 5, "idle nodes send data: {report:?}");
     }
     let before = evictions(&cluster);
-    // Nor is there more to say while writes arrive whose timestamps rise, and evict.
+    // Gossip also stays idle while writes with rising timestamps arrive and cause evictions.
     for number in 1..2_000 {
         assert!(put(&cluster, &format!("key {}", number * 7 % 1000), &[7; 100], (1 << 41) + number));
         if number % 10 == 0 {
             let report = cluster.gossip();
-            assert!(report.items == 0 && report.bytes <= 64 * 5, "nodes talk of what all have seen: {report:?}");
+            assert!(report.items == 0 && report.bytes <= 64 * 5, "stable writes are gossiped: {report:?}");
         }
     }
     assert!(evictions(&cluster) > before + 1_000);
 }
 
 #[test]
-fn nodes_are_silent_within_ten_rounds_of_any_number_of_writes_in_any_order_of_timestamps() {
+fn gossip_is_idle_within_ten_rounds_for_any_write_count_and_timestamp_order() {
     type Order = fn(u64, u64) -> u64;
     let orders: [(&str, Order); 5] = [
         ("rising", |number, _| number),
@@ -131,30 +132,30 @@ fn nodes_are_silent_within_ten_rounds_of_any_number_of_writes_in_any_order_of_ti
 }
 
 #[test]
-fn what_only_one_owner_saw_at_once_is_soon_settled_though_others_have_no_room_for_a_marker_of_it() {
+fn quorum_one_writes_converge_when_other_owners_have_no_room_for_markers() {
     let cluster = cluster(6, 3, 16 * 1024);
     let keys: Vec<String> = (0..60).map(|number| format!("{number:600}")).collect();
     for time in 1..50 {
         for key in &keys {
-            let (key, value) = (Key::new(key.as_bytes()).expect("short"), Value::new(b"value").expect("short"));
-            let write = Write::put(key, Timestamp::new(time).expect("small"), value);
+            let (key, value) = (Key::new(key.as_bytes()).expect("valid"), Value::new(b"value").expect("valid"));
+            let write = Write::put(key, Timestamp::new(time).expect("valid"), value);
             cluster.write(write, Some(Quorum::One), None).expect("written");
         }
         for _ in 0..20 {
             cluster.gossip();
         }
         let report = cluster.gossip();
-        assert!(report.converged && report.items == 0 && report.bytes <= 64 * 6, "still not settled: {report:?}");
+        assert!(report.converged && report.items == 0 && report.bytes <= 64 * 6, "not converged: {report:?}");
         for key in &keys {
             let known = known(&cluster, key);
             assert!(known.iter().all(|known| known.is_none_or(|known| known == time)), "older than {time}: {known:?}");
         }
     }
-    assert!(cluster.nodes().iter().any(|(_, stats)| stats.markers_lost > 0), "there was room for all markers");
+    assert!(cluster.nodes().iter().any(|(_, stats)| stats.markers_lost > 0), "no marker was lost");
 }
 
 #[test]
-fn nodes_that_hold_many_keys_are_silent_soon_after_one_of_them_was_away() {
+fn gossip_is_idle_soon_after_a_node_of_a_large_cache_recovers() {
     let cluster = cluster(4, 3, 1 << 24);
     fill(&cluster, 0..20_000, 1);
     cluster.fail_node(1, false).expect("failed");
@@ -165,11 +166,11 @@ fn nodes_that_hold_many_keys_are_silent_soon_after_one_of_them_was_away() {
         cluster.gossip();
     }
     let report = cluster.gossip();
-    assert!(report.items == 0 && report.bytes <= 64 * 4, "nodes that agree talk: {report:?}");
+    assert!(report.items == 0 && report.bytes <= 64 * 4, "converged nodes send data: {report:?}");
 }
 
 #[test]
-fn every_newest_write_that_was_acknowledged_is_on_every_owner_after_nodes_come_and_go_under_writers() {
+fn acknowledged_writes_reach_every_owner_when_membership_changes_during_writes() {
     let cluster = cluster(5, 3, 4 << 20);
     let ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -209,10 +210,10 @@ fn every_newest_write_that_was_acknowledged_is_on_every_owner_after_nodes_come_a
 }
 
 #[test]
-fn a_thousand_failures_and_recoveries_leave_memory_flat() {
+fn memory_stays_flat_over_a_thousand_crashes_and_recoveries() {
     let cluster = cluster(3, 2, 256 * 1024);
     let used = || cluster.nodes().iter().map(|(_, stats)| stats.bytes_used).max().expect("nodes");
-    let live_and_die = |crashes: usize| {
+    let crash_and_recover = |crashes: usize| {
         for crash in 0..crashes {
             cluster.fail_node(crash % 3, true).expect("failed");
             cluster.recover_node(crash % 3).expect("recovered");
@@ -224,11 +225,11 @@ fn a_thousand_failures_and_recoveries_leave_memory_flat() {
         assert!(cluster.sync().converged);
         used()
     };
-    let (few, many) = (live_and_die(30), live_and_die(1000));
+    let (few, many) = (crash_and_recover(30), crash_and_recover(1000));
     assert!(many <= few + few / 10, "{few} bytes after 30 incarnations, {many} after 1,000 more");
 }
 
-/// Puts this many keys of 100 bytes each, all at this time.
+/// Puts a 100-byte value under each of `keys`, all with the same timestamp.
 fn fill(cluster: &Nodes, keys: std::ops::Range<u64>, timestamp: u64) {
     for number in keys {
         put(cluster, &format!("key {number}"), &[timestamp as u8; 100], timestamp);
@@ -236,12 +237,12 @@ fn fill(cluster: &Nodes, keys: std::ops::Range<u64>, timestamp: u64) {
 }
 
 #[test]
-fn a_node_that_was_cut_off_pulls_what_it_missed_and_little_more() {
+fn isolated_node_pulls_little_more_than_the_writes_it_missed() {
     for entries in [1_000, 10_000, 100_000] {
         let cluster = cluster(3, 3, 64 << 20);
         fill(&cluster, 0..entries, 1);
         for (change, missed) in [0, 1, 10, 100, 1_000].into_iter().enumerate() {
-            cluster.fail_node(1, false).expect("cut off");
+            cluster.fail_node(1, false).expect("isolated");
             fill(&cluster, 0..missed, 2 + change as u64);
             let moved = cluster.recover_node(1).expect("recovered");
             // A key, a value, and 42 bytes of version, dot and lengths.
@@ -253,7 +254,7 @@ fn a_node_that_was_cut_off_pulls_what_it_missed_and_little_more() {
     }
 }
 
-/// Rounds of gossip until something holds, up to 100.
+/// Counts the gossip rounds until `holds` is true, up to 100.
 fn rounds_until(cluster: &Nodes, holds: impl Fn() -> bool) -> u64 {
     let mut rounds = 0;
     while !holds() && rounds < 100 {
@@ -264,15 +265,15 @@ fn rounds_until(cluster: &Nodes, holds: impl Fn() -> bool) -> u64 {
 }
 
 #[test]
-fn of_a_hundred_nodes_each_owner_hears_of_a_write_and_a_returning_one_is_synced_in_21_rounds() {
+fn hundred_nodes_replicate_a_write_and_sync_a_returning_node_within_21_rounds() {
     // ceil(log2 100) + 5 (R - 1) + 4
     const ROUNDS_MAX: u64 = 7 + 10 + 4;
     let cluster = cluster(100, 3, 1 << 20);
     fill(&cluster, 0..5_000, 1);
     for round in 0..10 {
         let key = format!("key {round}");
-        let timestamp = Timestamp::new(2).expect("small");
-        let write = Write::put(Key::new(key.as_bytes()).expect("short"), timestamp, Value::new(b"new").expect("short"));
+        let timestamp = Timestamp::new(2).expect("valid");
+        let write = Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, Value::new(b"new").expect("valid"));
         cluster.write(write, Some(Quorum::One), None).expect("written");
         assert_ne!(known(&cluster, &key), [Some(2); 3], "one owner has it");
         let rounds = rounds_until(&cluster, || known(&cluster, &key) == [Some(2); 3]);
@@ -281,7 +282,7 @@ fn of_a_hundred_nodes_each_owner_hears_of_a_write_and_a_returning_one_is_synced_
     for (node, lose_memory) in [(7, true), (64, true), (99, false)] {
         cluster.fail_node(node, lose_memory).expect("failed");
         fill(&cluster, 0..100, 3 + node as u64);
-        cluster.readmit_node(node).expect("back");
+        cluster.readmit_node(node).expect("recovered");
         let unsynced = || cluster.nodes()[node].1.unsynced_partitions;
         assert!(unsynced() > 20, "it has not pulled anything yet");
         let rounds = rounds_until(&cluster, || unsynced() == 0);

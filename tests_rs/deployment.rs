@@ -227,13 +227,13 @@ fn call_reaches_a_new_owner_that_its_own_heartbeat_discovers() {
     let client = connect(Seeds::Cluster(vec!["old".into()]), (0, "old"));
     client.backend.transport().primary.set((0, "new"));
     block_on(client.backend.transport().sleep(5_000));
-    assert_eq!(block_on(client.read(Key::new(b"key").expect("short"))), Ok(Lookup::Miss(Miss::NeverSeen)));
+    assert_eq!(block_on(client.read(Key::new(b"key").expect("valid"))), Ok(Lookup::Miss(Miss::NeverSeen)));
 }
 
 #[test]
 fn one_temporary_error_at_the_deadline_does_not_mark_a_primary_down() {
     let client = connect(Seeds::Cluster(vec!["node".into()]), (0, "node"));
-    let read = || block_on(client.read(Key::new(b"key").expect("short")));
+    let read = || block_on(client.read(Key::new(b"key").expect("valid")));
     client.backend.transport().is_migrating.set(true);
     assert_eq!(read(), Ok(Lookup::Miss(Miss::ServerDown)));
     client.backend.transport().is_migrating.set(false);

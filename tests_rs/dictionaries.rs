@@ -1,4 +1,4 @@
-//! A dictionary is there for as long as a value needs it: through failures, in snapshots, whoever else is at work.
+//! Compression dictionaries: one is kept while any value needs it, through node failures, snapshots and concurrent use.
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::values::{ClearAll, check_nodes, config, dictionary_cache, key, noise, reading, record, register, signed};
 
-/// A file of its own for each test, removed at its end.
+/// A temporary file for one test, removed on drop.
 struct File(PathBuf);
 
 impl File {
@@ -49,26 +49,26 @@ fn put_records(cache: &Cache) {
     }
 }
 
-/// How many of the 500 values are there. Each that is, is as it was put.
+/// Counts how many of the 500 values are present, and asserts that each of those is unchanged.
 fn count(cache: &Cache) -> usize {
-    let is_there = |number: &usize| match cache.get(&format!("key {number}")).expect("whole, or a miss") {
+    let is_present = |number: &usize| match cache.get(&format!("key {number}")).expect("a hit or a miss") {
         Some(found) => {
             assert_eq!(found, (record(*number), 1));
             true
         }
         None => false,
     };
-    (0..500).filter(is_there).count()
+    (0..500).filter(is_present).count()
 }
 
-/// Steps of the background, ten minutes of them, which come after those of an earlier call.
+/// Runs ten minutes of background steps. Each call continues in time after the previous one.
 fn train_if_due(cache: &Cache) {
     static CALLS: AtomicU64 = AtomicU64::new(0);
     let start = Instant::now() + Duration::from_secs(CALLS.fetch_add(1, Ordering::Relaxed) * 600);
     (0..600).for_each(|seconds| cache.codec().train_if_due(&**cache, start + Duration::from_secs(seconds)));
 }
 
-/// Where the first block of a kind begins in a snapshot, and where it ends.
+/// The start and end offsets of the first snapshot block of a kind.
 fn block(bytes: &[u8], kind: u8) -> (usize, usize) {
     let mut at = 12 + usize::from(u16::from_le_bytes([bytes[10], bytes[11]])) + 8;
     loop {
@@ -87,40 +87,40 @@ fn verify(file: &File) -> Result<(), Error> {
 }
 
 #[test]
-fn a_snapshot_brings_its_dictionaries_and_they_are_used_on() {
+fn snapshot_restores_its_dictionaries_and_new_values_use_them() {
     let file = File::new();
     full().save(&file.0).expect("saved");
-    verify(&file).expect("whole");
+    verify(&file).expect("intact");
     assert_eq!(
-        verify::info(&file.0).expect("whole").header.config.compression_wanted(),
+        verify::info(&file.0).expect("intact").header.config.compression_wanted(),
         Compression::None,
-        "that of the cluster"
+        "the cluster's own setting"
     );
 
     let again = dictionary_cache(1 << 20);
     let report = again.restore(&file.0).expect("restored");
     assert_eq!((report.applied, report.too_large), (report.entries + report.removes, 0));
     assert_eq!((count(&again), check_nodes(&again)), (500, vec![1; 3]));
-    // There is nothing to train: what was trained before is adopted.
+    // No training is needed: the restored dictionary is adopted.
     train_if_due(&again);
     let stats = again.value_stats();
     assert_eq!((stats.dictionary, stats.dictionaries, stats.trainings), (DictionaryState::InUse, 1, 0));
     again.put("small", &record(1), 4).expect("written");
     assert_eq!(again.value_stats().packed, 1);
     assert_eq!(count(&again), 500);
-    // One that trains nothing reads them as well.
+    // A cache that trains no dictionaries can read the values too.
     let other = Cache::new(config(Compression::Lz4).node_bytes(1 << 20).expect("valid"));
     other.restore(&file.0).expect("restored");
     assert_eq!((count(&other), check_nodes(&other)), (500, vec![1; 3]));
 }
 
 #[test]
-fn a_dictionary_that_is_known_already_is_not_kept_twice() {
+fn restoring_a_known_dictionary_does_not_duplicate_it() {
     let (file, cache) = (File::new(), full());
     cache.save(&file.0).expect("saved");
     for _ in 0..2 {
         let report = cache.restore(&file.0).expect("restored");
-        assert_eq!(report.applied, report.entries + report.removes, "the very same writes are in place");
+        assert_eq!(report.applied, report.entries + report.removes, "identical writes count as applied");
         assert_eq!(check_nodes(&cache), [1; 3]);
     }
     train_if_due(&cache);
@@ -128,7 +128,7 @@ fn a_dictionary_that_is_known_already_is_not_kept_twice() {
 }
 
 #[test]
-fn a_snapshot_with_a_damaged_dictionary_changes_nothing() {
+fn snapshot_with_a_corrupt_dictionary_changes_nothing() {
     let file = File::new();
     full().save(&file.0).expect("saved");
     let whole = fs::read(&file.0).expect("a file");
@@ -147,11 +147,11 @@ fn a_snapshot_with_a_damaged_dictionary_changes_nothing() {
         let mut changed = whole.clone();
         changed[at] ^= 1;
         refuse(&changed, &format!("byte {at}"));
-        refuse(&whole[..at], &format!("cut at {at}"));
+        refuse(&whole[..at], &format!("truncated at {at}"));
     }
-    refuse(&[&whole[..start], &whole[end..]].concat(), "left out");
-    refuse(&[&whole[..end], &whole[start..]].concat(), "doubled");
-    // With a right checksum, but longer than a dictionary is, or with records.
+    refuse(&[&whole[..start], &whole[end..]].concat(), "missing");
+    refuse(&[&whole[..end], &whole[start..]].concat(), "duplicated");
+    // Blocks with a valid checksum that are too long, empty, or have records.
     for (stored, records) in [(DICTIONARY_BYTES_MAX + 1, 0_u32), (0, 0), (100, 1)] {
         let mut head = vec![DICTIONARY, 0, 0, 0];
         [stored as u32, stored as u32, records].iter().for_each(|number| head.extend(number.to_le_bytes()));
@@ -163,12 +163,12 @@ fn a_snapshot_with_a_damaged_dictionary_changes_nothing() {
         refuse(&[&whole[..start], &head, &body, &whole[end..]].concat(), &format!("{stored} bytes, {records} records"));
     }
     fs::write(&file.0, &whole).expect("written");
-    other.restore(&file.0).expect("it was the damage");
+    other.restore(&file.0).expect("the intact file restores");
     assert_eq!(count(&other), 500);
 }
 
 #[test]
-fn values_that_need_a_dictionary_no_node_has_room_for_are_left_out_and_counted() {
+fn restore_skips_and_counts_values_whose_dictionary_fits_on_no_node() {
     let file = File::new();
     let cache = full();
     cache.clear_all();
@@ -183,23 +183,23 @@ fn values_that_need_a_dictionary_no_node_has_room_for_are_left_out_and_counted()
 }
 
 #[test]
-fn a_dictionary_that_is_trained_while_a_snapshot_is_written_is_in_it() {
+fn dictionary_trained_during_a_save_is_in_the_snapshot() {
     let (file, cache) = (File::new(), dictionary_cache(1 << 20));
     cache.put("before", b"before", 1).expect("written");
     let mut saving = cache.begin_save(&file.0).expect("begun");
-    // One key so far; what is put now may be in the file, and what it needs must be.
+    // One key so far. Later puts may end up in the file, and then their dictionary must too.
     register(&cache, record);
     put_records(&cache);
     cache.put("before", &record(7), 2).expect("written");
     while saving.step().expect("saved").is_none() {}
-    verify(&file).expect("whole");
+    verify(&file).expect("intact");
     let again = Cache::new(config(Compression::Lz4).node_bytes(1 << 20).expect("valid"));
     again.restore(&file.0).expect("restored");
     assert_eq!(again.get("before"), Ok(Some((record(7), 2))), "the dictionary is in the file");
 }
 
 #[test]
-fn nothing_is_forgotten_while_a_snapshot_is_written() {
+fn no_dictionary_is_dropped_during_a_save() {
     let (file, cache) = (File::new(), full());
     cache.put("old", &record(1), 1).expect("written");
     register(&cache, reading);
@@ -211,44 +211,44 @@ fn nothing_is_forgotten_while_a_snapshot_is_written() {
     while saving.step().expect("saved").is_none() {}
     drop(saving);
     train_if_due(&cache);
-    assert_eq!(check_nodes(&cache), [1; 3], "now it may go");
+    assert_eq!(check_nodes(&cache), [1; 3], "it is dropped after the save");
 }
 
 #[test]
-fn what_came_with_a_snapshot_is_forgotten_when_no_value_needs_it_any_more() {
+fn restored_dictionary_is_dropped_when_no_value_needs_it() {
     let file = File::new();
     full().save(&file.0).expect("saved");
     let cache = dictionary_cache(1 << 20);
     register(&cache, reading);
     cache.restore(&file.0).expect("restored");
     train_if_due(&cache);
-    // Nodes that are full drop some of what was there, not what was restored last.
+    // Full nodes evict older entries, not the ones just restored.
     assert_eq!((check_nodes(&cache), count(&cache)), (vec![2; 3], 500));
     cache.clear_all();
     train_if_due(&cache);
-    assert_eq!(check_nodes(&cache), [1; 3], "its own, and not the other's");
+    assert_eq!(check_nodes(&cache), [1; 3], "only the cache's own dictionary remains");
     cache.put("new", &reading(1), 5).expect("written");
     assert_eq!(cache.get("new"), Ok(Some((reading(1), 5))));
 }
 
 #[test]
-fn a_value_on_a_node_that_is_cut_off_keeps_its_dictionary() {
+fn value_on_an_isolated_node_keeps_its_dictionary() {
     let cache = full();
     cache.put("old", &record(1), 5).expect("written");
     register(&cache, reading);
     let id = cache.dictionaries()[0].id();
-    // Now nobody but those that are cut off has a value that needs the first.
+    // From here on, only the isolated nodes have a value that needs the first dictionary.
     let owners = cache.owners_of("old").expect("open");
-    owners.iter().for_each(|&node| cache.fail_node(node.into(), false).expect("there"));
+    owners.iter().for_each(|&node| cache.fail_node(node.into(), false).expect("a member"));
     cache.clear_all();
     train_if_due(&cache);
-    assert!(cache.find(id).is_some(), "it comes back with them");
+    assert!(cache.find(id).is_some(), "the isolated nodes still need it");
     owners.iter().for_each(|&node| assert!(cache.recover_node(node.into()).is_ok()));
     assert_eq!(cache.get("old"), Ok(Some((record(1), 5))));
 }
 
 #[test]
-fn readers_and_writers_go_on_while_dictionaries_come_and_go() {
+fn reads_and_writes_succeed_while_dictionaries_are_trained_and_dropped() {
     let cache = dictionary_cache(256 * 1024);
     let over = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -256,7 +256,7 @@ fn readers_and_writers_go_on_while_dictionaries_come_and_go() {
         scope.spawn(move || {
             let start = Instant::now();
             for step in 0.. {
-                // Time runs fast, so that dictionaries are looked for and forgotten again and again.
+                // Time is accelerated, so that dictionaries are trained and dropped repeatedly.
                 cache.codec().train_if_due(&**cache, start + Duration::from_secs(20 * step));
                 std::thread::sleep(Duration::from_millis(1));
                 if over.load(Ordering::Relaxed) {
@@ -270,13 +270,13 @@ fn readers_and_writers_go_on_while_dictionaries_come_and_go() {
                     let kind = if number / 15_000 % 2 == 0 { record } else { reading };
                     let (name, value) = (format!("{thread} {}", number % 700), kind(number));
                     cache.put(&name, &value, number as u64).expect("written");
-                    if let Some(found) = cache.get(&name).expect("whole, or a miss") {
+                    if let Some(found) = cache.get(&name).expect("a hit or a miss") {
                         assert_eq!(found, (value, number as u64));
                     }
-                    cache.get(&format!("{} {}", 1 - thread, number % 601)).expect("whole, or a miss");
+                    cache.get(&format!("{} {}", 1 - thread, number % 601)).expect("a hit or a miss");
                     if number % 20_000 == 10_000 {
-                        cache.fail_node(thread, true).expect("there");
-                        cache.recover_node(thread).expect("there");
+                        cache.fail_node(thread, true).expect("a member");
+                        cache.recover_node(thread).expect("a member");
                     }
                 }
                 over.store(true, Ordering::Relaxed);
@@ -288,7 +288,7 @@ fn readers_and_writers_go_on_while_dictionaries_come_and_go() {
 }
 
 #[test]
-fn signed_values_are_saved_as_they_are_and_the_key_is_not() {
+fn snapshot_keeps_values_signed_and_omits_the_signing_key() {
     let file = File::new();
     let secret = [b'k'; 16];
     let cache = Cache::new(signed(Compression::Lz4, b"k"));
@@ -313,9 +313,9 @@ fn signed_values_are_saved_as_they_are_and_the_key_is_not() {
 }
 
 #[test]
-fn a_value_whose_dictionary_is_nowhere_is_an_error_until_it_is_overwritten() {
+fn value_with_a_missing_dictionary_is_an_error_until_overwritten() {
     let (cache, bytes) = (full(), record(1));
-    let put = Write::put(key("needs it"), Timestamp::new(5).expect("small"), Value::new(&bytes).expect("short"));
+    let put = Write::put(key("needs it"), Timestamp::new(5).expect("valid"), Value::new(&bytes).expect("valid"));
     let packed = cache.codec().pack(put).expect("packed");
     let stranger = Cache::new(config(Compression::Lz4));
     stranger.write(packed.write(), None, None).expect("written");
@@ -329,11 +329,11 @@ fn a_value_whose_dictionary_is_nowhere_is_an_error_until_it_is_overwritten() {
 }
 
 #[test]
-fn a_signed_value_that_is_written_under_another_key_or_time_is_refused_and_stays() {
+fn signed_value_under_another_key_or_timestamp_is_rejected_but_not_deleted() {
     for bytes in [b"small".to_vec(), record(1).repeat(30)] {
         let cache = Cache::new(signed(Compression::Lz4, b"k"));
-        let at = |timestamp| Timestamp::new(timestamp).expect("small");
-        let put = Write::put(key("mine"), at(5), Value::new(&bytes).expect("short"));
+        let at = |timestamp| Timestamp::new(timestamp).expect("valid");
+        let put = Write::put(key("mine"), at(5), Value::new(&bytes).expect("valid"));
         let packed = cache.codec().pack(put).expect("packed");
         let later = Version { timestamp: at(6), ..packed.write().version };
         for moved in [
@@ -345,18 +345,18 @@ fn a_signed_value_that_is_written_under_another_key_or_time_is_refused_and_stays
             let name = std::str::from_utf8(moved.key.bytes()).expect("text");
             let Err(Error::Serialization(why)) = cache.get(name) else { panic!("it was read") };
             assert!(why.contains(name) && why.contains("its signature is wrong"), "{why}");
-            assert!(cache.keys().iter().any(|there| &**there == name.as_bytes()), "it stays");
+            assert!(cache.keys().iter().any(|there| &**there == name.as_bytes()), "it is not deleted");
             cache.remove(name, 6).expect("removed");
         }
         assert_eq!(cache.value_stats().refused, 3);
         let again = Cache::new(signed(Compression::Lz4, b"k"));
         again.write(packed.write(), None, None).expect("written");
-        assert_eq!(again.get("mine"), Ok(Some((bytes.clone(), 5))), "where it belongs it is read");
+        assert_eq!(again.get("mine"), Ok(Some((bytes.clone(), 5))), "the original key and timestamp verify");
     }
 }
 
 #[test]
-fn a_small_value_names_its_dictionary() {
+fn small_value_carries_its_dictionary_id() {
     let cache = full();
     let id = cache.dictionaries()[0].id();
     let mut named = 0;
@@ -365,6 +365,6 @@ fn a_small_value_names_its_dictionary() {
         .read_at(owner, key("key 1"), &mut |_, lent| {
             named += usize::from(dictionary_of(lent.keep().value()) == Some(id));
         })
-        .expect("there");
+        .expect("found");
     assert_eq!(named, 1);
 }

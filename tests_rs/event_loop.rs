@@ -1,4 +1,4 @@
-//! Connections of an event loop: its thread never waits, and whoever asks is answered or told why not.
+//! Event-loop connections: the loop's thread never blocks, and every request gets a reply or an error.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use distributed_consistent_cache::wire::{ConnectionError, EventLoop, SentByLoop,
 use crate::servers::with_each;
 use crate::wire::{LONG, ask, ask_until_there, commands};
 
-/// So long a server may say nothing.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a server may take to reply.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 fn server(url: &str) -> Arc<Server> {
     Arc::new(Server::new(url.parse().expect("a URL"), Settings::default()))
 }
 
-/// Turns of a loop until a task is over.
+/// Runs the loop until `task` completes.
 pub(crate) fn run<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>) -> T {
     run_with(event_loop, task, || {
         event_loop.write();
@@ -34,13 +34,13 @@ fn run_with<T>(event_loop: &Arc<EventLoop>, task: impl Future<Output = T>, turn:
             return ended;
         }
         turn();
-        assert!(began.elapsed() < 2 * LONG, "nobody answers");
+        assert!(began.elapsed() < 2 * LONG, "the task did not complete");
         std::thread::sleep(Duration::from_micros(100));
     }
 }
 
 pub(crate) fn echo(event_loop: &Arc<EventLoop>, server: &Arc<Server>, word: &[u8]) -> SentByLoop {
-    event_loop.send(server, &commands(&[&[b"ECHO", word]]), PATIENCE).expect("it is up")
+    event_loop.send(server, &commands(&[&[b"ECHO", word]]), TIMEOUT).expect("it is up")
 }
 
 pub(crate) fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<Vec<u8>, ConnectionError> {
@@ -55,14 +55,14 @@ pub(crate) fn answer(event_loop: &Arc<EventLoop>, sent: &SentByLoop) -> Result<V
 }
 
 #[test]
-fn an_answer_is_for_who_asked_also_when_others_ask_and_go() {
+fn replies_match_their_requests_when_other_requests_are_cancelled() {
     with_each(&[], |real| {
         let (event_loop, server) = (EventLoop::new().expect("a loop"), server(&real.url()));
         for round in 0..200_u32 {
             let words: Vec<_> = (0..10).map(|number| format!("{round} {number}")).collect();
             let sent: Vec<_> = words.iter().map(|word| echo(&event_loop, &server, word.as_bytes())).collect();
             for (number, (word, sent)) in words.iter().zip(sent).enumerate() {
-                // Some do not wait, and some of them not even until their words have left.
+                // Some requests are cancelled, a few of them before they are sent.
                 if (number as u32 + round).is_multiple_of(3) {
                     continue;
                 }
@@ -73,7 +73,7 @@ fn an_answer_is_for_who_asked_also_when_others_ask_and_go() {
 }
 
 #[test]
-fn a_server_that_says_nothing_ends_the_wait_of_all_and_is_asked_anew() {
+fn unresponsive_server_times_out_all_requests_and_is_reconnected() {
     with_each(&[], |real| {
         let (event_loop, server) = (EventLoop::new().expect("a loop"), server(&real.url()));
         answer(&event_loop, &echo(&event_loop, &server, b"there")).expect("an answer");
@@ -81,7 +81,7 @@ fn a_server_that_says_nothing_ends_the_wait_of_all_and_is_asked_anew() {
         let (one, other) = (echo(&event_loop, &server, b"one"), echo(&event_loop, &server, b"other"));
         assert_eq!(answer(&event_loop, &one), Err(ConnectionError::Timeout));
         assert_eq!(answer(&event_loop, &other), Err(ConnectionError::Timeout));
-        let later = event_loop.send(&server, &commands(&[&[b"PING"]]), PATIENCE);
+        let later = event_loop.send(&server, &commands(&[&[b"PING"]]), TIMEOUT);
         assert!(server.is_down() && matches!(later, Err(ConnectionError::Down(_))), "later calls do not wait");
         real.signal(libc::SIGCONT);
         ask_until_there(&server);
@@ -90,13 +90,13 @@ fn a_server_that_says_nothing_ends_the_wait_of_all_and_is_asked_anew() {
 }
 
 #[test]
-fn what_had_not_left_when_the_server_hung_up_is_known_not_to_be_done() {
+fn request_is_known_to_be_unsent_if_the_server_closed_the_connection_first() {
     with_each(&[], |real| {
         let (event_loop, other) = (EventLoop::new().expect("a loop"), server(&real.url()));
         answer(&event_loop, &echo(&event_loop, &other, b"there")).expect("an answer");
         ask(&server(&real.url()), &[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"yes"], LONG).expect("done");
         let sent = echo(&event_loop, &other, b"late");
-        // The end of the connection is heard of before anything is written.
+        // The loop sees the closed connection before it writes anything.
         let ended = run_with(&event_loop, sent.arrive(), || event_loop.read());
         assert!(matches!(ended, Err(ConnectionError::Lost(_))));
         assert!(!sent.has_left());

@@ -1,5 +1,5 @@
-//! What has ended is a miss at once and everywhere, its space is given back before anything live is evicted, and neither
-//! repair nor an older copy takes its place.
+//! Expiry on in-process nodes: an expired entry is a miss at once on every replica, its space is reclaimed before any
+//! live entry is evicted, and neither repair nor an older replica replaces it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -41,21 +41,21 @@ pub(super) fn node(number: u8, bytes: u64, peers: &[Peer]) -> Node {
 }
 
 pub(super) fn key(name: &str) -> Key<'_> {
-    Key::new(name.as_bytes()).expect("short")
+    Key::new(name.as_bytes()).expect("valid")
 }
 
 pub(super) fn at(timestamp: u64) -> Timestamp {
-    Timestamp::new(timestamp).expect("small")
+    Timestamp::new(timestamp).expect("valid")
 }
 
 pub(super) fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A put at `NOW` of a value that ends after this many milliseconds; 0 for never.
+/// A put at `NOW` that expires after `ttl_ms`; 0 means no TTL.
 pub(super) fn put<'a>(name: &'a str, value: &'a [u8], timestamp: u64, ttl_ms: u64) -> Write<'a> {
     let lifetime = Lifetime::new(NOW, (ttl_ms > 0).then(|| ms(ttl_ms)));
-    Write::put_expiring(key(name), at(timestamp), Value::new(value).expect("short"), lifetime)
+    Write::put_expiring(key(name), at(timestamp), Value::new(value).expect("valid"), lifetime)
 }
 
 pub(super) fn write(node: &mut Node, write: Write<'_>) -> Written {
@@ -81,10 +81,10 @@ pub(super) fn known(node: &mut Node, name: &str) -> Known {
     node.get(key(name), false, &mut |_, _| {}).known
 }
 
-/// What one node has that another has not seen.
+/// The writes that `answerer` has and `asker` has not seen.
 pub(super) fn delta(answerer: &mut Node, asker: &mut Node) -> Box<Delta> {
     let Reply::Begun(Some(begun)) = asker.answer(&Request::Begin { partition: 0 }).expect("answered") else {
-        panic!("it is held")
+        panic!("the partition is not held")
     };
     let (ticket, vector, epoch) = (begun.ticket, Cow::Owned(begun.vector), begun.epoch);
     let from = asker.peer();
@@ -101,7 +101,7 @@ pub(super) fn apply(node: &mut Node, delta: Box<Delta>) {
 }
 
 #[test]
-fn an_entry_that_does_not_end_takes_not_a_byte_more_and_one_that_does_takes_what_is_counted() {
+fn entry_without_ttl_has_no_expiry_overhead_and_one_with_ttl_is_counted() {
     let used = |ttl_ms| {
         let mut node = node(0, 64 * KIB, &[]);
         let before = node.stats().bytes_used;
@@ -115,13 +115,13 @@ fn an_entry_that_does_not_end_takes_not_a_byte_more_and_one_that_does_takes_what
     assert!((more + 12..=more + 228).contains(&(ending - endless)), "{ending} {endless}");
     let before = node.stats().bytes_used;
     write(&mut node, put("0123456789abcdeg", &[7; 104], 1, 10));
-    assert_eq!(node.stats().bytes_used - before, entry_bytes(16, 104 + LIFETIME_BYTES) - 48 + 36, "its slot was there");
+    assert_eq!(node.stats().bytes_used - before, entry_bytes(16, 104 + LIFETIME_BYTES) - 48 + 36, "its slot is reused");
 }
 
 #[test]
-fn what_has_ended_is_given_back_first_in_the_order_in_which_it_ended() {
+fn expired_entries_are_reclaimed_first_in_expiry_order() {
     let mut node = node(0, 16 * KIB, &[]);
-    // The live ones are the least recently used: they would be evicted first.
+    // The live entries are the least recently used, so plain LRU would evict them first.
     let live: Vec<String> = (0..6).map(|number| format!("live {number}")).collect();
     for name in &live {
         write(&mut node, put(name, &[7; 1000], 1, 0));
@@ -146,19 +146,19 @@ fn what_has_ended_is_given_back_first_in_the_order_in_which_it_ended() {
     assert_eq!(gone, ["first", "second", "third"]);
     let stats = node.stats();
     assert_eq!((stats.expired, stats.evictions), (3, 1));
-    assert_eq!(known(&mut node, "live 0"), Known::Nothing, "then the least recently used goes");
+    assert_eq!(known(&mut node, "live 0"), Known::Nothing, "then the LRU entry is evicted");
     assert!(known(&mut node, "live 1").is_live() && known(&mut node, "later").is_live());
 }
 
 #[test]
-fn a_round_of_gossip_gives_back_some_and_the_next_one_the_rest() {
+fn reclaim_frees_a_bounded_number_of_entries_per_round() {
     let mut node = node(0, 1024 * KIB, &[]);
     for number in 0..1500 {
         write(&mut node, put(&format!("{number}"), b"value", 1, 10 + number % 2));
     }
     let empty = self::node(0, 1024 * KIB, &[]).stats().bytes_used;
     node.answer(&Request::Reclaim).expect("answered");
-    assert_eq!(node.stats().expired, 0, "nothing has ended yet");
+    assert_eq!(node.stats().expired, 0, "nothing has expired yet");
     node.tell_time(NOW + 11);
     node.answer(&Request::Reclaim).expect("answered");
     assert_eq!((node.stats().expired, node.stats().entries), (1024, 1500 - 1024));
@@ -170,7 +170,7 @@ fn a_round_of_gossip_gives_back_some_and_the_next_one_the_rest() {
 }
 
 #[test]
-fn what_has_ended_before_it_comes_evicts_nothing_and_refuses_what_is_older() {
+fn write_that_arrives_expired_evicts_nothing_and_replaces_the_older_value() {
     let (mut first, mut second) = (node(0, 16 * KIB, &[peer_of(1)]), node(1, 16 * KIB, &[peer_of(0)]));
     for number in 0..12 {
         write(&mut second, put(&format!("live {number}"), &[7; 1000], 1, 0));
@@ -185,7 +185,7 @@ fn what_has_ended_before_it_comes_evicts_nothing_and_refuses_what_is_older() {
     assert_eq!(known(&mut second, "key"), Known::Marker(newer.version));
     assert_eq!(second.stats().evictions, before.evictions);
 
-    // The same at a coordinator, which alone has seen everything.
+    // Likewise on a coordinator without peers, where every write is stable at once.
     let mut alone = node(0, 16 * KIB, &[]);
     write(&mut alone, put("key", b"older", 1, 0));
     alone.tell_time(NOW + 10);
@@ -194,7 +194,7 @@ fn what_has_ended_before_it_comes_evicts_nothing_and_refuses_what_is_older() {
 }
 
 #[test]
-fn repair_brings_no_value_that_has_ended_and_what_it_brings_ends_when_it_should() {
+fn repair_sends_no_expired_value_and_preserves_expiry_times() {
     let (mut first, mut second) = (node(0, 64 * KIB, &[peer_of(1)]), node(1, 64 * KIB, &[peer_of(0)]));
     let (ends, ended) = (put("ends", b"value", 1, 100), put("ended", b"value", 1, 10));
     write(&mut first, ends);
@@ -205,10 +205,10 @@ fn repair_brings_no_value_that_has_ended_and_what_it_brings_ends_when_it_should(
     let held = answer.items.iter().map(|item| (item.key.bytes().to_vec(), item.held == Held::Evicted)).collect();
     assert_eq!(BTreeMap::from([(b"ends".to_vec(), false), (b"ended".to_vec(), true)]), held);
     apply(&mut second, answer);
-    assert_eq!(known(&mut second, "ends"), Known::Live(ends.version), "with its lifetime");
+    assert_eq!(known(&mut second, "ends"), Known::Live(ends.version), "the TTL is preserved");
     assert!(!known(&mut second, "ended").is_live());
 
-    // Given back, it does not come back.
+    // Repair does not restore a reclaimed entry.
     second.tell_time(NOW + 100);
     second.answer(&Request::Reclaim).expect("answered");
     assert_eq!(second.stats().expired, 1);
@@ -220,27 +220,27 @@ fn repair_brings_no_value_that_has_ended_and_what_it_brings_ends_when_it_should(
 }
 
 #[test]
-fn the_same_value_has_the_lifetime_that_was_decided_last() {
+fn same_value_takes_the_most_recently_set_ttl() {
     let mut node = node(0, 64 * KIB, &[peer_of(1)]);
     let accepted = |written: &Written| matches!(written, Written::Accepted { .. });
     let short = put("key", b"value", 1, 10);
     assert!(accepted(&write(&mut node, short)));
     assert!(matches!(write(&mut node, short), Written::Same { .. }));
     let long = put("key", b"value", 1, 50);
-    assert!(accepted(&write(&mut node, long)), "it ends later");
-    let Written::Contested(by) = write(&mut node, short) else { panic!("it is decided later, but does not say so") };
+    assert!(accepted(&write(&mut node, long)), "it expires later");
+    let Written::Contested(by) = write(&mut node, short) else { panic!("an unmarked shorter TTL must be contested") };
     assert_eq!(by, long.version);
     let shorter =
         Write { version: short.version.with_expiry(short.version.lifetime.after(by.lifetime).expect("once")), ..short };
     assert!(accepted(&write(&mut node, shorter)));
     assert_eq!(known(&mut node, "key"), Known::Live(shorter.version));
-    // A marker keeps it, so that it is compared with what it was.
+    // The marker keeps the expiry, so later writes are still compared with it.
     node.tell_time(NOW + 10);
     node.answer(&Request::Reclaim).expect("answered");
     assert_eq!(known(&mut node, "key"), Known::Marker(shorter.version));
     assert!(matches!(write(&mut node, long), Written::Contested(_)));
     node.check();
-    // Another value of that time, or a later one, has nothing to do with it.
+    // The expiry does not affect another value, or one with a later timestamp.
     assert!(accepted(&write(&mut node, put("key", b"value", 2, 0))));
 }
 
@@ -267,10 +267,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Against a list in the order of use, each with its end: as long as one has ended, that goes and nothing else; the
-    /// count of those is exact, and the others go from the least recently used end.
+    /// The model is an LRU list with expiry times. While any entry has expired, only expired entries are dropped, and
+    /// their count is exact. Other entries are evicted from the LRU end.
     #[test]
-    fn nothing_live_is_evicted_while_anything_has_ended(steps in steps(), kib in 16..32u64) {
+    fn no_live_entry_is_evicted_while_an_expired_one_remains(steps in steps(), kib in 16..32u64) {
         let mut node = node(0, kib * KIB, &[]);
         let (mut now_ms, mut model) = (NOW, Vec::<(String, u64)>::new());
         for (number, step) in steps.into_iter().enumerate() {
@@ -279,7 +279,7 @@ proptest! {
                 Step::Put(key, size, ttl) => {
                     let (name, value) = (format!("key {key}"), vec![key; size]);
                     let lifetime = Lifetime::new(now_ms, (ttl > 0).then(|| ms(ttl)));
-                    let value = Value::new(&value).expect("short");
+                    let value = Value::new(&value).expect("valid");
                     let of = Write::put_expiring(self::key(&name), at(number as u64), value, lifetime);
                     let written = write(&mut node, of);
                     prop_assert!(matches!(written, Written::Accepted { .. }), "it is the newest");
@@ -307,16 +307,16 @@ proptest! {
             node.check();
             let stats = node.stats();
             for _ in before.expired..stats.expired {
-                // That it is the right one shows when what is left is compared.
-                let first = model.iter().map(|&(_, ends)| ends).min().expect("one has ended");
-                prop_assert!(first <= now_ms, "one was given back before its time");
+                // Comparing the remaining keys, below, shows that the right entry was reclaimed.
+                let first = model.iter().map(|&(_, ends)| ends).min().expect("an entry has expired");
+                prop_assert!(first <= now_ms, "an entry was reclaimed before its expiry");
                 let ended: Vec<_> = model.iter().filter(|&&(_, ends)| ends == first).map(|(name, _)| name.clone()).collect();
                 let gone = ended.iter().find(|name| !known(&mut node, name).is_live());
-                let gone = gone.cloned().expect("the one that ended first");
+                let gone = gone.cloned().expect("the entry that expired first");
                 model.retain(|(name, _)| *name != gone);
             }
             for _ in before.evictions..stats.evictions {
-                prop_assert!(model.iter().all(|&(_, ends)| ends > now_ms), "one that had ended was kept");
+                prop_assert!(model.iter().all(|&(_, ends)| ends > now_ms), "an expired entry was kept");
                 model.remove(0);
             }
             if matches!(step, Step::Reclaim) {
@@ -328,14 +328,14 @@ proptest! {
     }
 }
 
-/// Three nodes that all own everything, in a time that the test sets.
+/// Three nodes that each own every key, in virtual time.
 pub(super) fn cluster(reads: Quorum) -> Cluster<Embedded> {
     let config = Config::new(3, Some(3)).and_then(|config| config.read_quorum(reads)).expect("valid");
     Cluster::new(config, Embedded::in_virtual_time(NOW))
 }
 
 pub(super) fn put_in(cluster: &Cluster<Embedded>, value: &[u8], timestamp: u64, ttl: Ttl, via: Option<NodeId>) -> bool {
-    let value = Value::new(value).expect("short");
+    let value = Value::new(value).expect("valid");
     let write = Write::put_expiring(key("key"), at(timestamp), value, cluster.lifetime(ttl));
     cluster.write(write, None, via).expect("written").newest
 }
@@ -360,57 +360,57 @@ pub(super) fn pass(cluster: &Cluster<Embedded>, ms: u64) {
     cluster.runtime().set_now_ms(cluster.runtime().now_ms() + ms);
 }
 
-/// Whether a read of many finds it.
-fn is_one_of_many(cluster: &Cluster<Embedded>) -> bool {
+/// Whether `read_many` finds "key".
+fn is_hit_in_read_many(cluster: &Cluster<Embedded>) -> bool {
     let answers = cluster.read_many(&[key("key")], None, Wait::Blocking, &mut |_, _, _| {});
     matches!(answers[..], [Answer::Hit(_)])
 }
 
 #[test]
-fn it_is_found_until_its_end_and_not_a_moment_longer() {
+fn entry_is_found_until_exactly_its_expiry_time() {
     for reads in [Quorum::One, Quorum::Majority, Quorum::All] {
         for value in [b"value".repeat(3), b"value".repeat(10_000)] {
             let cluster = cluster(reads);
             assert!(put_in(&cluster, &value, 1, Ttl::For(ms(10)), None));
             pass(&cluster, 9);
             assert_eq!((read(&cluster), cluster.len()), (Some(value), 1));
-            assert!(is_one_of_many(&cluster));
+            assert!(is_hit_in_read_many(&cluster));
             assert_eq!(cluster.time_left(key("key")), Ok(Some(Some(ms(1)))));
             let gauges = cluster.gauges().expect("open");
             assert_eq!((gauges.keys, gauges.copies), (1, 3));
             pass(&cluster, 1);
-            assert!(!is_one_of_many(&cluster));
+            assert!(!is_hit_in_read_many(&cluster));
             assert_eq!((read(&cluster), cluster.len(), cluster.keys()), (None, 0, Vec::new()));
             assert_eq!(cluster.time_left(key("key")), Ok(None));
             assert_eq!(cluster.read_at(0, key("key"), &mut |_, _| {}), Ok(None));
             let gauges = cluster.gauges().expect("open");
             assert_eq!((gauges.keys, gauges.copies), (0, 0));
-            assert_eq!(cluster.touch(key("key"), Ttl::Forever), Ok(false), "it does not come back");
+            assert_eq!(cluster.touch(key("key"), Ttl::Forever), Ok(false), "touch does not revive it");
             let removed = cluster.write(Write::remove(key("key"), at(2)), None, None).expect("removed");
-            assert!(removed.newest && !removed.was_live, "there was nothing to remove any more");
+            assert!(removed.newest && !removed.was_live, "the value had already expired");
         }
     }
 }
 
 #[test]
-fn a_clear_counts_no_value_that_had_ended() {
+fn clear_does_not_count_expired_values() {
     let cluster = cluster(Quorum::One);
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(10)), None));
     pass(&cluster, 10);
     let cleared = cluster.clear_older(at(2), &mut || true);
     assert!(cleared.is_over && cleared.error.is_none());
-    assert_eq!(cleared.removed, 0, "there was nothing to remove any more");
+    assert_eq!(cleared.removed, 0, "the value had already expired");
 }
 
 #[test]
-fn an_older_value_of_another_owner_is_no_answer_when_the_newest_has_ended() {
+fn older_replica_is_not_served_after_the_newest_value_expires() {
     for reads in [Quorum::One, Quorum::Majority, Quorum::All] {
         let cluster = cluster(reads);
         assert!(put_in(&cluster, b"older", 1, Ttl::Forever, None));
         let first = cluster.owners(key("key")).expect("open")[0];
         let others: Vec<usize> = (0..3).filter(|&node| node != usize::from(first)).collect();
-        // Only the first owner hears of the newer one.
-        cluster.cut(&[first.into()], &others).expect("cut");
+        // Only the first owner receives the newer value.
+        cluster.cut(&[first.into()], &others).expect("split");
         assert!(put_in(&cluster, b"newer", 2, Ttl::For(ms(10)), Some(first)));
         assert_eq!(read(&cluster), Some(b"newer".to_vec()));
         pass(&cluster, 10);
@@ -422,27 +422,27 @@ fn an_older_value_of_another_owner_is_no_answer_when_the_newest_has_ended() {
 }
 
 #[test]
-fn a_touch_that_one_owner_has_heard_of_counts() {
+fn ttl_extension_counts_if_only_one_owner_received_it() {
     let cluster = cluster(Quorum::One);
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(10)), None));
     let owners = cluster.owners(key("key")).expect("open");
     let (first, last) = (usize::from(owners[0]), owners[2]);
-    cluster.cut(&[first, owners[1].into()], &[last.into()]).expect("cut");
-    // The same write with a later end, by the owner that is asked last.
+    cluster.cut(&[first, owners[1].into()], &[last.into()]).expect("split");
+    // The same write with a later expiry, coordinated by the owner that reads ask last.
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(100)), Some(last)));
     pass(&cluster, 10);
-    assert_eq!(read(&cluster), Some(b"value".to_vec()), "the others say that theirs has ended");
+    assert_eq!(read(&cluster), Some(b"value".to_vec()), "the other replicas have expired");
 }
 
 #[test]
-fn a_touch_comes_after_what_it_read_also_where_its_coordinator_has_not_heard_of_that() {
+fn touch_wins_over_the_version_it_read_even_if_its_coordinator_lacks_that_version() {
     let cluster = cluster(Quorum::One);
     let owners = cluster.owners(key("key")).expect("open");
     let (first, others) = (usize::from(owners[0]), [usize::from(owners[1]), usize::from(owners[2])]);
-    cluster.cut(&[first], &others).expect("cut");
+    cluster.cut(&[first], &others).expect("split");
     assert!(put_in(&cluster, b"value", 1, Ttl::Forever, Some(owners[1])));
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(100)), Some(owners[1])));
-    // The first owner is asked to accept it, and can tell nobody.
+    // The first owner coordinates the touch, and cannot reach the others.
     assert_eq!(cluster.touch(key("key"), Ttl::For(ms(50))), Ok(true));
     cluster.heal().expect("healed");
     assert!(cluster.sync().converged);
@@ -450,7 +450,7 @@ fn a_touch_comes_after_what_it_read_also_where_its_coordinator_has_not_heard_of_
 }
 
 #[test]
-fn a_touch_is_a_write_that_takes_away_shortens_and_lengthens() {
+fn touch_removes_shortens_and_extends_the_ttl() {
     let cluster = cluster(Quorum::One);
     assert_eq!(cluster.touch(key("key"), Ttl::Forever), Ok(false), "a miss");
     assert!(put_in(&cluster, &b"value".repeat(10_000), 1, Ttl::For(ms(10)), None));
@@ -466,7 +466,7 @@ fn a_touch_is_a_write_that_takes_away_shortens_and_lengthens() {
         assert_eq!(cluster.touch(key("key"), ttl), Ok(true));
         assert_eq!(cluster.time_left(key("key")), Ok(Some(left)));
     }
-    // Every copy has it.
+    // Every replica has the last TTL.
     pass(&cluster, 19);
     for node in 0..3 {
         assert_eq!(cluster.read_at(node, key("key"), &mut |_, _| {}), Ok(Some(at(1))));
@@ -478,7 +478,7 @@ fn a_touch_is_a_write_that_takes_away_shortens_and_lengthens() {
 }
 
 #[test]
-fn putting_the_very_same_value_again_is_true_and_its_lifetime_counts() {
+fn putting_the_same_value_again_succeeds_and_sets_its_ttl() {
     let cluster = cluster(Quorum::One);
     for (ttl, left) in [
         (Ttl::For(ms(50)), Some(ms(50))),
@@ -492,7 +492,7 @@ fn putting_the_very_same_value_again_is_true_and_its_lifetime_counts() {
         assert!(put_in(&cluster, b"value", 1, ttl, None), "{ttl:?}");
         assert_eq!(cluster.time_left(key("key")), Ok(Some(left)));
     }
-    // Also what has ended can be put again, with or without an end.
+    // An expired value can be put again too, with or without a TTL.
     for again in [Ttl::For(ms(5)), Ttl::Forever] {
         assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(5)), None));
         pass(&cluster, 5);
@@ -500,22 +500,19 @@ fn putting_the_very_same_value_again_is_true_and_its_lifetime_counts() {
         assert!(put_in(&cluster, b"value", 1, again, None));
         assert_eq!(read(&cluster), Some(b"value".to_vec()));
     }
-    assert!(
-        !put_in(&cluster, b"value", 0, Ttl::For(TTL_MAX), None),
-        "an older one is older, however long it incarnations"
-    );
+    assert!(!put_in(&cluster, b"value", 0, Ttl::For(TTL_MAX), None), "an older timestamp loses, however long its TTL");
 }
 
 #[test]
-fn two_sides_that_decide_apart_find_the_same_in_the_end() {
+fn ttls_set_on_both_sides_of_a_network_partition_converge() {
     let cluster = cluster(Quorum::One);
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(100)), None));
-    cluster.cut(&[0], &[1, 2]).expect("cut");
+    cluster.cut(&[0], &[1, 2]).expect("split");
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(900)), Some(0)));
     assert!(put_in(&cluster, b"value", 1, Ttl::For(ms(40)), Some(1)));
     cluster.heal().expect("healed");
     assert!(cluster.sync().converged);
-    // Who shortened knew of what it shortened.
+    // The shorter TTL wins, because it is marked as shortening the one that it replaced.
     assert_eq!(cluster.time_left(key("key")), Ok(Some(Some(ms(40)))));
     pass(&cluster, 39);
     for node in 0..3 {
@@ -526,7 +523,7 @@ fn two_sides_that_decide_apart_find_the_same_in_the_end() {
 }
 
 #[test]
-fn a_round_gives_back_what_has_ended_on_every_node_also_on_one_alone() {
+fn gossip_round_reclaims_expired_entries_on_every_node_even_without_replicas() {
     for replicas in [1, 3] {
         let config = Config::new(3, Some(replicas)).expect("valid");
         let cluster = Cluster::new(config, Embedded::in_virtual_time(NOW));
@@ -544,7 +541,7 @@ fn a_round_gives_back_what_has_ended_on_every_node_also_on_one_alone() {
 }
 
 #[test]
-fn a_default_counts_for_what_has_no_lifetime_of_its_own() {
+fn default_ttl_applies_to_puts_without_their_own() {
     let config = Config::new(3, None).and_then(|config| config.default_ttl(Some(TTL_MAX))).expect("valid");
     let cache = Cache::new(config);
     assert!(cache.put("default", b"value", 1).expect("written"));
@@ -565,17 +562,17 @@ fn a_default_counts_for_what_has_no_lifetime_of_its_own() {
 }
 
 #[test]
-fn an_entry_that_ends_is_weighed_with_its_lifetime() {
+fn entry_size_includes_its_ttl() {
     let mut node = node(0, 16 * KIB, &[]);
     let fits = |node: &mut Node, bytes: usize, ttl_ms| {
         let value = vec![7; bytes];
-        // A later time: the same value again would be the same write.
+        // Use a later timestamp: otherwise the same value would be the same write.
         let write = put("key", &value, 1 + u64::from(ttl_ms > 0), ttl_ms);
         node.answer(&Request::Write { write, force: false }).is_ok()
     };
     let most = (0..16 * KIB as usize).rev().find(|&bytes| fits(&mut node, bytes, 0)).expect("some fit");
     node.check();
-    assert!(!fits(&mut node, most, 10), "its lifetime finds no room");
+    assert!(!fits(&mut node, most, 10), "there is no room for its TTL");
     assert!((most - 400..most).any(|bytes| fits(&mut node, bytes, 10)));
     node.check();
 }

@@ -1,4 +1,4 @@
-//! One cache over many servers: what is promised, step by step, on modelled servers. Bad days are in `simulation::fleet`.
+//! Fleet guarantees, step by step on modelled servers. The fault-injection runs are in `simulation::fleet`.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ pub(crate) fn connect(servers: &Direct, copies: u8) -> Client<Fleet<Direct>> {
     client
 }
 
-/// Two servers that both own everything, and a client.
+/// Two servers that each own every key, and a client.
 pub(crate) fn pair() -> (Direct, Client<Fleet<Direct>>) {
     let servers = Direct::new(2);
     let client = connect(&servers, 2);
@@ -45,11 +45,11 @@ pub(crate) fn pair() -> (Direct, Client<Fleet<Direct>>) {
 }
 
 pub(crate) fn key(name: &str) -> Key<'_> {
-    Key::new(name.as_bytes()).expect("short")
+    Key::new(name.as_bytes()).expect("valid")
 }
 
 pub(crate) fn at(timestamp: u64) -> Timestamp {
-    Timestamp::new(timestamp).expect("small")
+    Timestamp::new(timestamp).expect("valid")
 }
 
 pub(crate) fn put(
@@ -58,7 +58,7 @@ pub(crate) fn put(
     value: &str,
     timestamp: u64,
 ) -> Result<WriteOutcome, Error> {
-    let value = Value::new(value.as_bytes()).expect("short");
+    let value = Value::new(value.as_bytes()).expect("valid");
     block_on(client.write(Write::put(key(name), at(timestamp), value), &WriteOptions::default()))
 }
 
@@ -66,7 +66,7 @@ fn remove(client: &Client<Fleet<Direct>>, name: &str, timestamp: u64) -> Result<
     block_on(client.write(Write::remove(key(name), at(timestamp)), &WriteOptions::default()))
 }
 
-/// The value, or why there is none.
+/// The value, or the reason for the miss.
 pub(crate) fn get(client: &Client<Fleet<Direct>>, name: &str) -> Result<String, Miss> {
     match block_on(client.read(key(name))).expect("open") {
         Lookup::Hit(record) => Ok(String::from_utf8(record.value.into_owned()).expect("text")),
@@ -74,7 +74,7 @@ pub(crate) fn get(client: &Client<Fleet<Direct>>, name: &str) -> Result<String, 
     }
 }
 
-/// A second passes, and the client does what it does in the background.
+/// Advances time by one second, and runs the client's heartbeats and repair.
 pub(crate) fn second(client: &Client<Fleet<Direct>>) {
     block_on(client.backend.transport().sleep(1_000));
     block_on(client.backend.heartbeat());
@@ -83,24 +83,24 @@ pub(crate) fn second(client: &Client<Fleet<Direct>>) {
 }
 
 #[test]
-fn the_newest_timestamp_wins_and_removes_are_remembered() {
+fn newest_timestamp_wins_and_removes_leave_tombstones() {
     let (servers, client) = pair();
-    assert!(put(&client, "user:1", "new", 5).expect("taken").newest);
-    assert!(!put(&client, "user:1", "old", 4).expect("taken").newest);
+    assert!(put(&client, "user:1", "new", 5).expect("written").newest);
+    assert!(!put(&client, "user:1", "old", 4).expect("written").newest);
     assert_eq!(get(&client, "user:1").as_deref(), Ok("new"));
-    assert!(remove(&client, "user:1", 6).expect("taken").was_live);
-    // Somebody who read the database before the remove comes late, by another client.
-    assert!(!put(&connect(&servers, 2), "user:1", "old", 5).expect("taken").newest);
+    assert!(remove(&client, "user:1", 6).expect("written").was_live);
+    // A late put from another client, which read the database before the remove.
+    assert!(!put(&connect(&servers, 2), "user:1", "old", 5).expect("written").newest);
     assert_eq!(get(&client, "user:1"), Err(Miss::Removed));
 }
 
 #[test]
-fn a_server_that_missed_writes_is_not_asked_until_it_has_them() {
+fn lagging_server_is_not_read_until_it_has_caught_up() {
     let (servers, client) = pair();
     for down in 0..2 {
-        put(&client, "user:1", "old", 1 + 10 * down as u64).expect("taken");
+        put(&client, "user:1", "old", 1 + 10 * down as u64).expect("written");
         servers.servers.borrow_mut()[down].is_up = false;
-        assert_eq!(put(&client, "user:1", "new", 2 + 10 * down as u64).expect("taken").reached, 1);
+        assert_eq!(put(&client, "user:1", "new", 2 + 10 * down as u64).expect("written").reached, 1);
         servers.servers.borrow_mut()[down].is_up = true;
         let other = client_of(servers.another(), Settings::default(), (*client.backend.view().topology).clone());
         assert_eq!(other.backend.view().state(down as u8), State::Behind);
@@ -113,12 +113,12 @@ fn a_server_that_missed_writes_is_not_asked_until_it_has_them() {
 }
 
 #[test]
-fn a_server_that_forgot_what_another_missed_is_asked_beside_it() {
+fn server_that_lost_its_hints_is_read_together_with_the_server_they_were_for() {
     for down in 0..2 {
         let (servers, client) = pair();
-        put(&client, "user:1", "old", 1).expect("taken");
+        put(&client, "user:1", "old", 1).expect("written");
         servers.servers.borrow_mut()[down].is_up = false;
-        put(&client, "user:1", "new", 2).expect("taken");
+        put(&client, "user:1", "new", 2).expect("written");
         servers.servers.borrow_mut()[down].is_up = true;
         servers.servers.borrow_mut()[1 - down].forget_others();
         let other = client_of(servers.another(), Settings::default(), (*client.backend.view().topology).clone());
@@ -131,7 +131,7 @@ fn a_server_that_forgot_what_another_missed_is_asked_beside_it() {
 }
 
 #[test]
-fn what_nobody_took_leaves_no_hint_and_raises() {
+fn put_that_no_server_accepts_fails_and_leaves_no_hint() {
     let (servers, client) = pair();
     servers.servers.borrow_mut().iter_mut().for_each(|server| server.is_up = false);
     assert!(put(&client, "user:1", "lost", 1).is_err());
@@ -143,16 +143,16 @@ fn what_nobody_took_leaves_no_hint_and_raises() {
 }
 
 #[test]
-fn a_server_that_restarts_empty_is_filled_and_one_that_comes_back_old_is_not_believed() {
+fn restarted_server_is_resynced_if_empty_and_not_trusted_if_stale() {
     let (servers, client) = pair();
-    put(&client, "a", "old", 1).expect("taken");
-    put(&client, "b", "kept", 1).expect("taken");
+    put(&client, "a", "old", 1).expect("written");
+    put(&client, "b", "kept", 1).expect("written");
     for restarted in 0..2 {
         let old = servers.servers.borrow()[restarted].memory.clone();
-        put(&client, "a", "new", 2).expect("taken");
-        remove(&client, "b", 2).expect("taken");
+        put(&client, "a", "new", 2).expect("written");
+        remove(&client, "b", 2).expect("written");
         servers.restart(restarted, |server| server.memory = old);
-        // Not even the first answer after the restart counts.
+        // Even the first reply after the restart is not trusted.
         assert_eq!((get(&client, "a").as_deref(), get(&client, "b")), (Ok("new"), Err(Miss::Removed)));
         servers.restart(restarted, |server| server.memory = Memory::default());
         assert_eq!(get(&client, "a").as_deref(), Ok("new"));
@@ -163,15 +163,15 @@ fn a_server_that_restarts_empty_is_filled_and_one_that_comes_back_old_is_not_bel
 }
 
 #[test]
-fn what_was_removed_and_forgotten_does_not_come_back_with_old_memory() {
-    // It was down when the key was removed, and there is a hint; or it was not, and only its memory is old.
+fn removed_key_does_not_return_with_stale_data_after_its_tombstone_expires() {
+    // Either the server was down during the remove and has a hint, or it was up and only its restored data is stale.
     for missed_it in [true, false] {
         let (servers, client) = pair();
-        put(&client, "user:1", "old", 1).expect("taken");
+        put(&client, "user:1", "old", 1).expect("written");
         let old = servers.servers.borrow()[0].memory.clone();
         servers.servers.borrow_mut()[0].is_up = !missed_it;
-        remove(&client, "user:1", 2).expect("taken");
-        // It is away for longer than removes are remembered.
+        remove(&client, "user:1", 2).expect("written");
+        // It stays down for longer than the tombstone TTL.
         servers.servers.borrow_mut()[0].is_up = false;
         block_on(client.backend.transport().sleep(HOUR_MS + 1_000));
         second(&client);
@@ -179,11 +179,11 @@ fn what_was_removed_and_forgotten_does_not_come_back_with_old_memory() {
         second(&client);
         second(&client);
         assert_eq!(get(&client, "user:1"), Err(Miss::NeverSeen));
-        assert!(servers.servers.borrow().iter().all(|server| server.keys().count() == 0), "nobody has it");
+        assert!(servers.servers.borrow().iter().all(|server| server.keys().count() == 0), "no server has the key");
     }
 }
 
-/// What a server has of a key after these asks.
+/// The version that a server holds for "key" after these requests and a sweep.
 fn left_after(requests: Vec<Request<'static>>) -> Option<Version> {
     let servers = Direct::new(1);
     let server = &mut servers.servers.borrow_mut()[0];
@@ -196,7 +196,7 @@ fn left_after(requests: Vec<Request<'static>>) -> Option<Version> {
 }
 
 #[test]
-fn a_clear_parts_what_was_known_before_it_from_what_was_written_since() {
+fn clear_separates_writes_before_it_from_writes_after_it() {
     let header = |timestamp, written_ms| Header::new(Version::put(at(timestamp), 7), written_ms, Form::Raw);
     let put_after = |cleared, timestamp, written_ms| {
         Request::Put(PutRequest::copy(
@@ -211,17 +211,17 @@ fn a_clear_parts_what_was_known_before_it_from_what_was_written_since() {
     let forget = |timestamp, written_ms| Request::Forget(b"key".into(), header(timestamp, written_ms));
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 10)]), Some(header(1, 0).version));
     assert_eq!(left_after(vec![put(9, 10), clear(20), put(1, 21), forget(9, 22)]), None);
-    // The server missed the clear, and hears of it with the first write that was made after it.
+    // The server missed the clear, and learns of it from the first write made after it.
     let later = || put_after(Some(Header::clear(at(0), 20)), 1, 21);
     assert_eq!(left_after(vec![later(), put(2, 10)]), Some(header(1, 0).version));
     assert_eq!(left_after(vec![put(2, 10), later()]), Some(header(1, 0).version));
-    // Nobody told it: a miss, and never what was cleared.
+    // No write carried the clear: the result is a miss, never the cleared value.
     assert_eq!(left_after(vec![put(1, 21), put(2, 10), clear(20)]), None);
     assert_eq!(left_after(vec![put(2, 10), clear(20)]), None);
 }
 
 #[test]
-fn all_clients_have_conditions_decided_by_one_server() {
+fn all_clients_choose_the_same_server_to_decide_conditional_writes() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
     for restarted in [0, 1] {
@@ -230,7 +230,7 @@ fn all_clients_have_conditions_decided_by_one_server() {
         block_on(other.backend.heartbeat());
         second(&client);
         assert_eq!(client.backend.view().state(restarted as u8), State::Live);
-        // Only one of them has heard that it is whole again.
+        // Only one client knows that the server is in sync again.
         assert_eq!(other.backend.view().state(restarted as u8), State::Cold);
         let deciders = [&client, &other].map(|client| client.backend.view().decider([0, 1].into_iter()));
         assert_eq!(deciders, [Some(1 - restarted as u8); 2]);
@@ -238,9 +238,9 @@ fn all_clients_have_conditions_decided_by_one_server() {
 }
 
 #[test]
-fn a_server_that_is_emptied_again_or_was_away_while_it_was_filled_is_filled_again() {
+fn server_is_resynced_again_if_emptied_again_or_down_during_its_resync() {
     let (servers, client) = pair();
-    put(&client, "user:1", "Ada", 1).expect("taken");
+    put(&client, "user:1", "Ada", 1).expect("written");
     for _ in 0..3 {
         servers.servers.borrow_mut()[0].memory = Memory::default();
         second(&client);
@@ -251,7 +251,7 @@ fn a_server_that_is_emptied_again_or_was_away_while_it_was_filled_is_filled_agai
     block_on(client.backend.heartbeat());
     servers.leave_after(0, 3);
     block_on(client.backend.repair_tick());
-    assert_ne!(client.backend.view().state(0), State::Live, "it has gone in the middle of it");
+    assert_ne!(client.backend.view().state(0), State::Live, "it went down during the resync");
     servers.servers.borrow_mut()[0].is_up = true;
     second(&client);
     second(&client);
@@ -259,10 +259,10 @@ fn a_server_that_is_emptied_again_or_was_away_while_it_was_filled_is_filled_agai
 }
 
 #[test]
-fn what_a_server_missed_is_brought_though_another_lost_count_of_it() {
+fn lagging_server_catches_up_even_if_another_server_lost_its_hint_count() {
     let (servers, client) = pair();
     servers.servers.borrow_mut()[0].is_up = false;
-    put(&client, "user:1", "Ada", 1).expect("taken");
+    put(&client, "user:1", "Ada", 1).expect("written");
     servers.servers.borrow_mut()[0].is_up = true;
     block_on(client.backend.heartbeat());
     servers.servers.borrow_mut()[1].lose_count();
@@ -273,29 +273,29 @@ fn what_a_server_missed_is_brought_though_another_lost_count_of_it() {
 }
 
 #[test]
-fn an_older_copy_stays_while_who_has_the_newer_one_does_not_answer() {
+fn older_replica_is_kept_while_the_server_with_the_newer_one_is_unreachable() {
     for messages in 0..10 {
         let (servers, client) = pair();
-        put(&client, "user:1", "old", 1).expect("taken");
+        put(&client, "user:1", "old", 1).expect("written");
         servers.servers.borrow_mut()[0].is_up = false;
-        put(&client, "user:1", "new", 2).expect("taken");
+        put(&client, "user:1", "new", 2).expect("written");
         servers.servers.borrow_mut()[0].is_up = true;
         servers.leave_after(1, messages);
         second(&client);
-        assert_eq!(servers.servers.borrow()[0].keys().count(), 1, "the other left after {messages} messages");
+        assert_eq!(servers.servers.borrow()[0].keys().count(), 1, "the other went down after {messages} messages");
     }
 }
 
 #[test]
-fn keys_are_handed_over_when_servers_join_and_leave() {
+fn keys_are_rebalanced_when_servers_join_and_leave() {
     let servers = Direct::new(2);
     let (client, other) = (connect(&servers, 1), connect(&servers, 1));
     let names: Vec<String> = (0..40).map(|number| format!("user:{number}")).collect();
-    assert!(names.iter().all(|name| put(&client, name, name, 1).expect("taken").newest));
+    assert!(names.iter().all(|name| put(&client, name, name, 1).expect("written").newest));
     servers.add();
-    block_on(client.backend.add_server("sim:2", 1)).expect("most agree");
-    block_on(client.backend.remove_server(0)).expect("most agree");
-    // The other has not heard of it, and then it has.
+    block_on(client.backend.add_server("sim:2", 1)).expect("a majority");
+    block_on(client.backend.remove_server(0)).expect("a majority");
+    // The other client reads before it learns of the change, and again afterwards.
     assert!(names.iter().all(|name| get(&other, name).as_ref() == Ok(name)));
     assert!(block_on(client.sync()).expect("open").complete);
     second(&other);
@@ -308,13 +308,13 @@ fn keys_are_handed_over_when_servers_join_and_leave() {
 }
 
 #[test]
-fn only_one_of_two_adds_wins_and_a_touch_changes_the_end() {
+fn only_one_of_two_adds_wins_and_touch_changes_the_expiry() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
     let add = |client: &Client<Fleet<Direct>>, value: &str| {
-        let write = Write::put(key("lock"), client.backend.stamp(), Value::new(value.as_bytes()).expect("short"));
+        let write = Write::put(key("lock"), client.backend.stamp(), Value::new(value.as_bytes()).expect("valid"));
         block_on(client.write(write.only(Condition::IfAbsent).by_clock(true), &WriteOptions::default()))
-            .expect("taken")
+            .expect("written")
             .newest
     };
     assert_eq!((add(&client, "mine"), add(&other, "theirs")), (true, false));
@@ -328,9 +328,9 @@ fn only_one_of_two_adds_wins_and_a_touch_changes_the_end() {
 }
 
 #[test]
-fn a_forked_child_wants_a_lease_under_a_name_of_its_own() {
+fn forked_child_requests_leases_under_its_own_id() {
     let (_, client) = pair();
-    assert!(put(&client, "key", "value", 1).expect("taken").newest);
+    assert!(put(&client, "key", "value", 1).expect("written").newest);
     let compares = || {
         let before = client.backend.shared().counts.report(Default::default()).compared;
         block_on(client.backend.transport().sleep(1_000));
@@ -339,28 +339,28 @@ fn a_forked_child_wants_a_lease_under_a_name_of_its_own() {
     };
     assert!(compares() && compares());
     client.backend.in_child();
-    assert!(!compares(), "the parent has it");
+    assert!(!compares(), "the parent holds the lease");
 }
 
 #[test]
-fn one_process_computes_what_many_miss_and_what_it_put_is_seen() {
+fn fill_lease_has_one_holder_and_the_others_see_its_value() {
     let (servers, client) = pair();
     let other = connect(&servers, 2);
     let lease = |of: &Client<Fleet<Direct>>, holder, ms| block_on(of.lease_fill(key("row"), holder, ms)).expect("open");
     assert_eq!((lease(&client, 1, 500), lease(&other, 2, 500)), ((true, None), (false, None)));
-    assert!(put(&client, "row", "value", 1).expect("taken").newest);
+    assert!(put(&client, "row", "value", 1).expect("written").newest);
     assert_eq!(lease(&client, 1, 0), (true, Some(None)));
     assert_eq!(lease(&other, 2, 500), (true, Some(None)));
     assert!(!lease(&client, 1, 500).0);
-    // Who had it died.
+    // The lease holder died.
     block_on(client.backend.transport().sleep(600));
     assert!(lease(&client, 1, 500).0);
 }
 
 #[test]
-fn all_keys_are_found_and_cleared_and_what_is_put_afterwards_counts() {
+fn keys_lists_all_and_clear_deletes_all_and_later_puts_succeed() {
     let (_, client) = pair();
-    assert!((1..=9).all(|number| put(&client, &format!("user:{number}"), "value", number).expect("taken").newest));
+    assert!((1..=9).all(|number| put(&client, &format!("user:{number}"), "value", number).expect("written").newest));
     let mut found = 0;
     block_on(client.keys(async |live| {
         found += live.len();
@@ -369,31 +369,31 @@ fn all_keys_are_found_and_cleared_and_what_is_put_afterwards_counts() {
     .expect("open");
     assert_eq!((found, block_on(client.clear())), (9, Ok(())));
     assert_eq!(get(&client, "user:9"), Err(Miss::NeverSeen));
-    assert!(put(&client, "user:9", "again", 1).expect("taken").newest, "whatever its timestamp");
+    assert!(put(&client, "user:9", "again", 1).expect("written").newest, "any timestamp is accepted");
     assert_eq!(get(&client, "user:9").as_deref(), Ok("again"));
     assert_eq!(
         (block_on(client.clear()), get(&client, "user:9")),
         (Ok(()), Err(Miss::NeverSeen)),
-        "at the same moment"
+        "within the same millisecond"
     );
     client.backend.shared().close();
     assert_eq!(put(&client, "user:9", "late", 11), Err(Error::Closed));
 }
 
 #[test]
-fn a_clear_is_heard_of_by_a_server_that_was_down_and_by_a_client_that_was_not_told() {
+fn clear_reaches_a_server_that_was_down_and_a_client_that_missed_it() {
     for down in 0..2 {
         let (servers, client) = pair();
         let other = connect(&servers, 2);
-        put(&client, "user:1", "old", 7).expect("taken");
+        put(&client, "user:1", "old", 7).expect("written");
         servers.servers.borrow_mut()[down].is_up = false;
         block_on(client.clear()).expect("one is up");
         servers.servers.borrow_mut()[down].is_up = true;
-        // It has not heard of the clear, and neither has one of the servers: what it puts is there all the same.
-        assert!(put(&other, "user:2", "new", 3).expect("taken").newest);
+        // Neither this client nor one of the servers knows of the clear. Its put must survive anyway.
+        assert!(put(&other, "user:2", "new", 3).expect("written").newest);
         assert_eq!(get(&other, "user:1"), Err(Miss::NeverSeen));
         second(&client);
-        // Each of them knows of it by itself.
+        // Each server alone now knows of the clear.
         for gone in 0..2 {
             servers.servers.borrow_mut()[gone].is_up = false;
             assert!(get(&connect(&servers, 2), "user:1").is_err());
@@ -414,38 +414,38 @@ fn a_clear_is_heard_of_by_a_server_that_was_down_and_by_a_client_that_was_not_to
 }
 
 #[test]
-fn what_a_clock_decided_before_a_clear_is_late_and_a_write_without_a_timestamp_is_not() {
+fn clock_timestamp_from_before_a_clear_is_rejected_but_a_write_without_one_succeeds() {
     let (servers, client) = pair();
     let (other, before) = (connect(&servers, 2), client.backend.stamp());
-    block_on(client.clear()).expect("taken");
+    block_on(client.clear()).expect("written");
     for client in [&client, &other] {
         assert!(!put(client, "report", "made of what was there before", before.get()).expect("answered").newest);
         assert!(matches!(block_on(client.why_refused(key("now"), before, true)), RejectReason::ByClockAhead(_)));
         assert!(put(client, "now", "value", client.backend.stamp().get()).is_ok());
-        assert_eq!(get(client, "now").as_deref(), Ok("value"), "its stamp was old, not the write");
+        assert_eq!(get(client, "now").as_deref(), Ok("value"), "only its timestamp was old");
     }
     assert_eq!(get(&client, "report"), Err(Miss::NeverSeen));
-    // A snapshot is a copy: what is in it was written when it was.
-    let write = Write::put(key("restored"), before, Value::new(b"value").expect("short"));
+    // Restored entries are copies of earlier writes, so their timestamps may predate the clear.
+    let write = Write::put(key("restored"), before, Value::new(b"value").expect("valid"));
     assert!(
         block_on(client.write(write, &WriteOptions { as_copy: true, ..WriteOptions::default() }))
-            .expect("taken")
+            .expect("written")
             .newest
     );
     assert_eq!(get(&other, "restored").as_deref(), Ok("value"));
 }
 
 #[test]
-fn a_server_that_missed_a_clear_takes_a_lower_timestamp_after_it_and_keeps_that() {
+fn server_that_missed_a_clear_accepts_and_keeps_a_later_write_with_a_lower_timestamp() {
     for down in 0..2 {
         let (servers, client) = pair();
-        put(&client, "user:1", "cleared", 7).expect("taken");
+        put(&client, "user:1", "cleared", 7).expect("written");
         let Ok(Lookup::Hit(cleared)) = block_on(client.read(key("user:1"))) else { panic!("it was put") };
         let before = servers.servers.borrow()[down].memory.clone();
-        block_on(client.clear()).expect("taken");
+        block_on(client.clear()).expect("written");
         servers.servers.borrow_mut()[down].memory = before;
-        assert_eq!(put(&client, "user:1", "new", 3).expect("taken").reached, 2);
-        // The repair of a process that has not heard of the clear arrives late.
+        assert_eq!(put(&client, "user:1", "new", 3).expect("written").reached, 2);
+        // A late repair arrives from a process that does not know of the clear.
         let late = Request::Put(PutRequest::copy(b"user:1".into(), cleared, None, None));
         servers.servers.borrow_mut()[down].answer(late, client.backend.transport().now_us());
         block_on(client.sync()).expect("open");
@@ -454,55 +454,55 @@ fn a_server_that_missed_a_clear_takes_a_lower_timestamp_after_it_and_keeps_that(
 }
 
 #[test]
-fn a_stamp_that_is_ahead_of_all_owners_is_refused_and_one_slow_clock_refuses_nothing() {
+fn timestamp_ahead_of_all_owners_is_rejected_but_one_slow_clock_rejects_nothing() {
     let (servers, client) = pair();
     let set = |server: usize, ahead_us| servers.servers.borrow_mut()[server].ahead_us = ahead_us;
     let write = |client: &Client<Fleet<Direct>>, name: &str, only| {
-        let write = Write::put(key(name), client.backend.stamp(), Value::new(b"Ada").expect("short"));
+        let write = Write::put(key(name), client.backend.stamp(), Value::new(b"Ada").expect("valid"));
         block_on(client.write(write.only(only).by_clock(true), &WriteOptions::default())).map(|outcome| outcome.reached)
     };
     (0..2).for_each(|server| set(server, 60_000_000));
     second(&client);
-    // Clocks are set back, and no beat has told of it yet.
+    // The clocks are set back, and no heartbeat has shown it yet.
     set(0, 0);
-    assert_eq!(write(&client, "user:1", Condition::Always), Ok(2), "what one took, both have at once");
+    assert_eq!(write(&client, "user:1", Condition::Always), Ok(2), "if one accepts it, both store it");
     set(1, 0);
     assert!(matches!(write(&client, "user:2", Condition::Always), Err(Error::Server { .. })));
     assert!(matches!(block_on(client.remove_by_clock(key("user:2"), None)), Err(Error::Server { .. })));
-    assert_eq!(put(&client, "user:3", "of the user", client.backend.stamp().get()).expect("taken").reached, 2);
+    assert_eq!(put(&client, "user:3", "of the user", client.backend.stamp().get()).expect("written").reached, 2);
 
-    // One of three is known to be slow, and decides.
+    // One of three servers is known to have a slow clock, and it decides the condition.
     let servers = Direct::new(3);
     servers.servers.borrow_mut()[1..].iter_mut().for_each(|server| server.ahead_us = 60_000_000);
     assert_eq!(write(&connect(&servers, 3), "user:1", Condition::IfAbsent), Ok(3));
 }
 
 #[test]
-fn what_a_clock_stamped_before_it_was_set_back_is_sent_nowhere_and_is_to_be_made_again() {
+fn write_stamped_before_the_clock_went_back_is_not_sent_and_must_be_retried() {
     let (servers, client) = pair();
     let wrong = at(client.backend.stamp().get() + HOUR_MS * 1000);
-    let write = Write::put(key("user:1"), wrong, Value::new(b"Ada").expect("short")).by_clock(true);
-    assert!(!block_on(client.write(write, &WriteOptions::default())).expect("no server is to blame").newest);
+    let write = Write::put(key("user:1"), wrong, Value::new(b"Ada").expect("valid")).by_clock(true);
+    assert!(!block_on(client.write(write, &WriteOptions::default())).expect("not a server error").newest);
     assert_eq!(block_on(client.why_refused(write.key, wrong, true)), RejectReason::ByClockAhead(Duration::ZERO));
     assert!(servers.servers.borrow().iter().all(|server| server.keys().next().is_none()));
 }
 
 #[test]
-fn a_clear_that_only_a_server_took_that_leaves_is_not_acknowledged() {
+fn clear_is_not_acknowledged_if_only_a_leaving_server_accepted_it() {
     let (servers, client) = pair();
-    block_on(client.backend.remove_server(1)).expect("both agree");
+    block_on(client.backend.remove_server(1)).expect("a majority");
     servers.servers.borrow_mut()[0].is_up = false;
     assert_eq!(block_on(client.clear()), Err(Error::Quorum { required: 1, reached: 0 }));
 }
 
 #[test]
-fn a_touch_does_not_bring_back_what_was_cleared_and_the_memory_is_given_back() {
+fn touch_does_not_revive_a_cleared_entry_and_its_memory_is_freed() {
     let (servers, client) = pair();
-    put(&client, "user:1", "old", 7).expect("taken");
-    let record = block_on(client.header(key("user:1"))).expect("open").expect("there");
-    block_on(client.clear()).expect("taken");
+    put(&client, "user:1", "old", 7).expect("written");
+    let record = block_on(client.header(key("user:1"))).expect("open").expect("found");
+    block_on(client.clear()).expect("written");
     let options = WriteOptions { since_ms: Some(record.written_ms), ..WriteOptions::default() };
-    let write = Write::put(key("user:1"), at(7), Value::new(b"old").expect("short"));
+    let write = Write::put(key("user:1"), at(7), Value::new(b"old").expect("valid"));
     assert!(!block_on(client.write(write, &options)).expect("answered").newest);
     assert_eq!(get(&client, "user:1"), Err(Miss::NeverSeen));
     (0..6).for_each(|_| second(&client));
@@ -510,18 +510,18 @@ fn a_touch_does_not_bring_back_what_was_cleared_and_the_memory_is_given_back() {
 }
 
 #[test]
-fn a_remove_by_the_clock_shuts_out_no_later_version_of_the_users() {
+fn remove_by_clock_does_not_reject_a_later_user_timestamp() {
     let (_, client) = pair();
-    put(&client, "user:1", "version 7", 7).expect("taken");
-    assert!(block_on(client.remove_by_clock(key("user:1"), None)).expect("taken").newest);
+    put(&client, "user:1", "version 7", 7).expect("written");
+    assert!(block_on(client.remove_by_clock(key("user:1"), None)).expect("written").newest);
     assert_eq!(get(&client, "user:1"), Err(Miss::Removed));
-    assert!(put(&client, "user:1", "version 8", 8).expect("taken").newest);
+    assert!(put(&client, "user:1", "version 8", 8).expect("written").newest);
 }
 
 #[test]
-fn a_quorum_is_asked_for_by_every_verb_and_all_are_those_that_can_be_reached() {
+fn reads_and_removes_honour_the_quorum_and_all_means_all_reachable() {
     let (servers, client) = pair();
-    put(&client, "user:1", "Ada", 7).expect("taken");
+    put(&client, "user:1", "Ada", 7).expect("written");
     servers.servers.borrow_mut()[0].is_up = false;
     let too_few = Error::Quorum { required: 2, reached: 1 };
     let read = |quorum| block_on(client.read_many(&[key("user:1")], Some(quorum))).expect("open").remove(0);
@@ -531,23 +531,23 @@ fn a_quorum_is_asked_for_by_every_verb_and_all_are_those_that_can_be_reached() {
     assert_eq!([Quorum::Count(2), Quorum::All].map(remove), [Err(too_few), Ok(true)]);
 }
 
-/// Days on which something was lost once: ring documents that were made at once, the only copy of a key that moves, a turn that
-/// nobody got, what a server had that leaves and was back just in time, and what one has that became an owner a moment ago;
-/// what was near of a server that went down after it had missed a write, a repair that nobody tried again though it had
-/// become possible, and reads by an older document beside a beat that had heard of a newer one; a write that took the place of
-/// another after a clear that neither its client nor the server had heard of, and a read just after the client had heard of
-/// servers that knew of a clear; what was known from before a clear took away what was written since;
-/// the word of a server that keys were only being handed to; what was near of one that owned it no more.
+/// Seeds that once failed. They cover: concurrent membership records; the only replica of a moving key; a lease that no
+/// client got; the data of a leaving server that returned just in time, and of a server that had just become an owner;
+/// near-cache entries from a server that missed a write and went down; a repair that became possible but was not
+/// retried; reads with an old membership record during a heartbeat that found a newer one; an overwrite after a clear
+/// unknown to both client and server; a read just after the client found servers that knew of a clear; state from
+/// before a clear that deleted a later write; trusting a server that was still receiving rebalanced keys; near-cache
+/// entries from a former owner.
 const ONCE_BROKEN: [u64; 20] = [
     46_528, 2_691, 3_026, 91_727, 147_396, 30_109_038, 20_060_612, 30_026_680, 9_107, 15_065, 22_009, 516_302,
     1_005_824, 1_059_738, 3_450_970, 3_702_761, 3_209_794, 6_018_010, 7_004_381, 15_042_874,
 ];
 
 #[test]
-fn bad_days_break_no_promise_and_are_the_same_when_they_are_run_again() {
+fn seeds_violate_no_invariant_and_are_deterministic() {
     for seed in (0..300).chain(ONCE_BROKEN) {
         match fleet::run(seed) {
-            Ok(counts) if seed % 50 == 0 => assert_eq!(fleet::run(seed), Ok(counts), "seed {seed} is another day"),
+            Ok(counts) if seed % 50 == 0 => assert_eq!(fleet::run(seed), Ok(counts), "seed {seed} diverged"),
             Ok(_) => {}
             Err(violation) => panic!("seed {seed}: {violation}"),
         }

@@ -1,4 +1,4 @@
-//! Rules of `docs/fleet-rules.md` that few simulated days need: each is held by a test of its own, on modelled servers.
+//! Rules of `docs/fleet-rules.md` that few seeds exercise. Each has its own test, on modelled servers.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ use distributed_consistent_cache::{Error, near};
 
 use crate::fleet::{at, client_of, connect, get, key, pair, put, second};
 
-/// A pair that has "old" under "key", twice: each of its servers is once the one that something happens to.
+/// Two fresh pairs with "old" under "key", one for each choice of the server that the test disturbs.
 fn either() -> impl Iterator<Item = (Direct, Client<Fleet<Direct>>, usize)> {
     (0..2).map(|server| {
         let (servers, client) = pair();
-        put(&client, "key", "old", 5).expect("taken");
+        put(&client, "key", "old", 5).expect("written");
         (servers, client, server)
     })
 }
@@ -35,7 +35,7 @@ fn while_down<T>(servers: &Direct, server: usize, run: impl FnOnce() -> T) -> T 
     result
 }
 
-/// No client hears of it.
+/// Sends a request directly to a server, bypassing all clients.
 fn tell(servers: &Direct, server: usize, ask: Request<'static>) {
     servers.servers.borrow_mut()[server].answer(ask, servers.now_us());
 }
@@ -45,11 +45,11 @@ fn held(servers: &Direct, server: usize) -> Option<Header> {
 }
 
 fn evict(servers: &Direct, server: usize) {
-    tell(servers, server, Request::Forget(b"key".into(), held(servers, server).expect("it is there")));
+    tell(servers, server, Request::Forget(b"key".into(), held(servers, server).expect("the key exists")));
 }
 
 #[test]
-fn a_beat_tells_a_server_of_the_clear_that_it_missed() {
+fn heartbeat_delivers_a_missed_clear_to_a_server() {
     for (servers, client, down) in either() {
         while_down(&servers, down, || block_on(client.clear())).expect("one is up");
         block_on(client.backend.heartbeat());
@@ -58,15 +58,15 @@ fn a_beat_tells_a_server_of_the_clear_that_it_missed() {
 }
 
 #[test]
-fn the_hint_of_a_cleared_remove_does_not_hide_what_was_put_since() {
+fn hint_of_a_remove_from_before_a_clear_does_not_hide_a_later_put() {
     for (servers, client, down) in either() {
         while_down(&servers, down, || {
             block_on(client.write(Write::remove(key("key"), at(9)), &WriteOptions::default()))
         })
         .expect("one is up");
         block_on(client.backend.heartbeat());
-        block_on(client.clear()).expect("taken");
-        put(&client, "key", "new", 1).expect("taken");
+        block_on(client.clear()).expect("written");
+        put(&client, "key", "new", 1).expect("written");
         evict(&servers, down);
         block_on(client.backend.repair(false));
         assert_eq!([0, 1].map(|server| held(&servers, server).map(|held| held.version.timestamp)), [Some(at(1)); 2]);
@@ -74,7 +74,7 @@ fn the_hint_of_a_cleared_remove_does_not_hide_what_was_put_since() {
 }
 
 #[test]
-fn a_touch_that_read_before_it_heard_of_a_clear_brings_nothing_back() {
+fn touch_that_read_before_learning_of_a_clear_revives_nothing() {
     for (servers, client, cleared) in either() {
         evict(&servers, cleared);
         tell(&servers, cleared, Request::Clear(0, Header::clear(at(0), client.backend.now_ms() + 1)));
@@ -87,11 +87,11 @@ fn a_touch_that_read_before_it_heard_of_a_clear_brings_nothing_back() {
 }
 
 #[test]
-fn a_value_that_has_just_expired_refuses_an_older_put() {
+fn just_expired_value_rejects_an_older_put() {
     let (servers, client) = pair();
     let lifetime = Lifetime::new(client.backend.now_ms(), Some(Duration::from_millis(100)));
-    let write = Write::put_expiring(key("key"), at(5), Value::new(b"new").expect("short"), lifetime);
-    block_on(client.write(write, &WriteOptions::default())).expect("taken");
+    let write = Write::put_expiring(key("key"), at(5), Value::new(b"new").expect("valid"), lifetime);
+    block_on(client.write(write, &WriteOptions::default())).expect("written");
     block_on(servers.sleep(500));
     assert!(!put(&client, "key", "old", 4).expect("answered").newest);
 }
@@ -110,7 +110,7 @@ fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
 }
 
 #[test]
-fn a_minority_of_servers_does_not_change_the_ring() {
+fn minority_of_servers_cannot_change_the_membership() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);
     servers.add();
@@ -121,7 +121,7 @@ fn a_minority_of_servers_does_not_change_the_ring() {
 }
 
 #[test]
-fn the_ring_is_not_changed_while_one_server_says_that_it_is_anothers_turn() {
+fn membership_does_not_change_while_another_client_holds_the_lease_on_one_server() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);
     tell(&servers, 1, Request::Lease { kind: LeaseKind::Change, holder: u64::MAX, ms: 60_000 });
@@ -133,18 +133,18 @@ fn the_ring_is_not_changed_while_one_server_says_that_it_is_anothers_turn() {
 }
 
 #[test]
-fn a_process_that_slept_asks_the_servers_that_joined_meanwhile_before_it_reads() {
+fn idle_client_contacts_newly_joined_servers_before_it_reads() {
     let servers = Direct::new(1);
     let (client, sleeper) = (connect(&servers, 1), connect(&servers, 1));
     servers.add();
-    block_on(client.backend.add_server("sim:1", 1)).expect("all agree");
+    block_on(client.backend.add_server("sim:1", 1)).expect("a majority");
     assert!(block_on(client.sync()).expect("open").complete);
     assert!(get(&sleeper, "key").is_err());
     assert_eq!(sleeper.backend.view().state(1), State::Live);
 }
 
 #[test]
-fn a_process_that_slept_hears_first_which_server_missed_writes() {
+fn idle_client_learns_which_server_is_lagging_before_it_reads() {
     for (servers, client, down) in either() {
         let sleeper = connect(&servers, 2);
         while_down(&servers, down, || put(&client, "key", "new", 6)).expect("one is up");
@@ -154,21 +154,21 @@ fn a_process_that_slept_hears_first_which_server_missed_writes() {
 }
 
 #[test]
-fn a_server_that_restarts_with_old_memory_is_not_believed_before_a_beat_or_after_it() {
+fn server_restarted_with_stale_data_is_not_trusted_before_or_after_a_heartbeat() {
     for (servers, client, restarted) in either() {
         let old = servers.servers.borrow()[restarted].memory.clone();
-        put(&client, "key", "new", 6).expect("taken");
+        put(&client, "key", "new", 6).expect("written");
         servers.restart(restarted, |server| server.memory = old);
         assert_eq!(get(&client, "key").as_deref(), Ok("new"));
         block_on(client.backend.heartbeat());
         assert_eq!(get(&client, "key").as_deref(), Ok("new"));
         evict(&servers, 1 - restarted);
-        assert!(get(&client, "key").is_err(), "a miss, and not what only the cold one has");
+        assert!(get(&client, "key").is_err(), "a miss, not the value of the server that needs resync");
     }
 }
 
 #[test]
-fn a_hint_stays_until_its_server_has_the_write() {
+fn hint_is_kept_until_its_server_has_the_write() {
     for messages in 0..6 {
         for (servers, client, down) in either() {
             while_down(&servers, down, || put(&client, "key", "new", 6)).expect("one is up");
@@ -177,13 +177,13 @@ fn a_hint_stays_until_its_server_has_the_write() {
             block_on(client.backend.repair(false));
             servers.leave_after(down, u64::MAX);
             block_on(client.backend.heartbeat());
-            assert_eq!(get(&client, "key").as_deref(), Ok("new"), "it left after {messages} messages");
+            assert_eq!(get(&client, "key").as_deref(), Ok("new"), "it went down after {messages} messages");
         }
     }
 }
 
 #[test]
-fn a_server_stays_cold_while_it_cannot_be_compared_with_another() {
+fn server_stays_cold_while_it_cannot_be_compared_with_another() {
     for (servers, client, emptied) in either() {
         servers.restart(emptied, |server| server.memory = Memory::default());
         while_down(&servers, 1 - emptied, || second(&client));
@@ -192,7 +192,7 @@ fn a_server_stays_cold_while_it_cannot_be_compared_with_another() {
 }
 
 #[test]
-fn an_older_copy_goes_when_the_write_that_it_missed_was_evicted() {
+fn older_replica_is_deleted_if_the_write_it_missed_was_evicted() {
     for (servers, client, down) in either() {
         while_down(&servers, down, || put(&client, "key", "new", 6)).expect("one is up");
         evict(&servers, 1 - down);
@@ -202,16 +202,16 @@ fn an_older_copy_goes_when_the_write_that_it_missed_was_evicted() {
 }
 
 #[test]
-fn the_next_ring_counts_only_when_all_keys_are_handed_over_and_all_clients_know_of_it() {
+fn new_ring_takes_effect_only_after_rebalancing_and_once_all_clients_know_it() {
     let servers = Direct::new(1);
     let (client, other) = (connect(&servers, 1), connect(&servers, 1));
     let names: Vec<String> = (0..40).map(|number| format!("user:{number}")).collect();
     assert!(names.iter().all(|name| put(&client, name, "old", 1).is_ok()));
     servers.add();
-    block_on(client.backend.add_server("sim:1", 1)).expect("all agree");
+    block_on(client.backend.add_server("sim:1", 1)).expect("a majority");
     servers.servers.borrow_mut()[1].is_full = true;
     second(&client);
-    assert!(client.backend.view().topology.is_moving(), "the new one has taken nothing");
+    assert!(client.backend.view().topology.is_moving(), "the new server has stored nothing");
     servers.servers.borrow_mut()[1].is_full = false;
     assert!(block_on(client.sync()).expect("open").complete);
     assert!(names.iter().all(|name| put(&other, name, "new", 2).is_ok()));
@@ -219,7 +219,7 @@ fn the_next_ring_counts_only_when_all_keys_are_handed_over_and_all_clients_know_
 }
 
 #[test]
-fn an_answer_by_an_earlier_connection_does_not_count_though_a_beat_has_overtaken_it() {
+fn reply_on_an_old_connection_is_not_trusted_after_a_newer_heartbeat() {
     let (servers, client) = pair();
     let link = || servers.servers.borrow()[0].run;
     let earlier = link();
@@ -229,7 +229,7 @@ fn an_answer_by_an_earlier_connection_does_not_count_though_a_beat_has_overtaken
 }
 
 #[test]
-fn what_is_near_is_an_answer_for_half_as_long_while_a_server_is_behind() {
+fn near_cache_is_trusted_half_as_long_while_a_server_is_lagging() {
     let (servers, client) = pair();
     let near = Some(near::Settings { bytes: 1 << 20, ttl: None, staleness: Duration::from_secs(4) });
     let topology = (*client.backend.view().topology).clone();
@@ -237,7 +237,7 @@ fn what_is_near_is_an_answer_for_half_as_long_while_a_server_is_behind() {
     let is_trusted_for_three_seconds = || {
         block_on(reader.backend.heartbeat());
         reader.backend.trust_near(|_| Some(servers.now_us()));
-        reader.near().expect("it has one").is_trusted(servers.now_us() + 3_000_000)
+        reader.near().expect("a near cache").is_trusted(servers.now_us() + 3_000_000)
     };
     assert!(is_trusted_for_three_seconds());
     while_down(&servers, 0, || put(&client, "key", "value", 1)).expect("one is up");

@@ -1,5 +1,5 @@
-//! One cache over real servers: what scripts do is what the modelled servers of the simulator do, and a server that is killed
-//! costs nothing but its memory.
+//! A fleet on real servers: the Lua scripts behave like the simulator's modelled servers, and killing a server loses
+//! only that server's replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +39,7 @@ fn transport(urls: &[String]) -> RespTransport {
     RespTransport::new(named, "shop:", TIMEOUT, wire::Settings::default())
 }
 
-/// Versions that nearly tie, around the numbers at which a server's arithmetic would go wrong.
+/// Versions that nearly tie, near the numbers at which Lua's arithmetic would lose precision.
 fn version(chance: &mut Chance) -> Version {
     let near = [0_u64, (1 << 32) - 2, (1 << 53) - 2, (1 << 62) - 1, (1 << 63) - 4][chance.below(5) as usize];
     let timestamp = Timestamp::new(near + chance.below(4)).expect("in range");
@@ -130,10 +130,10 @@ fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mu
     Request::Edit(key.into(), Box::new(Edit { change: Change::Claim(claim), cleared, now_ms: 1 << 40 }))
 }
 
-/// An answer as text, without what differs between a server and its model.
+/// A response as text, without the parts that differ between a real server and its model.
 fn shown(answer: &Response) -> String {
     match answer {
-        // In any order, and some of them.
+        // A server returns a random subset, in any order.
         Response::Hints(hints) => format!("hints: {}", hints.is_empty()),
         Response::Heartbeat(heartbeat) => {
             format!("{:?} {:?} {:?} {:?}", heartbeat.filled, heartbeat.missed, heartbeat.topology, heartbeat.cleared)
@@ -143,7 +143,7 @@ fn shown(answer: &Response) -> String {
 }
 
 #[test]
-fn scripts_do_what_their_model_does_also_where_numbers_are_large() {
+fn scripts_match_their_model_even_with_large_numbers() {
     with_each(&[], |server| {
         let (real, model) = (transport(&[server.url()]), Direct::new(1));
         real.set_members(&Topology::first(&[server.url()], 1, 1).expect("valid").members);
@@ -176,7 +176,7 @@ fn scripts_do_what_their_model_does_also_where_numbers_are_large() {
 }
 
 #[test]
-fn what_somebody_else_has_under_our_prefix_is_an_error_and_stays() {
+fn foreign_key_under_the_prefix_is_an_error_and_is_not_overwritten() {
     with_each(&[], |server| {
         let (client, plain) = (
             connect(&[server.url()], 1),
@@ -190,12 +190,12 @@ fn what_somebody_else_has_under_our_prefix_is_an_error_and_stays() {
         let sent = plain.send(&commands, deadline).expect("it is up");
         plain.receive(sent, deadline, &mut |_, _| {}).expect("it is up");
         for name in ["text", "list"] {
-            let error = block_on(client.read(Key::new(name.as_bytes()).expect("short"))).expect_err("not ours");
+            let error = block_on(client.read(Key::new(name.as_bytes()).expect("valid"))).expect_err("a foreign key");
             assert!(error.to_string().contains("choose another prefix"), "{error}");
             assert!(put(&client, name, "mine").is_err());
         }
-        // It forgot the scripts meanwhile, which nobody notices.
-        assert_eq!(put(&client, "user:1", "Ada").expect("taken"), 1);
+        // The flushed scripts are reloaded without an error.
+        assert_eq!(put(&client, "user:1", "Ada").expect("written"), 1);
     });
 }
 
@@ -206,18 +206,18 @@ fn connect(urls: &[String], copies: u8) -> Client<Fleet<RespTransport>> {
     client
 }
 
-/// How many servers have it.
+/// Returns the number of servers that stored the value.
 fn put(
     client: &Client<Fleet<RespTransport>>,
     name: &str,
     value: &str,
 ) -> Result<u8, distributed_consistent_cache::Error> {
-    let value = Value::new(value.as_bytes()).expect("short");
-    let write = Write::put(Key::new(name.as_bytes()).expect("short"), client.backend.stamp(), value);
+    let value = Value::new(value.as_bytes()).expect("valid");
+    let write = Write::put(Key::new(name.as_bytes()).expect("valid"), client.backend.stamp(), value);
     block_on(client.write(write.by_clock(true), &WriteOptions::default())).map(|outcome| outcome.reached)
 }
 
-/// Beats until all servers are so: it is looked for now and then whether one is back.
+/// Sends heartbeats until every server's state satisfies `are`. A server that is down is probed only periodically.
 fn until(client: &Client<Fleet<RespTransport>>, are: impl Fn(State) -> bool) {
     let is_so = || client.backend.view().members().iter().all(|of| are(of.state));
     for _ in 0..200 {
@@ -231,7 +231,7 @@ fn until(client: &Client<Fleet<RespTransport>>, are: impl Fn(State) -> bool) {
 }
 
 #[test]
-fn one_of_three_servers_is_killed_and_nothing_is_lost_and_it_comes_back_empty_and_is_filled() {
+fn killing_one_of_three_servers_loses_nothing_and_it_is_resynced_after_restart() {
     let Some(program) = programs().into_iter().next() else {
         return println!("nothing was tested: there is no server");
     };
@@ -242,7 +242,7 @@ fn one_of_three_servers_is_killed_and_nothing_is_lost_and_it_comes_back_empty_an
     let has_all = |client: &Client<Fleet<RespTransport>>| {
         names
             .iter()
-            .all(|name| matches!(block_on(client.read(Key::new(name.as_bytes()).expect("short"))), Ok(Lookup::Hit(_))))
+            .all(|name| matches!(block_on(client.read(Key::new(name.as_bytes()).expect("valid"))), Ok(Lookup::Hit(_))))
     };
     assert!(names.iter().all(|name| put(&client, name, name) == Ok(2)));
     let mut servers_left = servers.split_off(1);
@@ -250,24 +250,24 @@ fn one_of_three_servers_is_killed_and_nothing_is_lost_and_it_comes_back_empty_an
         assert!(has_all(&client) && has_all(&other), "one owner of each key is left");
         assert!(names.iter().all(|name| put(&client, name, "newer").is_ok()));
     });
-    assert!(has_all(&other), "it is empty, and known to be");
+    assert!(has_all(&other), "the restarted server is known to be empty");
     until(&client, |state| state > State::Down);
     assert!(block_on(client.sync()).expect("open").complete);
     until(&other, |state| state == State::Live);
-    // Now another one goes: what it shared with the first is there.
+    // Kill another server: the keys that it shared with the first must survive.
     drop(servers_left.pop());
     assert!(has_all(&other));
-    let nobody = block_on(other.backend.transport().execute(vec![ServerBatch::new(99, vec![Request::Topology])]));
-    assert_eq!(nobody[0].reply.as_ref().err(), Some(&TransportError::Down));
+    let unknown = block_on(other.backend.transport().execute(vec![ServerBatch::new(99, vec![Request::Topology])]));
+    assert_eq!(unknown[0].reply.as_ref().err(), Some(&TransportError::Down));
 }
 
 #[test]
-fn a_connection_that_is_cut_costs_neither_a_read_nor_a_put() {
+fn killed_connection_fails_neither_a_read_nor_a_put() {
     let Some(program) = programs().into_iter().next() else { return };
     let real = RealServer::start(&program, &[]);
     let client = connect(&[real.url()], 1);
-    put(&client, "user:1", "Ada").expect("taken");
-    // No call is cut off twice, however slow this machine is.
+    put(&client, "user:1", "Ada").expect("written");
+    // Counting calls ensures that none is interrupted twice, however slow the machine is.
     let calls = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let cuts = scope.spawn(|| {
@@ -275,7 +275,7 @@ fn a_connection_that_is_cut_costs_neither_a_read_nor_a_put() {
             for _ in 0..50 {
                 crate::wire::ask(&other, &[b"CLIENT", b"KILL", b"TYPE", b"normal"], TIMEOUT).expect("done");
                 let before = calls.load(Ordering::Relaxed);
-                // Not for ever: a call that fails ends them all.
+                // The wait is bounded, because a failed call stops the calling loop.
                 (0..1_000).take_while(|_| calls.load(Ordering::Relaxed) < before + 2).for_each(|_| {
                     std::thread::sleep(Duration::from_millis(5));
                 });
@@ -283,7 +283,7 @@ fn a_connection_that_is_cut_costs_neither_a_read_nor_a_put() {
         });
         while !cuts.is_finished() {
             calls.fetch_add(1, Ordering::Relaxed);
-            let found = block_on(client.read(Key::new(b"user:1").expect("short")));
+            let found = block_on(client.read(Key::new(b"user:1").expect("valid")));
             assert!(matches!(found, Ok(Lookup::Hit(_))), "{found:?}");
             assert_eq!(put(&client, "user:1", "Ada"), Ok(1));
         }
@@ -291,7 +291,7 @@ fn a_connection_that_is_cut_costs_neither_a_read_nor_a_put() {
 }
 
 #[test]
-fn a_rust_program_has_the_same_cache_on_a_server() {
+fn rust_api_works_on_a_server() {
     with_each(&[], |server| {
         let config = Config::new(1, None).expect("valid");
         let cache = Cache::connect(&[server.url()], Options::default(), &config).expect("connected");

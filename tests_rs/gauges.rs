@@ -1,4 +1,4 @@
-//! Gauges tell the truth: they count what is really held and really seen.
+//! Gauges: they count the replicas that nodes really hold and the writes that they have really seen.
 
 use distributed_consistent_cache::{Cache, Config, Quorum};
 
@@ -8,7 +8,7 @@ fn cache(nodes: usize, replicas: usize) -> Cache {
 }
 
 #[test]
-fn copies_are_the_replicas_while_nothing_is_missing() {
+fn effective_copies_equal_the_replica_count_when_nothing_is_missing() {
     let cache = cache(5, 3);
     assert_eq!(cache.gauges().expect("open").effective_copies(), 0.0);
     for number in 0..500 {
@@ -20,12 +20,12 @@ fn copies_are_the_replicas_while_nothing_is_missing() {
 }
 
 #[test]
-fn what_a_cut_keeps_from_an_owner_is_counted_until_it_is_healed() {
+fn writes_missed_in_a_network_partition_are_counted_until_it_heals() {
     let cache = cache(3, 3);
     for number in 10..20 {
         cache.put(&format!("key {number}"), b"old", number).expect("written");
     }
-    cache.cut(&[0], &[1, 2]).expect("cut");
+    cache.cut(&[0], &[1, 2]).expect("split");
     for number in 10..20 {
         cache.put(&format!("key {number}"), b"new", number + 100).expect("written");
     }
@@ -42,7 +42,7 @@ fn what_a_cut_keeps_from_an_owner_is_counted_until_it_is_healed() {
 }
 
 #[test]
-fn copies_fall_with_a_node_and_come_back_with_it() {
+fn effective_copies_drop_when_a_node_fails_and_return_when_it_recovers() {
     let cache = cache(3, 3);
     for number in 0..300 {
         cache.put(&format!("key {number}"), b"value", number).expect("written");

@@ -1,14 +1,13 @@
+//! Concurrency tests with shuttle: calls from several threads, interleaved message by message in thousands of orders.
+//! Nothing deadlocks, reads return acknowledged writes, and in the end every owner holds them.
 //! ```text
 //!   one thread    fail, recover, add, remove, gossip ----+
 //!   two threads   put, remove, get  ---------------------+---> [ lock ] node 0   [ lock ] node 1   [ lock ] node 2
-//!                                                              at each lock shuttle may go on with another thread
+//!                                                              shuttle may switch threads at each lock
 //! ```
-//! Calls of several threads, message by message, in some thousands of orders: nothing waits for ever, what was
-//! acknowledged is what is read, and in the end owners hold it.
-//!
-//! Only one thread changes the membership or gossips. The cluster's lock of changes is a real one: a second thread that
-//! waited for it would stop all of shuttle's threads, which are one to the system. `sync` is not called, for the same
-//! reason: its workers are real threads.
+//! Only one thread changes the membership or gossips. The cluster's membership lock is a real lock, and shuttle runs
+//! all its threads on one OS thread, so a second thread that waited for it would block them all. For the same reason
+//! `sync` is not called: its workers are real threads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,10 +31,10 @@ use shuttle::sync::{Mutex, MutexGuard, TryLockError};
 /// No scenario has more nodes.
 const NODES_MAX: usize = 4;
 
-/// Optimised little and with every assertion on, a call may want more than shuttle's 32 KiB.
+/// A lightly optimised build with all assertions may need more than shuttle's 32 KiB.
 const STACK_BYTES: usize = 1 << 19;
 
-/// Rounds of gossip until all agree.
+/// The limit on gossip rounds until convergence.
 const ROUNDS_MAX: u32 = 32;
 
 /// Nodes behind shuttle's locks.
@@ -52,11 +51,11 @@ impl Interleaved {
     fn hold(&self, to: Peer, wait: Wait) -> Result<MutexGuard<'_, Option<Node>>, Unread> {
         let place = &self.places[usize::from(to.node)];
         let held = match wait {
-            Wait::Blocking => place.lock().expect("no thread has failed"),
+            Wait::Blocking => place.lock().expect("no thread panicked"),
             Wait::Never => match place.try_lock() {
                 Ok(held) => held,
                 Err(TryLockError::WouldBlock) => return Err(Unread::Busy),
-                Err(TryLockError::Poisoned(_)) => panic!("a thread has failed"),
+                Err(TryLockError::Poisoned(_)) => panic!("a thread panicked"),
             },
         };
         let is_addressed = held.as_ref().is_some_and(|node| node.peer() == to);
@@ -65,7 +64,7 @@ impl Interleaved {
 }
 
 fn node_of<'g>(held: &'g mut MutexGuard<'_, Option<Node>>) -> &'g mut Node {
-    held.as_mut().expect("it was addressed")
+    held.as_mut().expect("the node is running")
 }
 
 impl Runtime for Interleaved {
@@ -86,7 +85,7 @@ impl Runtime for Interleaved {
         Ok(())
     }
 
-    // Nothing ends here.
+    // No entry has a TTL here.
     fn now_ms(&self) -> u64 {
         1
     }
@@ -96,12 +95,12 @@ impl Runtime for Interleaved {
     fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation {
         let incarnation = Incarnation::new(self.incarnations.fetch_add(1, Ordering::Relaxed) + 1, node);
         let fresh = Node::new(Peer { node, incarnation }, bytes_max, partitions);
-        *self.places[usize::from(node)].lock().expect("no thread has failed") = Some(fresh);
+        *self.places[usize::from(node)].lock().expect("no thread panicked") = Some(fresh);
         incarnation
     }
 
     fn stop(&self, node: NodeId) -> Option<Node> {
-        self.places[usize::from(node)].lock().expect("no thread has failed").take()
+        self.places[usize::from(node)].lock().expect("no thread panicked").take()
     }
 }
 
@@ -116,50 +115,50 @@ fn remove(cluster: &Nodes, key: &str, timestamp: u64) -> bool {
 }
 
 fn write(cluster: &Nodes, key: &str, timestamp: u64, value: Option<&[u8]>) -> bool {
-    let (key, timestamp) = (Key::new(key.as_bytes()).expect("short"), Timestamp::new(timestamp).expect("small"));
+    let (key, timestamp) = (Key::new(key.as_bytes()).expect("valid"), Timestamp::new(timestamp).expect("valid"));
     let write = match value {
-        Some(value) => Write::put(key, timestamp, Value::new(value).expect("short")),
+        Some(value) => Write::put(key, timestamp, Value::new(value).expect("valid")),
         None => Write::remove(key, timestamp),
     };
     cluster.write(write, None, None).expect("an owner is live").newest
 }
 
-/// The timestamp that a read gives; 0 for a miss.
+/// The timestamp that a read returns; 0 for a miss.
 fn get(cluster: &Nodes, key: &str) -> u64 {
-    match cluster.read(Key::new(key.as_bytes()).expect("short"), true, None, Wait::Blocking, &mut |_, _| {}) {
+    match cluster.read(Key::new(key.as_bytes()).expect("valid"), true, None, Wait::Blocking, &mut |_, _| {}) {
         Answer::Hit(timestamp) => timestamp.get(),
         Answer::Miss => 0,
         other => panic!("{other:?}"),
     }
 }
 
-/// Writes a key with these timestamps, and reads after each: never anything older than what was acknowledged.
+/// Writes a key with each timestamp, and checks that the next read is not older than an acknowledged write.
 fn writer(cluster: &Nodes, key: &str, timestamps: impl IntoIterator<Item = u64>) {
     for timestamp in timestamps {
-        // A put that was answered with "a newer one is known" says nothing of when that one can be read.
+        // A superseded put does not guarantee that the newer write is readable yet.
         let is_newest = put(cluster, key, timestamp, 100);
         let found = get(cluster, key);
         assert!(!is_newest || found >= timestamp, "{key}@{timestamp} was acknowledged, and a read gave {found}");
     }
 }
 
-/// All nodes come back and agree; then each owner holds, of each key, what it should: the timestamp, or 0 for nothing.
+/// Recovers all nodes and gossips until they converge. Then checks each key's timestamp on each owner; 0 means absent.
 fn settle_and_check(cluster: &Nodes, expected: &[(&str, u64)]) {
     for (member, _) in cluster.nodes() {
         cluster.recover_node(member.peer.node.into()).expect("it is a member");
     }
     let rounds = (1..=ROUNDS_MAX).find(|_| cluster.gossip().converged);
-    assert!(rounds.is_some(), "no agreement after {ROUNDS_MAX} rounds");
+    assert!(rounds.is_some(), "not converged after {ROUNDS_MAX} rounds");
     for &(key, timestamp) in expected {
-        assert_eq!(get(cluster, key), timestamp, "{key} is another than the newest acknowledged");
-        let key = Key::new(key.as_bytes()).expect("short");
+        assert_eq!(get(cluster, key), timestamp, "{key} is not the newest acknowledged write");
+        let key = Key::new(key.as_bytes()).expect("valid");
         for owner in cluster.owners(key).expect("open") {
             let mut known = Known::Nothing;
             let view = cluster.view();
             let looked = cluster.runtime().read(view.peer(owner), key, false, Wait::Blocking, &mut |_, _| {});
             looked.into_iter().for_each(|read| known = read.known);
             let live = if let Known::Live(version) = known { version.timestamp.get() } else { 0 };
-            assert_eq!(live, timestamp, "owner {owner} holds another than the newest acknowledged");
+            assert_eq!(live, timestamp, "owner {owner} does not hold the newest acknowledged write");
         }
     }
     for (member, stats) in cluster.nodes() {
@@ -167,7 +166,7 @@ fn settle_and_check(cluster: &Nodes, expected: &[(&str, u64)]) {
     }
 }
 
-/// Runs threads in this many orders, drawn from this seed, on three nodes with two copies; then looks at what is left.
+/// Runs `threads` in `orders` seeded schedules, on three nodes with two replicas. `then` checks the final state.
 fn interleave(seed: u64, orders: usize, threads: &[fn(&Nodes)], then: fn(&Nodes)) {
     let mut config = shuttle::Config::new();
     config.stack_size = STACK_BYTES;
@@ -182,12 +181,12 @@ fn interleave(seed: u64, orders: usize, threads: &[fn(&Nodes)], then: fn(&Nodes)
             shuttle::thread::spawn(move || thread(&cluster))
         };
         let running: Vec<_> = threads.iter().map(run).collect();
-        running.into_iter().for_each(|thread| thread.join().expect("no thread has failed"));
+        running.into_iter().for_each(|thread| thread.join().expect("no thread panicked"));
         then(&cluster);
     });
 }
 
-/// What both writers of these scenarios leave behind.
+/// The final timestamps after both writers have run.
 const WRITTEN: [(&str, u64); 3] = [("old", 1), ("a", 6), ("b", 5)];
 
 fn writes_a_and_b(cluster: &Nodes) {
@@ -201,9 +200,9 @@ fn writes_b_and_a(cluster: &Nodes) {
 }
 
 #[test]
-fn a_node_that_crashes_and_recovers_loses_nothing_that_was_acknowledged() {
+fn crash_and_recovery_lose_no_acknowledged_write() {
     let changes = |cluster: &Nodes| {
-        let node = cluster.owners(Key::new(b"a").expect("short")).expect("open")[0];
+        let node = cluster.owners(Key::new(b"a").expect("valid")).expect("open")[0];
         cluster.fail_node(node.into(), true).expect("a member");
         cluster.recover_node(node.into()).expect("a member");
         cluster.gossip();
@@ -212,9 +211,9 @@ fn a_node_that_crashes_and_recovers_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_catches_up_with_what_was_acknowledged_meanwhile() {
+fn isolated_node_catches_up_with_acknowledged_writes() {
     let changes = |cluster: &Nodes| {
-        let node = cluster.owners(Key::new(b"a").expect("short")).expect("open")[0];
+        let node = cluster.owners(Key::new(b"a").expect("valid")).expect("open")[0];
         cluster.fail_node(node.into(), false).expect("a member");
         cluster.gossip();
         cluster.recover_node(node.into()).expect("a member");
@@ -223,7 +222,7 @@ fn a_node_that_is_cut_off_catches_up_with_what_was_acknowledged_meanwhile() {
 }
 
 #[test]
-fn nodes_that_join_and_leave_take_along_nothing_that_was_acknowledged() {
+fn joining_and_leaving_nodes_lose_no_acknowledged_write() {
     let changes = |cluster: &Nodes| {
         let node = cluster.add_node(None).expect("room for one more");
         cluster.remove_node(usize::from(node) - 1).expect("a member");
@@ -232,7 +231,7 @@ fn nodes_that_join_and_leave_take_along_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn a_remove_that_is_newer_stays_whatever_overtakes_it() {
+fn newer_remove_wins_in_every_interleaving() {
     let removes = |cluster: &Nodes| {
         put(cluster, "a", 1, 100);
         remove(cluster, "a", 7);
@@ -251,7 +250,7 @@ fn a_remove_that_is_newer_stays_whatever_overtakes_it() {
     interleave(4, 500, &[removes, puts, changes], |cluster| settle_and_check(cluster, &[("a", 0), ("b", 2)]));
 }
 
-/// Writes every other of eight large keys twice: together they are more than the nodes have room for.
+/// Writes every second one of eight large keys twice. Together they exceed the nodes' capacity.
 fn large(cluster: &Nodes, first: usize) {
     for number in (first..8).step_by(2) {
         put(cluster, &format!("large {number}"), 1, 4000);
@@ -260,8 +259,8 @@ fn large(cluster: &Nodes, first: usize) {
 }
 
 #[test]
-fn evicting_under_writes_and_gossip_keeps_to_the_bound_and_brings_nothing_older_back() {
-    // One thread writes a key, in rising order: an older write that comes when all have forgotten a newer one is taken.
+fn eviction_during_writes_and_gossip_respects_capacity_and_revives_no_older_value() {
+    // Each key has one writer, with rising timestamps: an older write is accepted once all owners evicted a newer one.
     let even = |cluster: &Nodes| large(cluster, 0);
     let odd = |cluster: &Nodes| large(cluster, 1);
     let changes = |cluster: &Nodes| {
@@ -278,12 +277,12 @@ fn evicting_under_writes_and_gossip_keeps_to_the_bound_and_brings_nothing_older_
 }
 
 #[test]
-fn a_call_that_does_not_wait_is_taken_up_where_it_stopped() {
+fn non_blocking_write_resumes_where_it_stopped() {
     let busy = |cluster: &Nodes| {
         let write = Write::put(
-            Key::new(b"a").expect("short"),
-            Timestamp::new(6).expect("small"),
-            Value::new(b"value").expect("short"),
+            Key::new(b"a").expect("valid"),
+            Timestamp::new(6).expect("valid"),
+            Value::new(b"value").expect("valid"),
         );
         let mut writing = cluster.begin(write, None, None).expect("it fits");
         let done: Result<_, Error> = loop {

@@ -1,5 +1,5 @@
-//! Any order and any duplication of the same messages leaves one state; joining version vectors is commutative,
-//! associative and idempotent.
+//! Replica state is a semilattice: any order and duplication of the same messages gives the same state, and joining
+//! version vectors is commutative, associative and idempotent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,7 +41,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_clock_is_the_set_of_its_dots(a in dots(), b in dots()) {
+    fn version_vector_behaves_as_the_set_of_its_dots(a in dots(), b in dots()) {
         let (set_a, set_b): (BTreeSet<_>, BTreeSet<_>) = (a.iter().collect(), b.iter().collect());
         let (clock_a, clock_b) = (vector(&a), vector(&b));
         prop_assert!(a.iter().chain(&b).all(|dot| clock_a.has(*dot) == set_a.contains(dot)));
@@ -71,10 +71,10 @@ fn node() -> Node {
     node
 }
 
-/// One write of a peer: which peer, which key, when, and a value with its lifetime, or none for a remove.
+/// One write of a peer: the peer, the key, the timestamp, and the value with its expiry (`None` for a remove).
 type Update = (u8, u8, u64, Option<(u8, Lifetime)>);
 
-/// None, and some that end: sooner, later, and sooner after all.
+/// No TTL, a short or long TTL, or a TTL that shortens a longer one.
 fn lifetimes() -> impl Strategy<Value = Lifetime> {
     let ends = |seconds| Lifetime::new(0, Some(Duration::from_secs(seconds)));
     let shortened = move |seconds| Lifetime::after(ends(seconds), ends(9)).expect("shortened once");
@@ -89,13 +89,13 @@ fn deliver(node: &mut Node, number: usize, &(peer, key, timestamp, value): &Upda
     let from = peer_of(1 + peer);
     let (name, bytes) = ([key], [value.map_or(0, |(byte, _)| byte)]);
     let lifetime = value.map_or(Lifetime::NONE, |(_, lifetime)| lifetime);
-    let value = value.map(|_| Value::new(&bytes).expect("short"));
-    let timestamp = Timestamp::new(timestamp).expect("small");
+    let value = value.map(|_| Value::new(&bytes).expect("valid"));
+    let timestamp = Timestamp::new(timestamp).expect("valid");
     let version =
         value.map_or(Version::remove(timestamp), |value| Version::put(timestamp, value.digest()).with_expiry(lifetime));
     let dot = dot_of(number, &(peer, key, timestamp.get(), None));
     let held = value.map_or(Held::Removed, Held::Live);
-    let item = Item { key: Key::new(&name).expect("short"), version, dot, held };
+    let item = Item { key: Key::new(&name).expect("valid"), version, dot, held };
     node.answer(&Request::Update { from, item, stable_upto: 0, recency: RecencyHint::NONE, epoch: 0 })
         .expect("answered");
 }
@@ -111,7 +111,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_order_and_duplication_of_updates_leaves_one_state(
+    fn any_order_and_duplication_of_updates_gives_the_same_state(
         updates in prop::collection::vec((0..2u8, 0..4u8, 0..4u64, prop::option::of((0..2u8, lifetimes()))), 1..30),
         order in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
     ) {
@@ -119,14 +119,14 @@ proptest! {
         for (number, update) in updates.iter().enumerate() {
             deliver(&mut straight, number, update);
         }
-        // Some twice or more, in any order; then all, backwards.
+        // Deliver some in random order, with duplicates; then all in reverse.
         for number in order.iter().map(|index| index.index(updates.len())).chain((0..updates.len()).rev()) {
             deliver(&mut shuffled, number, &updates[number]);
         }
         straight.check();
         shuffled.check();
         prop_assert_eq!(state(&straight), state(&shuffled));
-        // Each has seen every write, and beside them only the names it gave to what others may have forgotten.
+        // Each node has seen every write. Its only other dots are its own, given to writes that peers may have dropped.
         let dots = updates.iter().enumerate().map(|(number, update)| dot_of(number, update));
         let all = vector(&dots.collect::<Vec<_>>());
         for node in [&straight, &shuffled] {

@@ -1,11 +1,11 @@
-//! Use only what is below you; siblings do not know each other, and no file uses one that uses it: a folder's `mod.rs` and its
-//! files are one. When an arrow points up, the map is printed.
+//! Source layout: a module imports only from the layers below it, and no two files import each other. A folder's
+//! `mod.rs` stands for the folder. A forbidden import prints the module map.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Each room of the house, and the rooms that it may use: a folder, or a folder in one. What is not named is used by nobody.
+/// Each layer (a folder or subfolder), and the layers that it may import. Any other import is forbidden.
 const MAY_USE: &[(&str, &[&str])] = &[
     ("model", &[]),
     ("system", &["model"]),
@@ -65,11 +65,11 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// What deciders must not know: they are handed time and chance, and effects are not theirs.
-const DECIDERS: [&str; 4] = ["ring", "embedded/node", "embedded/gossip", "embedded/protocol"];
+/// The sans-I/O modules: they take time and randomness as arguments, and must not name anything in `FOREIGN`.
+const SANS_IO: [&str; 4] = ["ring", "embedded/node", "embedded/gossip", "embedded/protocol"];
 const FOREIGN: [&str; 7] = ["std::time", "std::thread", "std::net", "log::", "pyo3", "rayon", "system::lock"];
 
-/// A file has one idea, and a function can be read at once. Tests, tables of data and docstrings for Python do not count.
+/// Size limits, for one job per file and readable functions. Tests, data tables and Python docstrings are exempt.
 const FILE_LINES_MAX: usize = 450;
 const FUNCTION_LINES_MAX: usize = 70;
 
@@ -85,26 +85,26 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
 }
 
-/// The room that a path lies in: the one with the longest name.
-fn room_of(path: &str) -> &'static str {
-    let is_in = |room: &&str| path.strip_prefix(*room).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    let rooms = MAY_USE.iter().map(|(room, _)| *room).filter(is_in);
-    rooms.max_by_key(|room| room.len()).unwrap_or_else(|| panic!("{path} is on no map"))
+/// The layer of a path: the longest matching prefix.
+fn layer_of(path: &str) -> &'static str {
+    let is_in = |layer: &&str| path.strip_prefix(*layer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    let layers = MAY_USE.iter().map(|(layer, _)| *layer).filter(is_in);
+    layers.max_by_key(|layer| layer.len()).unwrap_or_else(|| panic!("{path} is in no layer"))
 }
 
 #[test]
-fn no_arrow_points_up_or_sideways() {
+fn modules_import_only_from_lower_layers() {
     let map =
         include_str!("../src/README.md").split("```text").nth(1).and_then(|map| map.split("```").next()).unwrap_or("");
     let files = files();
-    for (file, used) in &arrows(&files) {
-        // What stands for a whole engine, as `embedded/mod.rs` does, says only what is in it.
-        let Some(room) = files.contains_key(file).then(|| file.join("/")).filter(|name| name != "embedded") else {
+    for (file, used) in &imports(&files) {
+        // A file such as `embedded/mod.rs` only lists its engine's submodules.
+        let Some(layer) = files.contains_key(file).then(|| file.join("/")).filter(|name| name != "embedded") else {
             continue;
         };
-        let room = room_of(&room);
-        let (_, allowed) = MAY_USE.iter().find(|(name, _)| *name == room).expect("a room");
-        for other in used.iter().map(|other| room_of(&other.join("/"))).filter(|&other| other != room) {
+        let layer = layer_of(&layer);
+        let (_, allowed) = MAY_USE.iter().find(|(name, _)| *name == layer).expect("a layer");
+        for other in used.iter().map(|other| layer_of(&other.join("/"))).filter(|&other| other != layer) {
             let is_allowed = allowed.iter().any(|name| other == *name || other.starts_with(&format!("{name}/")));
             assert!(is_allowed, "{} uses {other}, which is not below it:\n{map}", file.join("/"));
         }
@@ -114,22 +114,22 @@ fn no_arrow_points_up_or_sideways() {
 #[test]
 fn only_the_engine_chooses_a_backend() {
     let files = files();
-    for (file, used) in &arrows(&files) {
+    for (file, used) in &imports(&files) {
         let name = file.join("/");
         let may_name_one = ["remote/selection", "remote/connect", "remote/fleet", "remote/deployment", "simulation"];
         let backend = used
             .iter()
             .map(|other| other.join("/"))
             .find(|other| other.starts_with("remote/fleet") || other.starts_with("remote/deployment"));
-        assert!(backend.is_none() || may_name_one.iter().any(|room| name.starts_with(room)), "{name} uses {backend:?}");
+        assert!(backend.is_none() || may_name_one.iter().any(|path| name.starts_with(path)), "{name} uses {backend:?}");
     }
 }
 
 #[test]
-fn deciders_know_no_clock_no_thread_and_no_log() {
+fn sans_io_modules_use_no_clock_thread_or_log() {
     for (file, code) in files().iter().filter(|(file, _)| file.len() > 1 || file[0] != "embedded") {
-        let is_decider = DECIDERS.contains(&room_of(&file.join("/")));
-        for line in code.lines().filter(|_| is_decider) {
+        let is_sans_io = SANS_IO.contains(&layer_of(&file.join("/")));
+        for line in code.lines().filter(|_| is_sans_io) {
             for foreign in FOREIGN {
                 assert!(!line.contains(foreign), "{}: {line}", file.join("/"));
             }
@@ -138,7 +138,7 @@ fn deciders_know_no_clock_no_thread_and_no_log() {
 }
 
 #[test]
-fn python_code_is_called_only_where_the_end_of_the_process_aborts_nothing() {
+fn python_is_called_only_through_wrappers_that_are_safe_at_shutdown() {
     for (file, code) in files().iter().filter(|(file, _)| file[0] == "py") {
         for of_pyo3 in [".call((", ".call0(", ".call1(", ".call_method", ".try_iter(", ".str()", "PyErr::warn"] {
             assert!(!code.contains(of_pyo3), "{} has {of_pyo3}: see py/runtime/unwinding.rs", file.join("/"));
@@ -152,14 +152,14 @@ fn the_module_declares_that_it_needs_no_gil() {
 }
 
 #[test]
-fn every_file_says_first_what_it_is() {
+fn every_source_file_has_a_module_header() {
     for path in sources(&root()) {
         let text = fs::read_to_string(&path).expect("a source");
-        assert!(text.starts_with("//!") || text.starts_with("#![doc = include_str!"), "{} does not", path.display());
+        assert!(text.starts_with("//!") || text.starts_with("#![doc = include_str!"), "no //!: {}", path.display());
     }
 }
 
-/// The lines of a source that count.
+/// The lines of a source file that count towards the limits.
 fn lines_of(text: &str) -> Vec<&str> {
     let text = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
     let (mut is_for_python, mut is_table) = (false, false);
@@ -176,7 +176,7 @@ fn lines_of(text: &str) -> Vec<&str> {
     text.lines().filter(counts).collect()
 }
 
-/// The functions of a source: their names, and how many lines each has.
+/// The name and line count of each function in a source file.
 fn functions<'t>(lines: &[&'t str]) -> Vec<(&'t str, usize)> {
     let begins = |line: &'t str| {
         let (before, name) = line.split_once("fn ")?;
@@ -195,7 +195,7 @@ fn functions<'t>(lines: &[&'t str]) -> Vec<(&'t str, usize)> {
 }
 
 #[test]
-fn files_and_functions_are_short_enough_to_be_read() {
+fn files_and_functions_are_within_the_size_limits() {
     let mut long = BTreeSet::new();
     for path in sources(&root()) {
         let text = fs::read_to_string(&path).expect("a source");
@@ -207,7 +207,7 @@ fn files_and_functions_are_short_enough_to_be_read() {
             long.insert((name.clone(), format!("{function} has {length} lines")));
         }
     }
-    assert!(long.is_empty(), "split where there are two ideas: {long:#?}");
+    assert!(long.is_empty(), "too long, split by job: {long:#?}");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn functions_are_measured_from_their_first_line_to_their_last() {
     assert_eq!((lines.len(), functions(&lines)), (9, vec![("a", 1), ("b", 5)]));
 }
 
-/// A file, as a module: `["node", "slot"]`. A folder's `mod.rs` is the folder.
+/// A file's module path, such as `["node", "slot"]`. A folder's `mod.rs` has the folder's path.
 type Module = Vec<String>;
 
 fn module_of(path: &Path) -> Module {
@@ -240,7 +240,7 @@ fn code_of(path: &Path) -> String {
         .replace("pub(in crate::", "pub(in ")
 }
 
-/// Reads `a::b::{c, d::e}`: every path in it. Also that of an expression, up to its end.
+/// Parses a `use` tree such as `a::b::{c, d::e}`, or a path in an expression, into `found`. Returns the length parsed.
 fn paths(text: &str, before: &[&str], found: &mut Vec<Module>) -> usize {
     let word = text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
     let path = [before, &[&text[..word]]].concat();
@@ -265,7 +265,7 @@ fn paths(text: &str, before: &[&str], found: &mut Vec<Module>) -> usize {
     }
 }
 
-/// The files that a file names by `crate::` and `super::`.
+/// The files that a file refers to through `crate::` and `super::`.
 fn files_used(module: &Module, code: &str, files: &BTreeMap<Module, String>) -> BTreeSet<Module> {
     let mut used = BTreeSet::new();
     for start in ["crate::", "super::"] {
@@ -285,8 +285,8 @@ fn files_used(module: &Module, code: &str, files: &BTreeMap<Module, String>) -> 
     used
 }
 
-/// A way from a file back to it.
-fn circle<'a>(
+/// Finds an import cycle that is reachable from `at`.
+fn cycle<'a>(
     at: &'a Module,
     used: &'a BTreeMap<Module, BTreeSet<Module>>,
     way: &mut Vec<&'a Module>,
@@ -300,37 +300,37 @@ fn circle<'a>(
         return None;
     }
     way.push(at);
-    let found = used[at].iter().find_map(|next| circle(next, used, way, done));
+    let found = used[at].iter().find_map(|next| cycle(next, used, way, done));
     way.pop();
     found
 }
 
-/// Every file but the crate's own, with its code.
+/// Every file except the crate root, with its code.
 fn files() -> BTreeMap<Module, String> {
     let all = sources(&root());
     all.iter().map(|path| (module_of(path), code_of(path))).filter(|(file, _)| !file.is_empty()).collect()
 }
 
 /// The files that each file uses.
-fn arrows(files: &BTreeMap<Module, String>) -> BTreeMap<Module, BTreeSet<Module>> {
+fn imports(files: &BTreeMap<Module, String>) -> BTreeMap<Module, BTreeSet<Module>> {
     files.iter().map(|(file, code)| (file.clone(), files_used(file, code, files))).collect()
 }
 
 #[test]
-fn no_file_uses_one_that_uses_it() {
+fn imports_have_no_cycle() {
     let files = files();
-    let used = arrows(&files);
-    let arrows: usize = used.values().map(BTreeSet::len).sum();
-    println!("{} files, {arrows} arrows between them", files.len());
-    assert!(arrows > 3 * files.len(), "hardly any arrow is seen");
+    let used = imports(&files);
+    let imports: usize = used.values().map(BTreeSet::len).sum();
+    println!("{} files, {imports} imports between them", files.len());
+    assert!(imports > 3 * files.len(), "too few imports were found");
     let mut done = BTreeSet::new();
     for file in used.keys() {
-        assert_eq!(circle(file, &used, &mut Vec::new(), &mut done), None, "a circle");
+        assert_eq!(cycle(file, &used, &mut Vec::new(), &mut done), None, "an import cycle");
     }
 }
 
 #[test]
-fn paths_are_read_as_the_compiler_reads_them() {
+fn use_trees_and_expression_paths_are_parsed() {
     let read = |text| {
         let mut found = Vec::new();
         paths(text, &[], &mut found);

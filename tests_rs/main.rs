@@ -1,11 +1,11 @@
-//! Tests of the crate from outside, one file per promise.
+//! Integration tests of the crate, one file per subject.
 
-// The extension module has an allocator of its own, and a program has one.
+// The extension module sets its own global allocator, and a program can have only one.
 #[cfg(not(feature = "python"))]
 mod allocator;
-mod believed;
 mod clears;
 mod clocks;
+mod compression;
 #[cfg(all(feature = "fleet", unix))]
 mod connecting;
 mod convergence;
@@ -15,6 +15,8 @@ mod dictionaries;
 #[cfg(all(feature = "fleet", unix))]
 mod event_loop;
 mod expiry;
+#[cfg(all(feature = "fleet", unix))]
+mod fake_servers;
 #[cfg(feature = "fleet")]
 mod fleet;
 #[cfg(feature = "fleet")]
@@ -24,34 +26,32 @@ mod fleet_servers;
 mod gauges;
 mod lattice;
 mod layers;
-mod mistakes;
-mod moves;
-mod names;
+mod metadata_overflow;
+#[cfg(feature = "monitor")]
+mod monitor_http;
 mod near;
 mod node_memory;
-mod noticed;
-mod operations;
-mod outgrown;
-mod packing;
+mod node_operations;
 mod placement;
-#[cfg(all(feature = "fleet", unix))]
-mod pretenders;
 mod public_api;
+mod rare_cases;
+mod rebalancing;
 mod recency;
 #[cfg(feature = "fleet")]
 mod recovery;
+mod replication;
+mod replication_faults;
 #[cfg(feature = "fleet")]
 mod resp;
 mod scans;
-#[cfg(feature = "monitor")]
-mod served;
 #[cfg(all(feature = "fleet", unix))]
 mod servers;
 mod signing;
 mod simulation;
 mod snapshot;
-mod ties;
+mod timestamp_ties;
 mod typed_values;
+mod unique_dots;
 mod values;
 #[cfg(all(feature = "fleet", unix))]
 mod wire;

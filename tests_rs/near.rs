@@ -1,4 +1,4 @@
-//! The near cache: what is here is an answer only while it is known to be right, whatever is done in which order.
+//! The near cache: in any order of operations, it serves an entry only while the entry is known to be current.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ fn near() -> Near {
 }
 
 fn key(name: &str) -> Key<'_> {
-    Key::new(name.as_bytes()).expect("short")
+    Key::new(name.as_bytes()).expect("valid")
 }
 
-/// Servers gave this version of a key.
+/// Caches this version of a key, as if the servers had returned it.
 fn insert(near: &Near, token: FillToken, name: &str, timestamp: u64) {
     let timestamp = Timestamp::new(timestamp).expect("in range");
-    let write = Write::put(key(name), timestamp, Value::new(b"a value").expect("short"));
+    let write = Write::put(key(name), timestamp, Value::new(b"a value").expect("valid"));
     near.insert(token, write.key, write.version, write.value.expect("a put"), 1);
 }
 
@@ -42,14 +42,14 @@ fn value(timestamp: u64) -> Here {
 }
 
 #[test]
-fn what_was_read_is_here_until_it_is_changed() {
+fn fetched_value_is_cached_until_invalidated() {
     let near = near();
     assert_eq!(read(&near, "a", 1), Here::Unknown);
     fetch(&near, "a", 5);
     assert_eq!(read(&near, "a", 1), value(5));
     near.invalidate(key("a"));
     assert_eq!(read(&near, "a", 1), Here::Unknown);
-    // An older one may be the newest that servers have: they evict.
+    // An older version may be the newest that the servers have, because they evict.
     fetch(&near, "a", 3);
     assert_eq!(read(&near, "a", 1), value(3));
     let report = near.report(1);
@@ -57,7 +57,7 @@ fn what_was_read_is_here_until_it_is_changed() {
 }
 
 #[test]
-fn that_there_is_nothing_is_known_as_well() {
+fn misses_are_cached_until_invalidated() {
     let near = near();
     near.insert_miss(near.begin(key("a")), key("a"), Miss::Removed, 1);
     assert_eq!(read(&near, "a", 1), Here::Nothing(Miss::Removed));
@@ -67,7 +67,7 @@ fn that_there_is_nothing_is_known_as_well() {
 }
 
 #[test]
-fn what_was_changed_while_it_was_on_its_way_is_not_kept() {
+fn value_invalidated_during_its_fetch_is_not_cached() {
     let near = near();
     let token = near.begin(key("a"));
     near.invalidate(key("a"));
@@ -80,18 +80,18 @@ fn what_was_changed_while_it_was_on_its_way_is_not_kept() {
 }
 
 #[test]
-fn no_answer_is_older_than_the_last_word_of_the_servers_by_more_than_the_staleness() {
+fn hits_stop_when_the_servers_have_been_silent_for_the_staleness_bound() {
     let near = near();
     fetch(&near, "a", 5);
     assert_eq!(read(&near, "a", 2 * SECOND - 1), value(5));
-    // As after a stop of the process: nothing else ran meanwhile.
+    // As after the process was suspended: nothing else ran meanwhile.
     assert_eq!(read(&near, "a", 2 * SECOND), Here::Unknown);
     near.trust(Some((1, 2 * SECOND)), 2 * SECOND);
     assert_eq!(read(&near, "a", 4 * SECOND - 1), value(5));
 }
 
 #[test]
-fn while_some_changes_are_not_heard_of_nothing_here_is_older_than_half_of_it() {
+fn entries_last_half_the_staleness_bound_while_invalidations_may_be_missing() {
     let near = near();
     fetch(&near, "a", 5);
     near.trust(None, SECOND);
@@ -102,28 +102,28 @@ fn while_some_changes_are_not_heard_of_nothing_here_is_older_than_half_of_it() {
     assert_eq!(read(&near, "a", 2 * SECOND), Here::Unknown);
     near.trust(None, 2 * SECOND);
     assert_eq!(read(&near, "a", 2 * SECOND), Here::Unknown);
-    // And what is here when all are heard of again may have been changed without a word.
+    // When invalidations resume, the cached entries may have missed one.
     fetch(&near, "a", 5);
     near.trust(Some((1, 2 * SECOND)), 2 * SECOND);
     assert_eq!(read(&near, "a", 2 * SECOND), Here::Unknown);
 }
 
 #[test]
-fn when_a_server_goes_what_it_said_last_goes_with_it() {
+fn cache_is_flushed_when_the_set_of_servers_changes() {
     let near = near();
     fetch(&near, "a", 5);
     near.trust(Some((1, SECOND)), SECOND);
     assert_eq!(read(&near, "a", SECOND), value(5));
     near.trust(Some((2, SECOND)), SECOND);
     assert_eq!(read(&near, "a", SECOND), Here::Unknown);
-    // Also when not all that are left are heard.
+    // Also when a remaining server sends no invalidations.
     fetch(&near, "a", 5);
     near.trust(None, SECOND);
     assert_eq!(read(&near, "a", SECOND), Here::Unknown);
 }
 
 #[test]
-fn values_end_here_as_they_do_on_servers_and_after_a_time_of_their_own() {
+fn entries_expire_by_their_own_ttl_and_by_the_near_cache_ttl() {
     let near = Near::new(Settings { ttl: Some(Duration::from_millis(10)), ..Settings::default() });
     near.trust(Some((1, 0)), 0);
     let at = |name: &str, now_ms| near.read(key(name), (Usage::Counted, true), 1, || now_ms, &mut |_, _| {});
@@ -131,13 +131,13 @@ fn values_end_here_as_they_do_on_servers_and_after_a_time_of_their_own() {
     assert_eq!((at("a", 10), at("a", 11)), (value(5), Here::Unknown));
     let lifetime = Lifetime::new(1, Some(Duration::from_millis(3)));
     let timestamp = Timestamp::new(1).expect("in range");
-    let write = Write::put_expiring(key("b"), timestamp, Value::new(b"a value").expect("short"), lifetime);
+    let write = Write::put_expiring(key("b"), timestamp, Value::new(b"a value").expect("valid"), lifetime);
     near.insert(near.begin(key("b")), write.key, write.version, write.value.expect("a put"), 1);
     assert_eq!((at("b", 3), at("b", 4)), (value(1), Here::Unknown));
 }
 
 #[test]
-fn what_was_used_least_recently_gives_way() {
+fn least_recently_used_entry_is_evicted() {
     let near = Near::new(Settings { bytes: 64 << 10, ..Settings::default() });
     near.trust(Some((1, 0)), 0);
     fetch(&near, "used", 1);
@@ -150,7 +150,7 @@ fn what_was_used_least_recently_gives_way() {
 }
 
 #[test]
-fn a_change_and_a_fetch_at_once_never_leave_what_was_changed() {
+fn concurrent_invalidation_and_fetch_never_leave_a_stale_value() {
     let near = near();
     let newest = std::sync::atomic::AtomicU64::new(0);
     let load = || newest.load(std::sync::atomic::Ordering::SeqCst);
@@ -158,7 +158,7 @@ fn a_change_and_a_fetch_at_once_never_leave_what_was_changed() {
         for _ in 0..2 {
             scope.spawn(|| {
                 for _ in 0..20_000 {
-                    // What servers have is read between the beginning and the end of a fetch.
+                    // A fetch reads the servers' value between its begin and its insert.
                     let token = near.begin(key("a"));
                     let has = load();
                     insert(&near, token, "a", has);
@@ -170,7 +170,7 @@ fn a_change_and_a_fetch_at_once_never_leave_what_was_changed() {
                 newest.store(written, std::sync::atomic::Ordering::SeqCst);
                 near.invalidate(key("a"));
                 if let Here::Value(timestamp) = read(&near, "a", 1) {
-                    assert!(timestamp.get() >= written, "{timestamp} is here, and {written} is what servers have");
+                    assert!(timestamp.get() >= written, "{timestamp} is cached, but the servers have {written}");
                 }
             }
         });

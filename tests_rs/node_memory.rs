@@ -1,4 +1,4 @@
-//! One node is an exact least-recently-used memory of this many bytes: what a model with a list of keys says, it holds.
+//! One node is an exact LRU cache with a byte limit: it holds the same entries as a list-based model.
 
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::embedded::node::{Node, entry_bytes, entry_bytes_max};
@@ -24,11 +24,11 @@ fn node(bytes_max: u64) -> Node {
 }
 
 fn at(timestamp: u64) -> Timestamp {
-    Timestamp::new(timestamp).expect("small")
+    Timestamp::new(timestamp).expect("valid")
 }
 
 fn put(node: &mut Node, key: &[u8], value: &[u8], timestamp: u64) -> Result<Written, Error> {
-    let write = Write::put(Key::new(key).expect("short"), at(timestamp), Value::new(value).expect("short"));
+    let write = Write::put(Key::new(key).expect("valid"), at(timestamp), Value::new(value).expect("valid"));
     match node.answer(&Request::Write { write, force: false })? {
         Reply::Written(written) => Ok(written),
         other => panic!("{other:?}"),
@@ -37,7 +37,7 @@ fn put(node: &mut Node, key: &[u8], value: &[u8], timestamp: u64) -> Result<Writ
 
 fn get(node: &mut Node, key: &[u8], promote: bool) -> Option<(Vec<u8>, u64)> {
     let mut bytes = Vec::new();
-    let read = node.get(Key::new(key).expect("short"), promote, &mut |_, lent| {
+    let read = node.get(Key::new(key).expect("valid"), promote, &mut |_, lent| {
         bytes = match lent {
             BorrowedValue::Now(value) => value.whole().into_owned(),
             BorrowedValue::Shared(share) => share.value().whole().into_owned(),
@@ -49,7 +49,7 @@ fn get(node: &mut Node, key: &[u8], promote: bool) -> Option<(Vec<u8>, u64)> {
     }
 }
 
-/// Keys with values, timestamps and when they were used, the most recently used last.
+/// The model: keys with their values, timestamps and last-use times, the most recently used last.
 #[derive(Default)]
 struct Model {
     entries: Vec<(Vec<u8>, Vec<u8>, u64, u64)>,
@@ -73,7 +73,7 @@ impl Model {
         self.entries.retain(|(known, ..)| known != key);
     }
 
-    /// Forgets from the least recently used end what the node has evicted, and returns it in the order in which it went.
+    /// Evicts from the LRU end down to `len` entries, and returns the evicted ones in eviction order.
     fn evict_down_to(&mut self, len: usize) -> Vec<(Vec<u8>, Vec<u8>, u64, u64)> {
         let evicted = self.entries.len() - len;
         self.entries.drain(..evicted).collect()
@@ -108,10 +108,10 @@ fn name(key: u8) -> Vec<u8> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// After each step the node holds what the model holds, in the same order of use; what it evicted is what was used
-    /// least recently; and it evicts only when it must. It knows when each was used.
+    /// After each step the node holds the model's entries in the same LRU order, and knows when each was last used. It
+    /// evicts only when it must, and only the least recently used entries.
     #[test]
-    fn contents_and_order_agree_with_a_list(steps in steps(), kib in 16..64u64) {
+    fn contents_and_lru_order_match_a_list_model(steps in steps(), kib in 16..64u64) {
         let bytes_max = kib * 1024;
         let (mut node, mut model) = (node(bytes_max), Model { entries: Vec::new(), now_ms: START_MS });
         node.tell_time(START_MS);
@@ -123,7 +123,7 @@ proptest! {
                     let (key, value) = (name(key), vec![key; size]);
                     match put(&mut node, &key, &value, timestamp) {
                         Ok(_) => model.put(&key, &value, timestamp),
-                        Err(Error::ValueTooLarge { .. }) => prop_assert_eq!(node.stats(), before, "a refusal changes nothing"),
+                        Err(Error::ValueTooLarge { .. }) => prop_assert_eq!(node.stats(), before, "a rejected put changes nothing"),
                         Err(other) => panic!("{other}"),
                     }
                 }
@@ -137,7 +137,7 @@ proptest! {
                 }
                 Step::Remove(key) => {
                     let name = name(key);
-                    let write = Write::remove(Key::new(&name).expect("short"), at(timestamp));
+                    let write = Write::remove(Key::new(&name).expect("valid"), at(timestamp));
                     node.answer(&Request::Write { write, force: false }).expect("removed");
                     model.remove(&name);
                 }
@@ -151,7 +151,7 @@ proptest! {
             let gone = model.evict_down_to(keys.len());
             prop_assert_eq!(stats.evictions - before.evictions, gone.len() as u64);
             if let Some((key, value, ..)) = gone.last() {
-                // With the last one that went there would have been less room than tables and a page may have needed.
+                // Keeping the last evicted entry would have left less room than the tables and a page may need.
                 let last = entry_bytes(key.len(), value.len());
                 prop_assert!(stats.bytes_used + last + 8192 > bytes_max, "it evicted without need: {:?}", stats);
             }
@@ -159,16 +159,16 @@ proptest! {
             prop_assert_eq!(keys, newest_first);
             let unsure_ms = 1 + (model.now_ms - START_MS) / 8000;
             for (key, .., used_ms) in &model.entries {
-                let told_ms = node.describe(Key::new(key).expect("short")).last_use_ms.expect("it is live");
-                prop_assert!(told_ms <= *used_ms && used_ms - told_ms <= unsure_ms, "{used_ms} is told as {told_ms}");
+                let told_ms = node.describe(Key::new(key).expect("valid")).last_use_ms.expect("it is live");
+                prop_assert!(told_ms <= *used_ms && used_ms - told_ms <= unsure_ms, "{used_ms} is reported as {told_ms}");
             }
         }
     }
 }
 
 #[test]
-fn an_entry_takes_its_slot_and_a_block_that_is_rounded_up() {
-    // 48 for the slot; 8 more than key and value, in units of 16, two of them at least. A large one is counted by 16 more.
+fn entry_takes_one_slot_and_one_rounded_up_block() {
+    // A 48-byte slot, and key + value + 8 bytes rounded up to 16, at least 32. A large block counts 16 more.
     for (key, value, block) in
         [(1, 0, 32), (8, 16, 32), (8, 17, 48), (16, 104, 128), (16, 105, 144), (8, 16_376, 16_416)]
     {
@@ -177,9 +177,9 @@ fn an_entry_takes_its_slot_and_a_block_that_is_rounded_up() {
 }
 
 #[test]
-fn an_entry_of_16_and_100_bytes_takes_at_most_80_more() {
+fn overhead_is_at_most_80_bytes_for_a_16_byte_key_and_100_byte_value() {
     let mut node = node(1 << 20);
-    // What Python's 100 bytes are as a pickle: 115 bytes, of which the envelope's 11 are not stored.
+    // The pickle of a 100-byte `bytes` object: 115 bytes, of which the 11-byte envelope is not stored.
     let pickle = [&b"\x80\x05\x95\x68\0\0\0\0\0\0\0C\x64"[..], &[7; 100], b"\x94."].concat();
     for number in 0..20_000 {
         put(&mut node, format!("{number:016}").as_bytes(), &pickle, 1).expect("room");
@@ -192,7 +192,7 @@ fn an_entry_of_16_and_100_bytes_takes_at_most_80_more() {
 }
 
 #[test]
-fn a_value_that_can_never_fit_pushes_nothing_out() {
+fn value_that_can_never_fit_evicts_nothing() {
     let mut node = node(64 * 1024);
     for number in 0..100 {
         put(&mut node, format!("{number}").as_bytes(), b"value", 1).expect("room");

@@ -1,10 +1,8 @@
-//! ```text
-//!            1 to 100 nodes x 1, 2, 3, 5 or all replicas
-//!                |                 |                  |
-//!        how full are they?   who moves when     who steps in when
-//!                             one comes, goes?   one fails?
-//! ```
-//! Promise: copies are spread evenly, stay where they are when nodes come and go, and lie at the same place for ever.
+//! Replica placement on the ring: replicas are spread evenly, few move when a node joins or leaves, and the placement
+//! is the same in every release.
+//!
+//! The tests cover 1 to 100 nodes with 1, 2, 3, 5 or all replicas. They measure the balance, the movement after a
+//! membership change, and the load after a failure.
 //!
 //! Loads are counted in partitions. Nodes have 1 MiB, unless a test says otherwise.
 
@@ -14,16 +12,16 @@ use distributed_consistent_cache::ring::{Ring, partition_count};
 
 const MIB: u64 = 1 << 20;
 
-/// The fullest node, over the mean: 18 partitions where 16 are the mean.
+/// The load of the fullest node divided by the mean: 18 partitions for a mean of 16.
 const FULLEST_MAX: f64 = 1.125;
 
-/// The copies that change place when one of N nodes comes or goes, times N. 1 is the least that is possible.
+/// The share of replicas that move when one of N nodes joins or leaves, times N. The minimum possible is 1.
 const MOVED_MAX: f64 = 1.13;
 
-/// The copies and the primaries of the fullest node while one of five or more nodes is down, over their mean.
+/// The replicas and primaries of the fullest node divided by the mean, while one of five or more nodes is down.
 const FULLEST_WHILE_ONE_IS_DOWN_MAX: (f64, f64) = (1.30, 1.36);
 
-/// 1, 2, 3, 5 and N replicas, as far as there are so many nodes.
+/// 1, 2, 3, 5 and N replicas, where there are enough nodes.
 fn replicas_of(nodes: u8) -> impl Iterator<Item = u8> {
     [1, 2, 3, 5].into_iter().filter(move |&replicas| replicas < nodes).chain([nodes])
 }
@@ -48,13 +46,13 @@ fn weighted(partitions: u16, replicas: u8, members: &[(u8, u64)]) -> Ring {
     ring
 }
 
-/// How many partitions each node owns, and in how many it is first.
+/// How many partitions each node owns, and of how many it is the primary.
 fn loads(ring: &Ring, live: NodeSet) -> ([u32; 100], [u32; 100]) {
     let (mut copies, mut primaries) = ([0; 100], [0; 100]);
     for partition in 0..ring.partitions() {
-        for (seat, node) in ring.owners(partition, live).enumerate() {
+        for (rank, node) in ring.owners(partition, live).enumerate() {
             copies[usize::from(node)] += 1;
-            primaries[usize::from(node)] += u32::from(seat == 0);
+            primaries[usize::from(node)] += u32::from(rank == 0);
         }
     }
     (copies, primaries)
@@ -80,7 +78,7 @@ fn check_even(ring: &Ring) {
     }
 }
 
-/// The (partition, node) pairs that are new, over all pairs, times `nodes`.
+/// The share of (partition, node) pairs that are new, times `nodes`.
 fn moved(before: &Ring, after: &Ring, nodes: u8) -> f64 {
     let owners = |ring: &Ring, partition| ring.owners(partition, ring.members()).collect::<NodeSet>();
     assert_eq!((before.partitions(), before.replicas()), (after.partitions(), after.replicas()));
@@ -88,7 +86,7 @@ fn moved(before: &Ring, after: &Ring, nodes: u8) -> f64 {
     gained as f64 * f64::from(nodes) / (f64::from(before.partitions()) * f64::from(before.replicas()))
 }
 
-/// One node fewer, and what it costs.
+/// Removes one node, and checks the movement and the balance.
 fn check_removal(before: &Ring, nodes: u8, gone: u8) {
     let after = ring(before.partitions(), before.replicas(), without(nodes, gone));
     let moved = moved(before, &after, nodes);
@@ -97,7 +95,7 @@ fn check_removal(before: &Ring, nodes: u8, gone: u8) {
 }
 
 #[test]
-fn there_are_partitions_enough_to_be_even_and_few_enough_to_fit_in_the_node() {
+fn partition_count_is_high_enough_for_balance_and_low_enough_to_fit() {
     let check = |nodes, replicas, node_bytes, partitions| {
         assert_eq!(partition_count(nodes, replicas, node_bytes), partitions, "{nodes} x {replicas} x {node_bytes}");
     };
@@ -118,7 +116,7 @@ fn there_are_partitions_enough_to_be_even_and_few_enough_to_fit_in_the_node() {
 }
 
 #[test]
-fn clocks_take_at_most_three_percent_of_a_mebibyte_and_with_many_copies_an_eighth() {
+fn version_vectors_take_at_most_three_percent_of_a_mebibyte_or_an_eighth_with_many_replicas() {
     for nodes in 1..=100u8 {
         for replicas in 1..=nodes {
             let partitions = u64::from(partition_count(nodes, replicas, MIB));
@@ -126,7 +124,7 @@ fn clocks_take_at_most_three_percent_of_a_mebibyte_and_with_many_copies_an_eight
             let full = clocks * (150 + 48 * u64::from(replicas).saturating_sub(3));
             assert!(clocks * 150 <= 31_457 && full <= 131_072, "{nodes} nodes, {replicas} replicas");
             assert!((27..=2000).contains(&partitions), "{nodes} nodes, {replicas} replicas");
-            // Where each node holds nearly everything there can be fewer than nodes.
+            // If each node holds nearly everything, there can be fewer partitions than nodes.
             assert!(partitions % u64::from(nodes) == 0 || partitions < u64::from(nodes) && replicas > 50);
         }
     }
@@ -140,19 +138,19 @@ fn no_node_holds_much_more_than_its_share() {
             check_even(&ring);
             let (copies, primaries) = loads(&ring, ring.members());
             if ring.partitions() < u16::from(nodes) {
-                // Where each node holds nearly everything, there are too few partitions for each to be the first somewhere.
+                // If each node holds nearly everything, there are too few partitions for each node to be a primary.
                 assert!(primaries.iter().all(|&of_node| of_node <= 1), "{nodes} nodes, {replicas} replicas");
                 continue;
             }
             assert!(fullest_over_mean(&primaries, usize::from(nodes)) <= FULLEST_MAX);
-            // Nodes that are numbered without a gap hold exactly equally many.
+            // Consecutively numbered nodes hold exactly the same number of replicas.
             assert_eq!(fullest_over_mean(&copies, usize::from(nodes)), 1.0, "{nodes} nodes, {replicas} replicas");
         }
     }
 }
 
 #[test]
-fn one_node_more_or_less_moves_little_more_than_its_own_copies() {
+fn adding_or_removing_a_node_moves_little_more_than_its_own_replicas() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {
             let before = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
@@ -162,7 +160,7 @@ fn one_node_more_or_less_moves_little_more_than_its_own_copies() {
                 assert!(moved <= 1.0, "{nodes} nodes, {replicas} replicas, one more: moved {moved} / N");
                 check_even(&after);
             }
-            // Every node of a small ring; of a large one another each time (all of them: the ignored test below).
+            // Every node of a small ring, and one varying node of a large one. The ignored test below tries all.
             let one = nodes % 7 * (nodes / 7);
             for gone in if nodes <= 8 { 0..nodes } else { one..one + 1 } {
                 check_removal(&before, nodes, gone);
@@ -173,7 +171,7 @@ fn one_node_more_or_less_moves_little_more_than_its_own_copies() {
 
 #[test]
 #[ignore = "25,000 rings take two minutes: cargo test --release -- --ignored"]
-fn whichever_node_is_removed_little_more_than_its_own_copies_moves() {
+fn removing_any_node_moves_little_more_than_its_own_replicas() {
     for nodes in 2..=100 {
         for replicas in replicas_of(nodes) {
             let before = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
@@ -183,7 +181,7 @@ fn whichever_node_is_removed_little_more_than_its_own_copies_moves() {
 }
 
 #[test]
-fn a_cache_that_grows_from_three_nodes_to_ten_stays_even() {
+fn cache_that_grows_from_three_nodes_to_ten_stays_balanced() {
     for replicas in [1, 2, 3] {
         let partitions = partition_count(3, replicas, MIB);
         for nodes in 3..=10 {
@@ -197,7 +195,7 @@ fn a_cache_that_grows_from_three_nodes_to_ten_stays_even() {
 }
 
 #[test]
-fn fewer_nodes_than_replicas_all_own_everything() {
+fn every_node_owns_everything_if_there_are_fewer_nodes_than_replicas() {
     let before = ring(80, 5, ids(5));
     for gone in 0..5 {
         let after = ring(80, 5, without(5, gone));
@@ -207,9 +205,9 @@ fn fewer_nodes_than_replicas_all_own_everything() {
     assert_eq!(ring(64, 3, ids(1)).preference_list(63), [0]);
 }
 
-/// Removes one and adds another over and over, until nothing is left of the first numbering.
+/// Repeatedly removes one node and adds another, until the original numbering is gone.
 #[test]
-fn holes_in_the_numbering_cost_some_movement_and_no_balance() {
+fn gaps_in_node_ids_add_some_movement_but_keep_the_balance() {
     let check = |nodes: u8, below: u8, replicas: u8, moved_mean_max: f64| {
         let partitions = partition_count(nodes, replicas, MIB);
         let mut members = ids(nodes);
@@ -227,7 +225,7 @@ fn holes_in_the_numbering_cost_some_movement_and_no_balance() {
             sum += moved(&before, &after, nodes);
             before = after;
         }
-        // One went and one came: 2 is the least that is possible.
+        // One node left and one joined, so the minimum possible is 2.
         assert!(sum / 40.0 <= moved_mean_max, "{nodes} of {below} ids, {replicas} replicas: moved {} / N", sum / 40.0);
     };
     check(5, 6, 3, 2.2);
@@ -239,7 +237,7 @@ fn holes_in_the_numbering_cost_some_movement_and_no_balance() {
 }
 
 #[test]
-fn owners_are_distinct_and_as_many_as_can_be() {
+fn owners_are_distinct_and_as_many_as_possible() {
     for (nodes, replicas) in [(1, 1), (2, 2), (3, 2), (5, 3), (7, 7)] {
         let ring = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
         for down in 0..1u8 << nodes {
@@ -255,7 +253,7 @@ fn owners_are_distinct_and_as_many_as_can_be() {
 }
 
 #[test]
-fn a_node_that_fails_moves_nothing_between_the_healthy_ones() {
+fn node_failure_moves_nothing_between_healthy_nodes() {
     let ring = ring(partition_count(9, 3, MIB), 3, ids(9));
     for down in 0..1u16 << 9 {
         let live: NodeSet = ids(9).iter().filter(|&node| down >> node & 1 == 0).collect();
@@ -272,7 +270,7 @@ fn a_node_that_fails_moves_nothing_between_the_healthy_ones() {
 }
 
 #[test]
-fn the_work_of_a_failed_node_falls_on_many() {
+fn load_of_a_failed_node_is_spread_over_many_nodes() {
     for nodes in 5..=100 {
         for replicas in replicas_of(nodes).filter(|&replicas| replicas <= 5 && replicas < nodes) {
             let ring = ring(partition_count(nodes, replicas, MIB), replicas, ids(nodes));
@@ -291,7 +289,7 @@ fn the_work_of_a_failed_node_falls_on_many() {
 }
 
 #[test]
-fn a_node_of_twice_the_weight_holds_about_twice_as_much() {
+fn node_with_twice_the_weight_holds_about_twice_as_much() {
     let check = |weights: &[u64], replicas: u8| {
         let members: Vec<_> = (0..).zip(weights.iter().copied()).collect();
         let partitions = partition_count(weights.len() as u8, replicas, MIB);
@@ -321,7 +319,7 @@ fn a_node_of_twice_the_weight_holds_about_twice_as_much() {
 }
 
 #[test]
-fn a_node_heavier_than_all_others_together_holds_one_copy_of_everything() {
+fn node_heavier_than_all_others_together_holds_one_replica_of_everything() {
     let ring = weighted(80, 2, &[(0, 1), (1, 1), (2, 1), (3, 1), (4, 100)]);
     let (copies, primaries) = loads(&ring, ring.members());
     assert_eq!(copies[..5], [20, 20, 20, 20, 80]);
@@ -344,7 +342,7 @@ fn only_the_proportion_of_the_weights_matters() {
 }
 
 #[test]
-fn members_that_make_no_ring_are_refused() {
+fn invalid_ring_arguments_panic() {
     let refuses = |partitions: u16, replicas: u8, members: &[(u8, u64)]| {
         let members = members.to_vec();
         assert!(std::panic::catch_unwind(move || Ring::new(partitions, replicas, &members)).is_err());
@@ -357,9 +355,9 @@ fn members_that_make_no_ring_are_refused() {
     refuses(80, 0, &[(1, 1)]);
 }
 
-/// Data lies where its hash says, in every version and on every machine: these numbers never change.
+/// The hash decides where data is stored, in every release and on every machine. These numbers must never change.
 #[test]
-fn a_key_hashes_to_the_same_number_for_ever() {
+fn key_hashes_are_stable_across_releases() {
     let check = |key: &str, hash: u64| assert_eq!(KeyHash::of(key.as_bytes()), KeyHash(hash), "{key:?}");
     check("", 0x0edc_4d47_c626_a3b4);
     check("a", 0x7c61_3201_2071_1c88);
@@ -373,7 +371,7 @@ fn a_key_hashes_to_the_same_number_for_ever() {
 
 /// 5 nodes of 1 MiB, 3 replicas. The first owner is the primary.
 #[test]
-fn a_key_has_the_same_owners_for_ever() {
+fn key_owners_are_stable_across_releases() {
     let ring = ring(partition_count(5, 3, MIB), 3, ids(5));
     let check = |key: &str, partition: u16, owners: [u8; 3], walk_end: [u8; 2]| {
         assert_eq!(KeyHash::of(key.as_bytes()).partition(ring.partitions()), partition, "{key:?}");
@@ -390,9 +388,9 @@ fn a_key_has_the_same_owners_for_ever() {
     check("the quick brown fox", 28, [1, 0, 2], [4, 3]);
 }
 
-/// The whole placement, folded into one number for each of a few rings: one changed place anywhere changes it.
+/// Hashes the whole placement of a few rings, so that any change to a placement changes a number.
 #[test]
-fn no_placement_ever_changes() {
+fn placement_is_stable_across_releases() {
     let check = |ring: Ring, expected: u64| {
         let walks: Vec<u8> =
             (0..ring.partitions()).flat_map(|partition| ring.preference_list(partition).to_vec()).collect();

@@ -1,4 +1,4 @@
-//! What is read on one owner stays on the others: the copy that takes over holds the hot set.
+//! Recency hints: reads on one owner keep entries alive on the others, so a replica that takes over has the hot set.
 
 use distributed_consistent_cache::NodeId;
 use distributed_consistent_cache::embedded::cluster::Cluster;
@@ -15,7 +15,7 @@ use distributed_consistent_cache::values::lent::BorrowedValue;
 
 const KEYS: usize = 100_000;
 
-/// Ranks by Zipf's law with exponent 0.99: rank r comes up in proportion to 1 / r^0.99.
+/// Draws ranks from a Zipf distribution: the probability of rank r is proportional to 1 / r^0.99.
 struct Zipf {
     sums: Vec<f64>,
     chance: Chance,
@@ -37,17 +37,17 @@ impl Zipf {
     }
 }
 
-/// Reads by Zipf's law and puts what was missed; every `gossip_every` calls there is a round of gossip. How many of a
-/// thousand reads were hits.
+/// Reads Zipf-distributed keys and puts each miss, with a gossip round every `gossip_every` calls. Returns the hits per
+/// thousand reads.
 fn hits(cluster: &Cluster<Embedded>, zipf: &mut Zipf, calls: usize, gossip_every: usize) -> usize {
     let mut hits = 0;
     for call in 1..=calls {
         let name = format!("key {}", zipf.next());
-        let key = Key::new(name.as_bytes()).expect("short");
+        let key = Key::new(name.as_bytes()).expect("valid");
         if let Answer::Hit(_) = cluster.read(key, true, None, Wait::Blocking, &mut |_, _| {}) {
             hits += 1;
         } else {
-            let write = Write::put(key, Timestamp::default(), Value::new(&[7; 100]).expect("short"));
+            let write = Write::put(key, Timestamp::default(), Value::new(&[7; 100]).expect("valid"));
             cluster.write(write, None, None).expect("written");
         }
         if call % gossip_every == 0 {
@@ -57,8 +57,8 @@ fn hits(cluster: &Cluster<Embedded>, zipf: &mut Zipf, calls: usize, gossip_every
     hits * 1000 / calls
 }
 
-/// Hits in a thousand before and after the failure of a node. The second after it: at ten rounds of gossip a second and
-/// 5,000 calls between two of them, 50,000 calls.
+/// Hits per thousand reads before a node fails, and in the second after it. At ten gossip rounds a second and 5,000
+/// calls per round, a second is 50,000 calls.
 fn around_a_failure(nodes: usize, replicas: usize, failed: NodeId) -> (usize, usize) {
     let config = Config::new(nodes, Some(replicas)).expect("valid").node_bytes(256 * 1024).expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
@@ -69,20 +69,20 @@ fn around_a_failure(nodes: usize, replicas: usize, failed: NodeId) -> (usize, us
     (before, hits(&cluster, &mut zipf, 50_000, 5_000))
 }
 
-/// A hot set that is read all the time, beside a stream of entries that are written once and never read.
+/// Hits per thousand reads of a hot set, during a stream of entries that are written once and never read.
 fn hot_hits(cluster: &Cluster<Embedded>, chance: &mut Chance, calls: usize) -> usize {
     const HOT: u64 = 2_000;
     let (mut hits, mut reads) = (0, 0);
     for _ in 0..calls {
         let is_read = chance.permille(750);
         let name = if is_read { format!("hot {}", chance.below(HOT)) } else { format!("cold {}", chance.bits()) };
-        let key = Key::new(name.as_bytes()).expect("short");
+        let key = Key::new(name.as_bytes()).expect("valid");
         let take = &mut |_, _: BorrowedValue<'_>| {};
         let is_hit = is_read && matches!(cluster.read(key, true, None, Wait::Blocking, take), Answer::Hit(_));
         hits += usize::from(is_hit);
         reads += usize::from(is_read);
         if !is_hit {
-            let write = Write::put(key, Timestamp::default(), Value::new(&[7; 100]).expect("short"));
+            let write = Write::put(key, Timestamp::default(), Value::new(&[7; 100]).expect("valid"));
             cluster.write(write, None, None).expect("written");
         }
     }
@@ -90,7 +90,7 @@ fn hot_hits(cluster: &Cluster<Embedded>, chance: &mut Chance, calls: usize) -> u
 }
 
 #[test]
-fn a_hot_set_outlives_the_node_that_was_asked_for_it_though_others_are_only_written_to() {
+fn hot_set_survives_the_failure_of_its_primary_during_write_only_traffic() {
     let config = Config::new(5, Some(2)).expect("valid").node_bytes(512 * 1024).expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
     let mut chance = Chance::new(1);
@@ -102,10 +102,10 @@ fn a_hot_set_outlives_the_node_that_was_asked_for_it_though_others_are_only_writ
 }
 
 #[test]
-fn the_hit_rate_in_the_second_after_a_node_fails_is_97_percent_of_what_it_was() {
+fn hit_rate_stays_above_97_percent_of_its_level_in_the_second_after_a_failure() {
     for (nodes, replicas, failed) in [(10, 2, 0), (10, 2, 7), (10, 3, 3), (20, 3, 11)] {
         let (before, after) = around_a_failure(nodes, replicas, failed);
         assert!(before > 400, "{before} hits in a thousand: the caches are not warm");
-        assert!(after * 100 >= before * 97, "{nodes} nodes, {replicas} copies: {before} before, {after} after");
+        assert!(after * 100 >= before * 97, "{nodes} nodes, {replicas} replicas: {before} before, {after} after");
     }
 }

@@ -1,4 +1,4 @@
-//! Invalidations of a deployment that simulated seeds once lost, each step by step on two modelled servers.
+//! Invalidations that simulated deployment seeds once lost, each replayed step by step on modelled servers.
 
 use std::cell::{Cell, RefCell};
 use std::future::{poll_fn, ready};
@@ -103,7 +103,7 @@ fn connect(servers: &Direct) -> TestClient {
     Client { backend }
 }
 
-/// 100 ms pass, and the client does its background work.
+/// Advances time by 100 ms, and runs the client's background work.
 fn tick(client: &TestClient) {
     block_on(client.backend.transport().sleep(100));
     block_on(client.backend.heartbeat());
@@ -242,7 +242,7 @@ fn quarantine_covers_a_version_number_that_was_written_just_after_a_clear() {
     let servers = Direct::new(1);
     let client = connect(&servers);
     block_on(client.clear()).expect("stored");
-    let write = Write::put(key("key"), at(7), Value::new(b"value").expect("short"));
+    let write = Write::put(key("key"), at(7), Value::new(b"value").expect("valid"));
     block_on(connect(&servers).write(write, &WriteOptions::default())).expect("stored");
     assert!(has(&client, "key"));
     servers.restart(0, |_| {});

@@ -1,12 +1,12 @@
-//! What servers say is understood as the crate `redis` understands it, however its bytes arrive; and what is sent to them is
-//! what that crate would send.
+//! The RESP codec, compared with the `redis` crate: replies parse the same however their bytes are split, and commands
+//! are encoded the same.
 
 use distributed_consistent_cache::resp::{Commands, Malformed, Reply, Scanner};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use redis::Value;
 
-/// A reply as others read it. Servers that speak RESP2 have another word for nothing, and attributes are for nobody.
+/// Normalizes a reply parsed by the `redis` crate: drops attributes, and merges the types that our codec merges.
 fn seen_by_others(value: Value) -> Value {
     match value {
         Value::Okay => Value::SimpleString("OK".to_owned()),
@@ -28,7 +28,7 @@ fn seen_by_others(value: Value) -> Value {
     }
 }
 
-/// The same reply as we read it.
+/// Converts a reply parsed by our codec to the same form.
 fn seen_by_us(reply: Reply<'_>) -> Value {
     match reply {
         Reply::Text(text) => Value::SimpleString(String::from_utf8_lossy(text).into_owned()),
@@ -45,7 +45,7 @@ fn seen_by_us(reply: Reply<'_>) -> Value {
     }
 }
 
-/// Bytes that a server may send, each kind of reply among them.
+/// Encoded replies of every type.
 fn reply() -> impl Strategy<Value = Vec<u8>> {
     let line = |kind: char, text: String| format!("{kind}{text}\r\n").into_bytes();
     let blob = |kind: char, bytes: &[u8]| [format!("{kind}{}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
@@ -82,7 +82,7 @@ fn reply() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// Where replies end that arrive in pieces of these lengths.
+/// The end offsets of the replies in `bytes`, when they arrive in pieces of these lengths.
 fn ends(bytes: &[u8], pieces: &[usize]) -> Result<Vec<usize>, Malformed> {
     let (mut scanner, mut from, mut arrived, mut found) = (Scanner::default(), 0, 0, Vec::new());
     let mut pieces = pieces.iter().cycle();
@@ -100,7 +100,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn replies_are_understood_as_others_understand_them(
+    fn replies_parse_as_in_the_redis_crate(
         replies in vec(reply(), 1..4),
         pieces in vec(1_usize..30, 1..8),
     ) {
@@ -113,25 +113,25 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_reply_is_refused_or_is_another(reply in reply(), at in any::<prop::sample::Index>(), byte: u8) {
+    fn corrupt_reply_is_rejected_or_parses_without_a_panic(reply in reply(), at in any::<prop::sample::Index>(), byte: u8) {
         let mut damaged = reply;
         let at = at.index(damaged.len());
         damaged[at] = byte;
         let whole = ends(&damaged, &[damaged.len()]);
-        prop_assert_eq!(&whole, &ends(&damaged, &[1]), "pieces change what is found");
+        prop_assert_eq!(&whole, &ends(&damaged, &[1]), "the result depends on the split");
         if let Ok(&[first, ..]) = whole.as_deref() {
-            // Whatever it is now, reading it ends.
+            // Parsing terminates, whatever the reply has become.
             let _ = seen_by_us(Reply::of(&damaged[..first]));
         }
     }
 
     #[test]
-    fn whatever_arrives_is_the_same_in_pieces(bytes in vec(prop_oneof![proptest::sample::select(&b"+-:$*%|_\r\n0123"[..]), any::<u8>()], 0..40)) {
+    fn any_bytes_scan_the_same_when_split(bytes in vec(prop_oneof![proptest::sample::select(&b"+-:$*%|_\r\n0123"[..]), any::<u8>()], 0..40)) {
         prop_assert_eq!(ends(&bytes, &[bytes.len().max(1)]), ends(&bytes, &[1]));
     }
 
     #[test]
-    fn commands_are_written_as_others_write_them(arguments in vec(vec(any::<u8>(), 0..300), 0..5), number: i64) {
+    fn commands_encode_as_in_the_redis_crate(arguments in vec(vec(any::<u8>(), 0..300), 0..5), number: i64) {
         let (mut ours, mut theirs) = (Commands::default(), redis::cmd("SET"));
         ours.command(b"SET", arguments.len() + 1);
         for argument in &arguments {
@@ -146,7 +146,7 @@ proptest! {
 }
 
 #[test]
-fn errors_pushes_and_attributes_are_told_apart() {
+fn errors_pushes_and_attributes_are_distinguished() {
     let read = |bytes: &'static [u8]| {
         assert_eq!(ends(bytes, &[1]), Ok(vec![bytes.len()]));
         Reply::of(bytes)
@@ -160,7 +160,7 @@ fn errors_pushes_and_attributes_are_told_apart() {
 }
 
 #[test]
-fn attributes_without_end_take_no_stack() {
+fn long_chain_of_attributes_does_not_overflow_the_stack() {
     let bytes = [&b"|0\r\n".repeat(1 << 20)[..], b":7\r\n"].concat();
     assert_eq!(Scanner::default().scan(&bytes), Ok(Some(bytes.len())));
     assert_eq!(Reply::of(&bytes), Reply::Number(7));

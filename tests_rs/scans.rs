@@ -1,4 +1,4 @@
-//! Scans of the whole cache see every live key, once: while nodes come and go, and also when keys have one hash.
+//! Scans of the whole cache see every live key exactly once, also during membership changes and with hash collisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -24,26 +24,26 @@ fn cache(nodes: usize, replicas: usize) -> Cache {
 }
 
 fn at(timestamp: u64) -> Timestamp {
-    Timestamp::new(timestamp).expect("small")
+    Timestamp::new(timestamp).expect("valid")
 }
 
 fn text(key: &[u8]) -> &str {
     std::str::from_utf8(key).expect("text")
 }
 
-/// Both keys of each pair that has one hash.
+/// Both keys of each colliding pair.
 fn twins() -> impl Iterator<Item = &'static str> {
     KEYS_OF_ONE_HASH.iter().flatten().map(|key| text(*key))
 }
 
-/// Removes everything not newer than this; how much it was.
+/// Removes every entry that is not newer than `timestamp`, and returns their number.
 fn clear(cache: &Cache, timestamp: u64) -> usize {
     let cleared = cache.clear_older(at(timestamp), &mut || true);
     assert!(matches!(cleared, Cleared { is_over: true, error: None, .. }), "{cleared:?}");
     cleared.removed
 }
 
-/// A file that is removed at its end.
+/// A temporary file, removed on drop.
 struct File(PathBuf);
 
 impl File {
@@ -59,15 +59,15 @@ impl Drop for File {
 }
 
 #[test]
-fn pairs_of_keys_have_one_hash_each() {
+fn colliding_key_pairs_have_the_same_hash() {
     for [one, other] in KEYS_OF_ONE_HASH {
-        let [one, other] = [one, other].map(|key| Key::new(key).expect("short"));
+        let [one, other] = [one, other].map(|key| Key::new(key).expect("valid"));
         assert!(one.hash() == other.hash() && one.bytes() != other.bytes());
     }
 }
 
 #[test]
-fn keys_of_one_hash_are_two_keys_to_everyone_who_looks_at_all() {
+fn colliding_keys_are_distinct_in_every_scan() {
     let (cache, file) = (cache(3, 2), File::new("twins"));
     let all: BTreeSet<&str> = twins().collect();
     for (number, key) in twins().enumerate() {
@@ -88,17 +88,17 @@ fn keys_of_one_hash_are_two_keys_to_everyone_who_looks_at_all() {
 }
 
 #[test]
-fn the_newest_of_two_keys_of_one_hash_is_saved_of_each() {
+fn snapshot_has_the_newest_version_of_each_colliding_key() {
     let [one, other] = KEYS_OF_ONE_HASH[0].map(|key| text(key));
     let (cache, file) = (cache(4, 3), File::new("newest"));
-    // An owner that was away has old values of both, and sees a remove of one.
+    // An isolated owner keeps old values of both keys, while one is overwritten and the other removed.
     cache.put(one, b"old", 1).expect("written");
     cache.put(other, b"old", 1).expect("written");
     let away = cache.owners_of(one).expect("open")[0].into();
     cache.fail_node(away, false).expect("fails");
     cache.put(one, &[7; 200_000], 2).expect("written");
     cache.remove(other, 3).expect("removed");
-    cache.readmit_node(away).expect("is back, and has pulled nothing");
+    cache.readmit_node(away).expect("readmitted, without pulling");
     let report = cache.save(&file.0).expect("saved");
     assert_eq!((report.entries, report.removes), (1, 1));
     let again = Cache::load(&file.0).expect("loaded").0;
@@ -107,12 +107,12 @@ fn the_newest_of_two_keys_of_one_hash_is_saved_of_each() {
 }
 
 #[test]
-fn an_answer_in_parts_gives_both_keys_of_one_hash_and_ends() {
+fn chunked_pull_returns_both_colliding_keys_and_terminates() {
     let [asker, answerer] = [0, 1].map(|node| Peer { node, incarnation: Incarnation::new(1 + u64::from(node), node) });
     let mut node = Node::new(answerer, 1 << 20, 1);
     node.answer(&Request::Hold { partition: 0, peers: &[asker], maybe_stale: false, serves: true }).expect("held");
     for key in twins() {
-        let write = Write::put(Key::new(key.as_bytes()).expect("short"), at(1), Value::new(b"value").expect("short"));
+        let write = Write::put(Key::new(key.as_bytes()).expect("valid"), at(1), Value::new(b"value").expect("valid"));
         node.answer(&Request::Write { write, force: false }).expect("room");
     }
     let (vector, mut after, mut heard) = (VersionVector::new(), None, Vec::new());
@@ -121,7 +121,7 @@ fn an_answer_in_parts_gives_both_keys_of_one_hash_and_ends() {
         let pull = Request::Pull { from: asker, partition: 0, ticket: 1, vector, epoch: 0, after, chunk_bytes: 0 };
         let Ok(Reply::Delta(delta)) = node.answer(&pull) else { panic!("no answer to a pull") };
         heard.extend(delta.items.iter().map(|item| item.key.bytes().to_vec()));
-        assert!(heard.len() <= 2 * KEYS_OF_ONE_HASH.len(), "the same is sent again and again");
+        assert!(heard.len() <= 2 * KEYS_OF_ONE_HASH.len(), "an item is sent repeatedly");
         after = delta.next;
         if after.is_none() {
             break;
@@ -131,18 +131,18 @@ fn an_answer_in_parts_gives_both_keys_of_one_hash_and_ends() {
 }
 
 #[test]
-fn a_snapshot_asks_all_holders_and_not_owners_only() {
+fn scans_read_all_holders_and_not_only_the_owners() {
     let (cache, file) = (cache(3, 1), File::new("holders"));
     for number in 0..1000 {
         cache.put(&format!("key {number}"), b"value", number).expect("written");
     }
-    // The one that joins owns its share, and has pulled nothing of it.
+    // The joining node owns its share, but has not pulled any of it.
     cache.admit_node(None).expect("joins");
     let report = cache.save(&file.0).expect("saved");
     assert_eq!(report.entries, 1000);
     assert_eq!((cache.len(), cache.keys().len(), cache.gauges().expect("open").keys), (1000, 1000, 1000));
-    // So has everyone who takes over from one that leaves.
-    cache.retire_node(0).expect("passes_through");
+    // Likewise for the nodes that take over from a leaving one.
+    cache.retire_node(0).expect("leaves");
     assert_eq!(cache.save(&file.0).expect("saved").entries, 1000);
     assert_eq!((cache.len(), cache.keys().len(), cache.gauges().expect("open").keys), (1000, 1000, 1000));
     assert_eq!(clear(&cache, 2000), 1000);
@@ -151,18 +151,18 @@ fn a_snapshot_asks_all_holders_and_not_owners_only() {
 }
 
 #[test]
-fn what_only_an_owner_has_that_has_yet_to_pull_is_no_key() {
+fn entry_held_only_by_an_unsynced_owner_is_not_listed() {
     let config = Config::new(3, Some(3)).expect("valid").node_bytes(32 << 10).expect("valid");
     let cache = Cache::new(config.gossip_interval(None).expect("valid"));
     cache.put("old", b"value", 1).expect("written");
     assert!(cache.sync().converged);
-    cache.fail_node(0, false).expect("cut off");
-    // The others evict it, and forget it: all had seen it.
+    cache.fail_node(0, false).expect("isolated");
+    // The others evict it without a marker, because it is stable.
     for number in 0..2000 {
         cache.put(&format!("key {number}"), &[0; 100], 2).expect("written");
     }
-    assert!(cache.readmit_node(0).expect("there"));
-    assert_eq!(cache.read_at(0, Key::new(b"old").expect("short"), &mut |_, _| {}), Ok(Some(at(1))));
+    assert!(cache.readmit_node(0).expect("a member"));
+    assert_eq!(cache.read_at(0, Key::new(b"old").expect("valid"), &mut |_, _| {}), Ok(Some(at(1))));
     assert_eq!(cache.get("old"), Ok(None));
     let keys = cache.keys();
     assert!(!keys.is_empty() && keys.len() == cache.len());
@@ -172,33 +172,33 @@ fn what_only_an_owner_has_that_has_yet_to_pull_is_no_key() {
 }
 
 #[test]
-fn a_clear_removes_also_what_only_one_has_that_nobody_believes() {
+fn clear_also_removes_entries_held_only_by_an_untrusted_node() {
     let cache = cache(3, 1);
     for number in 0..300 {
         cache.put(&format!("key {number}"), b"value", 1).expect("written");
     }
-    // It was away, owns nothing when it is back, and has what the others have yet to pull.
-    cache.fail_node(0, false).expect("cut off");
-    cache.retire_node(0).expect("passes_through");
-    assert!(cache.readmit_node(0).expect("there"));
+    // The node was isolated and owns nothing on its return, but holds entries that the others have not pulled.
+    cache.fail_node(0, false).expect("isolated");
+    cache.retire_node(0).expect("leaves");
+    assert!(cache.readmit_node(0).expect("a member"));
     clear(&cache, 2);
     assert!(cache.sync().converged);
     assert!(cache.is_empty());
 }
 
 #[test]
-fn a_walk_does_not_wait_for_a_node_that_nobody_knows_is_down() {
+fn scan_does_not_wait_for_an_undetected_failed_node() {
     let cache = cache(3, 2);
     for number in 0..100 {
         cache.put(&format!("key {number}"), b"value", number).expect("written");
     }
     cache.runtime().stop(1);
-    assert_eq!((cache.len(), cache.keys().len()), (100, 100), "each has another copy");
+    assert_eq!((cache.len(), cache.keys().len()), (100, 100), "each key has another replica");
     assert_eq!(cache.gauges().expect("open").keys, 100);
 }
 
 #[test]
-fn a_walk_stops_when_it_is_told_to_and_a_clear_says_what_it_did() {
+fn scan_can_be_interrupted_and_clear_reports_its_progress() {
     let cache = cache(3, 2);
     for number in 0..30_000 {
         cache.put(&format!("key {number}"), b"value", number).expect("written");
@@ -216,7 +216,7 @@ fn a_walk_stops_when_it_is_told_to_and_a_clear_says_what_it_did() {
     assert!(cache.clear_older(at(30_000), &mut || true).error.is_some());
 }
 
-/// Lets one node at a time fail and recover, while `run` does.
+/// Fails and recovers one node at a time while `run` runs.
 fn while_nodes_fail_and_recover(cache: &Cache, run: impl FnOnce()) {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|threads| {
@@ -235,7 +235,7 @@ fn while_nodes_fail_and_recover(cache: &Cache, run: impl FnOnce()) {
 }
 
 #[test]
-fn every_live_key_is_met_while_one_node_at_a_time_fails_and_recovers() {
+fn scan_finds_every_live_key_while_nodes_fail_and_recover() {
     const KEYS: usize = 2000;
     let (cache, file) = (cache(4, 2), File::new("failing"));
     for number in 0..KEYS {
@@ -252,7 +252,7 @@ fn every_live_key_is_met_while_one_node_at_a_time_fails_and_recovers() {
 }
 
 #[test]
-fn nothing_older_survives_a_clear_while_one_node_at_a_time_fails_and_recovers() {
+fn no_older_entry_survives_a_clear_while_nodes_fail_and_recover() {
     const KEYS: usize = 500;
     let cache = cache(4, 2);
     while_nodes_fail_and_recover(&cache, || {
@@ -268,7 +268,7 @@ fn nothing_older_survives_a_clear_while_one_node_at_a_time_fails_and_recovers() 
 }
 
 #[test]
-fn every_live_key_is_met_while_nodes_join_and_leave_with_one_copy() {
+fn scan_finds_every_live_key_while_nodes_join_and_leave_without_replicas() {
     const KEYS: usize = 2000;
     let (cache, file) = (cache(3, 1), File::new("joining"));
     for number in 0..KEYS {
@@ -279,7 +279,7 @@ fn every_live_key_is_met_while_nodes_join_and_leave_with_one_copy() {
         threads.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
                 let node = cache.add_node(None).expect("joins");
-                cache.remove_node(node.into()).expect("passes_through");
+                cache.remove_node(node.into()).expect("leaves");
             }
         });
         let end = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -294,9 +294,9 @@ fn every_live_key_is_met_while_nodes_join_and_leave_with_one_copy() {
     });
 }
 
-/// What a user does to a cache whose keys collide.
+/// An operation on a cache whose keys collide.
 #[derive(Clone, Debug)]
-enum Deed {
+enum Action {
     Put(usize, u64),
     Remove(usize, u64),
     Clear(u64),
@@ -305,24 +305,24 @@ enum Deed {
     SaveAndRestore,
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn action() -> impl Strategy<Value = Action> {
     let (key, time, node) = (0..2 * KEYS_OF_ONE_HASH.len(), 0..40_u64, 0..3_usize);
     prop_oneof![
-        12 => (key.clone(), time.clone()).prop_map(|(key, time)| Deed::Put(key, time)),
-        4 => (key, time.clone()).prop_map(|(key, time)| Deed::Remove(key, time)),
-        1 => time.prop_map(Deed::Clear),
-        1 => (node.clone(), any::<bool>()).prop_map(|(node, lose_memory)| Deed::Fail(node, lose_memory)),
-        2 => node.prop_map(Deed::Recover),
-        1 => Just(Deed::SaveAndRestore),
+        12 => (key.clone(), time.clone()).prop_map(|(key, time)| Action::Put(key, time)),
+        4 => (key, time.clone()).prop_map(|(key, time)| Action::Remove(key, time)),
+        1 => time.prop_map(Action::Clear),
+        1 => (node.clone(), any::<bool>()).prop_map(|(node, lose_memory)| Action::Fail(node, lose_memory)),
+        2 => node.prop_map(Action::Recover),
+        1 => Just(Action::SaveAndRestore),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// With the feature `few-hashes` all keys collide with others, else each with its twin.
+    /// With the feature `few-hashes`, all keys collide with others. Otherwise each collides with its twin.
     #[test]
-    fn a_cache_whose_keys_collide_is_a_dictionary(deeds in prop::collection::vec(deed(), 1..80)) {
+    fn cache_with_colliding_keys_behaves_like_a_map(actions in prop::collection::vec(action(), 1..80)) {
         let (mut cache, file) = (cache(3, 2), File::new("dictionary"));
         let names: Vec<&str> = twins().collect();
         let mut model: BTreeMap<&str, (u64, Option<u64>)> = BTreeMap::new();
@@ -330,10 +330,10 @@ proptest! {
             model.get(key).is_none_or(|&(known, value)| known < time || known == time && value.is_some())
         };
         let mut down = None;
-        for (number, deed) in deeds.into_iter().enumerate() {
-            match deed {
-                Deed::Put(key, time) => {
-                    // Of two puts at one time the larger digest would win: here the time is the value.
+        for (number, action) in actions.into_iter().enumerate() {
+            match action {
+                Action::Put(key, time) => {
+                    // The larger digest would break a tie between two puts, so the value here is the timestamp.
                     let key = names[key];
                     let wins = newer(&model, key, time);
                     prop_assert_eq!(cache.put(key, &time.to_le_bytes(), time).expect("written"), wins, "{} {}", number, key);
@@ -341,7 +341,7 @@ proptest! {
                         model.insert(key, (time, Some(time)));
                     }
                 }
-                Deed::Remove(key, time) => {
+                Action::Remove(key, time) => {
                     let key = names[key];
                     let removes = model.get(key).is_some_and(|&(known, value)| known <= time && value.is_some());
                     prop_assert_eq!(cache.remove(key, time).expect("removed"), removes, "{} {}", number, key);
@@ -349,21 +349,21 @@ proptest! {
                         model.insert(key, (time, None));
                     }
                 }
-                Deed::Clear(time) => {
+                Action::Clear(time) => {
                     let gone = model.values_mut().filter(|(known, value)| value.is_some() && *known <= time);
                     prop_assert_eq!(clear(&cache, time), gone.map(|known| *known = (time, None)).count());
                 }
-                // One at a time, so that a copy is left.
-                Deed::Fail(node, lose_memory) if down.is_none() => {
+                // One failure at a time, so that a replica survives.
+                Action::Fail(node, lose_memory) if down.is_none() => {
                     cache.fail_node(node, lose_memory).expect("fails");
                     down = Some(node);
                 }
-                Deed::Recover(node) if down == Some(node) => {
+                Action::Recover(node) if down == Some(node) => {
                     cache.recover_node(node).expect("recovers");
                     down = None;
                 }
-                Deed::Fail(..) | Deed::Recover(_) => {}
-                Deed::SaveAndRestore => {
+                Action::Fail(..) | Action::Recover(_) => {}
+                Action::SaveAndRestore => {
                     cache.save(&file.0).expect("saved");
                     cache = Cache::load(&file.0).expect("loaded").0;
                     down = None;
@@ -384,9 +384,9 @@ proptest! {
         for member in view.members() {
             cache.runtime().visit(member.peer, Wait::Blocking, &mut |node| node.check()).ok();
         }
-        // What anyone knows of a key is what there is.
+        // No owner has a version newer than the model's.
         for (key, (time, _)) in &model {
-            let key = Key::new(key.as_bytes()).expect("short");
+            let key = Key::new(key.as_bytes()).expect("valid");
             for owner in cache.owners(key).expect("open") {
                 let mut known = Known::Nothing;
                 cache.runtime().visit(view.peer(owner), Wait::Blocking, &mut |node| known = node.describe(key).known).ok();

@@ -1,7 +1,7 @@
-//! Real servers for tests: each is started in a folder of its own, on a Unix socket, and killed at the end, also after a panic.
+//! Real servers for tests. Each runs in its own folder on a Unix socket, and is killed on drop, also after a panic.
 //!
-//! `DCC_SERVERS` names their programs, with colons between them; else they are those on the PATH. Where there is
-//! none, a test says so and passes.
+//! `DCC_SERVERS` lists the server programs, separated by colons; the default is those on the PATH. If there is none, a
+//! test prints a note and passes.
 
 use std::fs;
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// The programs that there are: one of each kind.
+/// The available server programs, one of each kind.
 pub(crate) fn programs() -> Vec<PathBuf> {
     if let Some(named) = std::env::var_os("DCC_SERVERS") {
         return std::env::split_paths(&named).collect();
@@ -33,26 +33,26 @@ pub(crate) fn with_each(options: &[&str], test: impl Fn(&RealServer)) {
     }
 }
 
-/// A server that runs.
+/// A running server.
 pub(crate) struct RealServer {
     process: Child,
     program: PathBuf,
     options: Vec<String>,
-    /// All that it writes.
+    /// Holds every file that the server writes.
     pub(crate) folder: PathBuf,
 }
 
 impl RealServer {
-    /// Starts one and waits until it listens.
+    /// Starts a server and waits until it listens.
     pub(crate) fn start(program: &Path, options: &[&str]) -> Self {
-        Self::try_start(program, options).unwrap_or_else(|| panic!("{} ends at once", program.display()))
+        Self::try_start(program, options).unwrap_or_else(|| panic!("{} exited at once", program.display()))
     }
 
-    /// The same; nothing if the server cannot do what the options say.
+    /// Like `start`, but returns `None` if the server does not support the options.
     pub(crate) fn try_start(program: &Path, options: &[&str]) -> Option<Self> {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
-        // The path of a socket has 100 bytes at most.
+        // A socket path is limited to about 100 bytes.
         let folder = PathBuf::from(format!("/tmp/dcc-{}-{number}", std::process::id()));
         fs::create_dir_all(&folder).expect("a folder");
         let options: Vec<String> = options.iter().map(|&option| option.to_owned()).collect();
@@ -61,7 +61,7 @@ impl RealServer {
         server.listens().then_some(server)
     }
 
-    /// Waits until it listens; false if it has ended.
+    /// Waits until the server listens. Returns false if it has exited.
     fn listens(&mut self) -> bool {
         let began = Instant::now();
         while UnixStream::connect(self.socket()).is_err() {
@@ -78,12 +78,12 @@ impl RealServer {
         self.folder.join("socket")
     }
 
-    /// Where it is, as `unix://`.
+    /// The server's `unix://` URL.
     pub(crate) fn url(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
-    /// Sends it a signal: `STOP`, `CONT`.
+    /// Sends the server a signal, such as `SIGSTOP` or `SIGCONT`.
     pub(crate) fn signal(&self, signal: i32) {
         // Safety: the process is a child of this one, and was not waited for.
         #[expect(unsafe_code, reason = "a signal")]
@@ -91,16 +91,16 @@ impl RealServer {
         assert_eq!(sent, 0);
     }
 
-    /// Kills it, and starts it again when `between` is done.
+    /// Kills the server, runs `between`, and starts the server again.
     pub(crate) fn restart(&mut self, between: impl FnOnce()) {
         self.end();
         between();
         self.process = run(&self.program, &self.folder, &self.options);
-        assert!(self.listens(), "it starts again");
+        assert!(self.listens(), "the server did not restart");
     }
 
     fn end(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
         let _ = fs::remove_file(self.socket());
@@ -120,7 +120,7 @@ fn run(program: &Path, folder: &Path, options: &[String]) -> Child {
     command.args(options).stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("the server's program runs")
 }
 
-/// A port that nobody has at the moment.
+/// A port that is currently free.
 pub(crate) fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port()
 }

@@ -1,4 +1,4 @@
-//! Each sentence of `docs/signing.md`, attacked: what is unpacked in a cache with a key was signed under it, as it is.
+//! The guarantees of `docs/signing.md`: a cache with a signing key unpacks only unmodified values signed with it.
 
 use distributed_consistent_cache::model::dictionary::Dictionary;
 use distributed_consistent_cache::model::value::{Form, Value};
@@ -12,7 +12,7 @@ use crate::values::{Shelf, config, key, record, register, signed};
 
 const ALL: [Compression; 4] = [Compression::None, Compression::Lz4, Compression::Zstd, Compression::ZstdDict];
 
-/// A value, packed by a writer with a key, and where its dictionary is.
+/// A signed value, and the cache that holds its dictionary.
 struct Made {
     given: Vec<u8>,
     packed: Vec<u8>,
@@ -26,21 +26,21 @@ fn made(compression: Compression) -> Made {
         register(&cache, record);
     }
     let given = if compression == Compression::ZstdDict { record(7) } else { record(7).repeat(40) };
-    let at = Timestamp::new(5).expect("small");
-    let put = Write::put(key("mine"), at, Value::new(&given).expect("short"));
+    let at = Timestamp::new(5).expect("valid");
+    let put = Write::put(key("mine"), at, Value::new(&given).expect("valid"));
     let packed = cache.codec().pack(put).expect("packed");
     let (bytes, version) = (packed.write().value.expect("a put").bytes().to_vec(), packed.write().version);
     drop(packed);
     Made { given, packed: bytes, version, cache }
 }
 
-/// What was given, from what was unpacked.
+/// Rebuilds the original value from unpacked bytes.
 fn whole(bytes: &[u8], form: Form) -> Vec<u8> {
     let value = if form == Form::Unframed { Value::unframed(bytes) } else { Value::new(bytes) };
-    value.expect("short").whole().into_owned()
+    value.expect("valid").whole().into_owned()
 }
 
-/// What a reader with these keys makes of it.
+/// Unpacks a stored value as a reader with these signing keys would.
 fn read(made: &Made, letters: &[u8], name: &str, version: Version, stored: Value<'_>) -> Result<Vec<u8>, String> {
     let config = if letters.is_empty() { config(Compression::Lz4) } else { signed(Compression::Lz4, letters) };
     match ValueCodec::new(&config).unpack(key(name), version, stored, &*made.cache) {
@@ -51,11 +51,11 @@ fn read(made: &Made, letters: &[u8], name: &str, version: Version, stored: Value
 }
 
 fn packed(bytes: &[u8]) -> Value<'_> {
-    Value::packed_before(bytes, 0).expect("short")
+    Value::packed_before(bytes, 0).expect("valid")
 }
 
 #[test]
-fn where_it_belongs_a_signed_value_is_read() {
+fn signed_value_is_read_under_its_own_key_and_timestamp() {
     for compression in ALL {
         let made = made(compression);
         assert_eq!(read(&made, b"k", "mine", made.version, packed(&made.packed)), Ok(made.given.clone()));
@@ -64,10 +64,10 @@ fn where_it_belongs_a_signed_value_is_read() {
 }
 
 #[test]
-fn a_signed_value_is_refused_under_another_secret_key_or_timestamp_and_without_a_secret() {
+fn signed_value_is_rejected_under_another_secret_key_or_timestamp_and_without_a_secret() {
     for compression in ALL {
         let made = made(compression);
-        let later = Version { timestamp: Timestamp::new(6).expect("small"), ..made.version };
+        let later = Version { timestamp: Timestamp::new(6).expect("valid"), ..made.version };
         for (letters, name, version) in [
             (&b"n"[..], "mine", made.version),
             (b"", "mine", made.version),
@@ -80,14 +80,14 @@ fn a_signed_value_is_refused_under_another_secret_key_or_timestamp_and_without_a
             assert!(why.contains("is refused"), "{why}");
         }
         for plain in [Value::new(&made.given), Value::unframed(&made.given)] {
-            let why = read(&made, b"k", "mine", made.version, plain.expect("short")).expect_err("refused");
+            let why = read(&made, b"k", "mine", made.version, plain.expect("valid")).expect_err("refused");
             assert!(why.contains("it is not signed"), "{why}");
         }
     }
 }
 
 #[test]
-fn a_signed_value_of_which_a_bit_is_changed_or_a_byte_is_missing_is_never_read() {
+fn signed_value_is_rejected_if_a_bit_flips_or_its_length_changes() {
     for compression in ALL {
         let made = made(compression);
         for at in 0..made.packed.len() {
@@ -96,7 +96,7 @@ fn a_signed_value_of_which_a_bit_is_changed_or_a_byte_is_missing_is_never_read()
                 changed[at] ^= 1 << bit;
                 assert!(read(&made, b"k", "mine", made.version, packed(&changed)).is_err(), "bit {bit} of byte {at}");
             }
-            assert!(read(&made, b"k", "mine", made.version, packed(&made.packed[..at])).is_err(), "cut at {at}");
+            assert!(read(&made, b"k", "mine", made.version, packed(&made.packed[..at])).is_err(), "truncated at {at}");
         }
         let longer = [&made.packed[..], b"."].concat();
         assert!(read(&made, b"k", "mine", made.version, packed(&longer)).is_err());
@@ -104,14 +104,14 @@ fn a_signed_value_of_which_a_bit_is_changed_or_a_byte_is_missing_is_never_read()
 }
 
 #[test]
-fn a_signature_is_of_no_use_for_the_same_bytes_packed_in_another_way() {
+fn signature_is_invalid_for_the_same_value_under_another_compression() {
     let all = ALL.map(made);
     for one in &all {
         for other in &all {
             if one.packed == other.packed || one.packed[0] == other.packed[0] {
                 continue;
             }
-            // The signature of one before the body of the other, under the flag of either.
+            // The signature of one value with the body of the other, under either flag.
             for flag in [one.packed[0], other.packed[0]] {
                 let signature = &one.packed[1..=SIGNATURE_BYTES];
                 let forged = [&[flag], signature, &other.packed[1 + SIGNATURE_BYTES..]].concat();
@@ -122,7 +122,7 @@ fn a_signature_is_of_no_use_for_the_same_bytes_packed_in_another_way() {
 }
 
 #[test]
-fn a_value_is_not_unpacked_with_a_dictionary_that_it_was_not_signed_with() {
+fn value_is_not_unpacked_with_a_dictionary_that_it_was_not_signed_with() {
     let made = made(Compression::ZstdDict);
     let theirs = made.cache.dictionaries()[0].clone();
     let reads = |dictionary: &Dictionary| {
@@ -141,10 +141,10 @@ fn a_value_is_not_unpacked_with_a_dictionary_that_it_was_not_signed_with() {
 }
 
 #[test]
-fn a_length_that_is_not_true_takes_no_memory() {
+fn false_declared_length_allocates_no_memory() {
     let cache = Cache::new(config(Compression::Lz4).node_bytes(1 << 20).expect("valid"));
     let version = Version::put(Timestamp::MAX, 0);
-    // 64 times the node's 1 MiB may be said, and more not; and what is said is not believed where nothing is behind it.
+    // A value may declare up to 64 times the node's 1 MiB. A declared length without the data for it is not trusted.
     for (codec, said, why) in [
         (1_u8, 8 << 20, "corrupt"),
         (2, 8 << 20, "corrupt"),
@@ -164,14 +164,14 @@ fn a_length_that_is_not_true_takes_no_memory() {
             assert!(said.contains(why), "{said}");
             if why != "corrupt" {
                 let written = cache.write(Write::put(key("key"), Timestamp::MAX, packed(&forged)), None, None);
-                assert!(matches!(written, Err(Error::UnpacksTooLarge { .. })), "what cannot be read is not taken");
+                assert!(matches!(written, Err(Error::UnpacksTooLarge { .. })), "an unreadable value is not stored");
             }
         }
     }
 }
 
 #[test]
-fn what_repeats_for_long_comes_back_up_to_64_nodes_full_of_it() {
+fn highly_compressible_value_round_trips_up_to_64_times_the_node_size() {
     let zeros = vec![0; 64 << 20];
     for compression in [Compression::Lz4, Compression::Zstd] {
         let cache = Cache::new(config(compression).node_bytes(1 << 20).expect("valid"));

@@ -1,4 +1,4 @@
-//! A snapshot gives back what was saved, or says at which byte it is wrong: never anything else.
+//! Snapshots: a restore returns exactly what was saved, or reports the byte offset at which the file is corrupt.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +31,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::values::Shelf;
 
-/// A folder of its own for each test, removed at its end.
+/// A temporary folder for one test, removed on drop.
 pub(super) struct Folder(PathBuf);
 
 impl Folder {
@@ -73,10 +73,10 @@ fn name(number: usize) -> String {
 }
 
 fn at(timestamp: u64) -> Timestamp {
-    Timestamp::new(timestamp).expect("small")
+    Timestamp::new(timestamp).expect("valid")
 }
 
-/// Says that it is over when it is dropped, also by a test that fails: else others would run on for ever.
+/// Sets the stop flag on drop, also when the test fails. Otherwise its other threads would run forever.
 struct Over<'a>(&'a AtomicBool);
 
 impl Drop for Over<'_> {
@@ -87,7 +87,7 @@ impl Drop for Over<'_> {
 
 type Contents = BTreeMap<Vec<u8>, (Version, Option<Vec<u8>>)>;
 
-/// What the bytes of a snapshot say, all of it verified; or what is wrong with them.
+/// Parses and fully verifies a snapshot.
 fn read(bytes: &[u8]) -> Result<(Header, Contents), Fault> {
     let mut reader = Reader::new(bytes, bytes.len() as u64)?;
     let mut contents = Contents::new();
@@ -107,24 +107,24 @@ fn read(bytes: &[u8]) -> Result<(Header, Contents), Fault> {
     }
 }
 
-/// The bytes of a value as it was given: one that no dictionary is needed for.
+/// The original bytes of a value that needs no dictionary.
 fn unpack(key: Key<'_>, version: Version, value: Value<'_>) -> Vec<u8> {
     let packing = ValueCodec::new(&config(1, 1, 1 << 20));
     let (bytes, form) = packing.unpack(key, version, value, &Shelf(None)).expect("not corrupt");
     match form {
-        Form::Unframed => Value::unframed(&bytes).expect("short").whole().into_owned(),
+        Form::Unframed => Value::unframed(&bytes).expect("valid").whole().into_owned(),
         Form::Raw | Form::Packed => bytes.into_owned(),
     }
 }
 
-/// A snapshot of these writes, this many to a block.
+/// Encodes a snapshot of `contents`, with `each` records per block.
 fn written(contents: &Contents, each: usize) -> Vec<u8> {
     let header = Header { config: config(3, 2, 1 << 20), saved_at_us: 1 };
     let mut writer = Writer::new(Vec::new(), &header).expect("memory");
     for some in contents.iter().collect::<Vec<_>>().chunks(each) {
         let mut builder = Builder::default();
         for (key, (version, value)) in some {
-            let value = value.as_deref().map(|value| Value::new(value).expect("short"));
+            let value = value.as_deref().map(|value| Value::new(value).expect("valid"));
             builder.push(key, *version, value);
         }
         writer.write(&builder.seal().expect("memory")).expect("memory");
@@ -140,7 +140,7 @@ fn arbitrary_contents() -> impl Strategy<Value = Contents> {
     ];
     prop::collection::btree_map("\\PC{0,20}", (value, 0..=i64::MAX as u64), 0..30).prop_map(|drawn| {
         let version = |value: &Option<Vec<u8>>, time| match value {
-            Some(value) => Version::put(at(time), Value::new(value).expect("short").digest()),
+            Some(value) => Version::put(at(time), Value::new(value).expect("valid").digest()),
             None => Version::remove(at(time)),
         };
         drawn.into_iter().map(|(key, (value, time))| (key.into_bytes(), (version(&value, time), value))).collect()
@@ -151,14 +151,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn what_was_written_is_read(contents in arbitrary_contents(), each in 1..10_usize) {
-        let (header, back) = read(&written(&contents, each)).expect("whole");
+    fn written_snapshot_reads_back_unchanged(contents in arbitrary_contents(), each in 1..10_usize) {
+        let (header, back) = read(&written(&contents, each)).expect("intact");
         prop_assert_eq!(header.config, config(3, 2, 1 << 20));
         prop_assert_eq!(back, contents);
     }
 
     #[test]
-    fn a_snapshot_that_was_cut_anywhere_is_refused(contents in arbitrary_contents(), cut: prop::sample::Index) {
+    fn truncated_snapshot_is_rejected(contents in arbitrary_contents(), cut: prop::sample::Index) {
         let bytes = written(&contents, 4);
         let cut = cut.index(bytes.len());
         let refused = matches!(read(&bytes[..cut]), Err(Fault::Format { at, .. }) if at <= cut as u64);
@@ -166,7 +166,7 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_with_a_changed_byte_is_refused(
+    fn snapshot_with_a_changed_byte_is_rejected(
         contents in arbitrary_contents(), place: prop::sample::Index, flip in 1..=255_u8
     ) {
         let mut bytes = written(&contents, 4);
@@ -177,23 +177,23 @@ proptest! {
     }
 
     #[test]
-    fn bytes_that_nobody_wrote_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..500), begins: bool) {
+    fn random_bytes_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..500), begins: bool) {
         let bytes = if begins { [&MAGIC[..], &[1, 0, 40, 0], &bytes].concat() } else { bytes };
         prop_assert!(read(&bytes).is_err());
     }
 
     #[test]
-    fn blocks_with_right_checksums_and_wrong_contents_are_refused(
+    fn blocks_with_valid_checksums_and_invalid_contents_are_rejected(
         body in prop::collection::vec(any::<u8>(), 0..200), lz4: bool, unpacked in 0..2000_u32, records in 0..20_u32
     ) {
-        // A record of a made-up body has the digest of its value by chance only.
+        // A record in a random body matches its value's digest only by chance.
         let bytes = forged(&body, lz4, if lz4 { unpacked } else { body.len() as u32 }, records);
         let refused = matches!(read(&bytes), Err(Fault::Format { .. }));
         prop_assert!(refused || body.is_empty());
     }
 }
 
-/// A snapshot of one block of any bytes, whose checksums are all right.
+/// A snapshot with one block of arbitrary bytes, and valid checksums.
 fn forged(body: &[u8], lz4: bool, unpacked: u32, records: u32) -> Vec<u8> {
     let mut bytes = Header { config: config(1, 1, 1 << 20), saved_at_us: 0 }.encode();
     let mut chain = Xxh3::new();
@@ -214,12 +214,12 @@ fn forged(body: &[u8], lz4: bool, unpacked: u32, records: u32) -> Vec<u8> {
 }
 
 fn some_contents() -> Contents {
-    let put = |value: &[u8]| (Version::put(at(1), Value::new(value).expect("short").digest()), Some(value.to_vec()));
+    let put = |value: &[u8]| (Version::put(at(1), Value::new(value).expect("valid").digest()), Some(value.to_vec()));
     (0..100).map(|number| (name(number).into_bytes(), put(&[7; 100]))).collect()
 }
 
 #[test]
-fn every_byte_and_every_end_of_a_small_snapshot_counts() {
+fn every_changed_byte_and_truncation_of_a_small_snapshot_is_detected() {
     let bytes = written(&some_contents().into_iter().take(5).collect(), 2);
     for place in 0..bytes.len() {
         for flip in [1, 0x80, 0xff] {
@@ -227,13 +227,13 @@ fn every_byte_and_every_end_of_a_small_snapshot_counts() {
             changed[place] ^= flip;
             assert!(read(&changed).is_err(), "byte {place} with {flip:#x}");
         }
-        assert!(read(&bytes[..place]).is_err(), "cut at {place}");
+        assert!(read(&bytes[..place]).is_err(), "truncated at {place}");
     }
-    assert!(read(&[&bytes[..], &[0]].concat()).is_err(), "something follows");
+    assert!(read(&[&bytes[..], &[0]].concat()).is_err(), "a trailing byte");
 }
 
 #[test]
-fn blocks_that_are_missing_doubled_or_exchanged_are_noticed() {
+fn missing_duplicated_or_reordered_blocks_are_detected() {
     let contents = some_contents();
     let bytes = written(&contents, 50);
     let header = Header { config: config(3, 2, 1 << 20), saved_at_us: 1 }.encode().len();
@@ -245,13 +245,13 @@ fn blocks_that_are_missing_doubled_or_exchanged_are_noticed() {
     assert_eq!(read(&[head, first, second, footer].concat()).expect("as it was").1, contents);
     for parts in [&[second, first][..], &[first], &[second], &[first, first], &[first, second, second], &[]] {
         let changed = [head, &parts.concat(), footer].concat();
-        let Err(Fault::Format { why, .. }) = read(&changed) else { panic!("not noticed") };
+        let Err(Fault::Format { why, .. }) = read(&changed) else { panic!("not detected") };
         assert_eq!(why, "blocks are missing, duplicated or out of order");
     }
 }
 
 #[test]
-fn a_length_that_the_file_does_not_have_is_not_allocated() {
+fn length_beyond_the_end_of_the_file_is_not_allocated() {
     let bytes = written(&some_contents(), 50);
     let header = Header { config: config(3, 2, 1 << 20), saved_at_us: 1 }.encode().len();
     let mut changed = bytes.clone();
@@ -259,13 +259,13 @@ fn a_length_that_the_file_does_not_have_is_not_allocated() {
     changed[header + 1] = 0;
     assert!(matches!(read(&changed), Err(Fault::Format { at, why })
         if at == bytes.len() as u64 && why == "the file is truncated"));
-    // A few bytes that say they unpack to 4 GiB.
+    // A few bytes that claim to decompress to 4 GiB.
     let bomb = forged(&[0; 10], true, u32::MAX, 1);
     assert!(matches!(read(&bomb), Err(Fault::Format { why, .. }) if why == "the header of a block is damaged"));
 }
 
 #[test]
-fn another_format_is_told_by_both_numbers() {
+fn unknown_format_error_names_both_format_versions() {
     let mut bytes = written(&some_contents(), 50);
     bytes[8] = 7;
     assert!(matches!(read(&bytes), Err(Fault::Format { at: 8, why })
@@ -273,9 +273,9 @@ fn another_format_is_told_by_both_numbers() {
 }
 
 #[test]
-fn a_header_may_have_more_to_say() {
+fn unknown_header_fields_are_ignored() {
     let mut header = Header { config: config(3, 2, 1 << 20), saved_at_us: 5 }.encode();
-    let known = Header::decode(&header).expect("whole");
+    let known = Header::decode(&header).expect("intact");
     header.truncate(header.len() - 8);
     header.extend(b"what a later release says");
     header[10] += 25;
@@ -285,7 +285,7 @@ fn a_header_may_have_more_to_say() {
 }
 
 #[test]
-fn every_configuration_comes_back() {
+fn every_configuration_round_trips() {
     use std::time::Duration;
     let quorums = [Quorum::One, Quorum::Majority, Quorum::All, Quorum::Count(1), Quorum::Count(2)];
     for (writes, reads) in quorums.iter().flat_map(|writes| quorums.iter().map(move |reads| (*writes, *reads))) {
@@ -293,13 +293,13 @@ fn every_configuration_comes_back() {
             let config = config(100, 2, 1 << 40).write_quorum(writes).and_then(|config| config.read_quorum(reads));
             let config = config.and_then(|config| config.gossip_interval(interval)).expect("valid");
             let header = Header { config, saved_at_us: u64::MAX };
-            assert_eq!(Header::decode(&header.encode()).expect("whole"), header);
+            assert_eq!(Header::decode(&header.encode()).expect("intact"), header);
         }
     }
 }
 
 #[test]
-fn a_hundred_thousand_entries_come_back_with_their_copies() {
+fn hundred_thousand_entries_are_restored_with_all_replicas() {
     let folder = Folder::new();
     let saved = cache(5, 3, 32 << 20);
     for number in 0..100_000 {
@@ -324,13 +324,13 @@ fn a_hundred_thousand_entries_come_back_with_their_copies() {
     }
     let gauges = again.gauges().expect("open");
     assert_eq!((gauges.keys, gauges.copies, gauges.unseen_writes), (99_000, 297_000, 0));
-    // A remove is remembered: what it took away stays refused.
+    // Tombstones are restored too, so a late put is still rejected.
     assert!(!again.put(&name(500), b"late", 500).expect("refused"));
     assert!(again.put(&name(500), b"newer", 501).expect("written"));
 }
 
 #[test]
-fn large_values_long_keys_and_empty_ones_come_back() {
+fn large_values_and_long_or_empty_keys_round_trip() {
     let folder = Folder::new();
     let saved = cache(3, 2, 64 << 20);
     let long = "k".repeat(KEY_BYTES_MAX);
@@ -346,7 +346,7 @@ fn large_values_long_keys_and_empty_ones_come_back() {
 }
 
 #[test]
-fn what_is_newer_in_the_cache_stays() {
+fn restore_keeps_newer_entries_in_the_cache() {
     let folder = Folder::new();
     let saved = cache(3, 2, 1 << 20);
     for key in ["newer", "older", "same", "removed later", "removed before", "only there"] {
@@ -378,7 +378,7 @@ fn what_is_newer_in_the_cache_stays() {
         let found = other.get(key).expect("read").map(|(bytes, _)| bytes);
         assert_eq!(found.as_deref(), value.map(str::as_bytes), "{key}");
     }
-    // Once more changes nothing.
+    // A second restore changes nothing.
     let again = other.restore(folder.file()).expect("restored");
     assert_eq!((again.applied, again.superseded), (5, 2));
 }
@@ -394,7 +394,7 @@ fn order(cache: &Cache, node: usize) -> Vec<Vec<u8>> {
     keys
 }
 
-/// A cache whose entries were used in an order of their own.
+/// A cache whose LRU order differs from its insertion order.
 fn used(nodes: usize, replicas: usize, keys: usize) -> Cache {
     let cache = cache(nodes, replicas, 8 << 20);
     for number in 0..keys {
@@ -407,7 +407,7 @@ fn used(nodes: usize, replicas: usize, keys: usize) -> Cache {
 }
 
 #[test]
-fn the_order_of_use_comes_back() {
+fn lru_order_is_restored() {
     for (nodes, replicas) in [(1, 1), (3, 3), (2, 2)] {
         let folder = Folder::new();
         let saved = used(nodes, replicas, 3_000);
@@ -420,7 +420,7 @@ fn the_order_of_use_comes_back() {
 }
 
 #[test]
-fn with_fewer_copies_than_nodes_the_order_of_use_is_nearly_that_of_each_node() {
+fn lru_order_is_nearly_restored_with_fewer_replicas_than_nodes() {
     let folder = Folder::new();
     let saved = used(5, 2, 10_000);
     saved.save(folder.file()).expect("saved");
@@ -436,15 +436,15 @@ fn with_fewer_copies_than_nodes_the_order_of_use_is_nearly_that_of_each_node() {
 }
 
 #[test]
-fn what_was_used_most_recently_is_what_fits_in_a_smaller_cache() {
+fn smaller_cache_restores_the_most_recently_used_entries() {
     let folder = Folder::new();
     let saved = cache(3, 2, 4 << 20);
     for number in 0..20_000 {
         saved.put(&name(number), &[7; 100], 1).expect("written");
     }
-    // Those that are read are kept, though they are old.
+    // Entries that are read survive, although they are old.
     for number in 0..500 {
-        saved.get(&name(number)).expect("read").expect("there");
+        saved.get(&name(number)).expect("read").expect("found");
     }
     saved.save(folder.file()).expect("saved");
     let small = cache(3, 2, 256 << 10);
@@ -460,7 +460,7 @@ fn what_was_used_most_recently_is_what_fits_in_a_smaller_cache() {
 }
 
 #[test]
-fn any_shape_can_be_restored_into() {
+fn snapshot_restores_into_any_node_and_replica_count() {
     let folder = Folder::new();
     let saved = cache(5, 3, 4 << 20);
     for number in 0..5_000 {
@@ -503,14 +503,14 @@ fn evicted_entries_are_not_saved() {
 }
 
 #[test]
-fn what_only_some_live_nodes_know_is_saved() {
+fn save_takes_the_newest_version_when_an_owner_is_down_or_lagging() {
     let folder = Folder::new();
     let saved = cache(4, 2, 1 << 20);
     for number in 0..1_000 {
         saved.put(&name(number), b"old", 1).expect("written");
     }
-    // One owner is away and does not hear of what is newer, or removed.
-    saved.fail_node(1, false).expect("cut off");
+    // One owner is isolated, and misses the newer puts and the removes.
+    saved.fail_node(1, false).expect("isolated");
     for number in 0..1_000 {
         match number % 3 {
             0 => drop(saved.put(&name(number), b"new", 2).expect("written")),
@@ -531,14 +531,14 @@ fn what_only_some_live_nodes_know_is_saved() {
     };
     saved.save(folder.file()).expect("saved");
     check(&folder);
-    // It is back, and behind until it has pulled: the others know better.
-    saved.readmit_node(1).expect("back");
+    // The owner is back, but lags until it has pulled. The others have the newer versions.
+    saved.readmit_node(1).expect("recovered");
     saved.save(folder.file()).expect("saved");
     check(&folder);
 }
 
 #[test]
-fn a_cache_without_a_live_node_saves_nothing_and_restores_nothing() {
+fn cache_without_a_live_node_saves_nothing_and_restores_nothing() {
     let folder = Folder::new();
     let cache = cache(2, 2, 1 << 20);
     cache.put("key", b"value", 1).expect("written");
@@ -550,7 +550,7 @@ fn a_cache_without_a_live_node_saves_nothing_and_restores_nothing() {
 }
 
 #[test]
-fn a_broken_file_changes_nothing() {
+fn corrupt_file_changes_nothing() {
     let folder = Folder::new();
     let saved = cache(3, 2, 4 << 20);
     for number in 0..10_000 {
@@ -568,12 +568,12 @@ fn a_broken_file_changes_nothing() {
         ([&whole[..], b"!"].concat(), whole.len() as u64),
     ] {
         fs::write(folder.file(), bytes).expect("written");
-        let Err(Error::Snapshot { path, at, why }) = other.restore(folder.file()) else { panic!("it was believed") };
+        let Err(Error::Snapshot { path, at, why }) = other.restore(folder.file()) else { panic!("it was restored") };
         assert_eq!((path, at), (folder.file(), place), "{why}");
         let said = Error::Snapshot { path: folder.file(), at, why }.to_string();
         assert!(said.contains(&format!("at byte {place}: ")) && said.ends_with("; nothing was changed"), "{said}");
     }
-    // The last of its bytes but for the footer is in the last block: also what comes before it is not applied.
+    // Corrupt the last block's final byte, just before the footer. The earlier blocks must not be applied either.
     let mut changed = whole.clone();
     changed[whole.len() - 65] ^= 1;
     fs::write(folder.file(), changed).expect("written");
@@ -582,7 +582,7 @@ fn a_broken_file_changes_nothing() {
 }
 
 #[test]
-fn a_file_that_changes_while_it_is_read_is_noticed() {
+fn file_modified_during_a_restore_is_detected() {
     let folder = Folder::new();
     let saved = cache(1, 1, 64 << 20);
     let noise = |number: u64| {
@@ -595,9 +595,9 @@ fn a_file_that_changes_while_it_is_read_is_noticed() {
     let other = cache(1, 1, 64 << 20);
     let mut restoring = other.begin_restore(folder.file()).expect("begun");
     while restoring.done() == 0 {
-        assert_eq!(restoring.step().expect("whole so far"), None);
+        assert_eq!(restoring.step().expect("intact so far"), None);
     }
-    // In place: a new file at its path would not be noticed, and need not be.
+    // Write in place: replacing the file at its path would not affect the open file, which is fine.
     use std::os::unix::fs::FileExt;
     let file = fs::OpenOptions::new().write(true).open(folder.file()).expect("a file");
     let length = file.metadata().expect("a file").len();
@@ -621,10 +621,10 @@ fn a_file_that_changes_while_it_is_read_is_noticed() {
 }
 
 #[test]
-fn a_file_that_becomes_another_snapshot_while_it_is_read_is_noticed() {
+fn file_overwritten_with_another_snapshot_during_a_restore_is_detected() {
     use std::os::unix::fs::FileExt;
     let (one, other) = (Folder::new(), Folder::new());
-    // Nothing that can be made smaller, so that both are as long.
+    // Incompressible values, so that both files have the same length.
     let noise = |seed: u64| (0..2_000_u64).flat_map(move |n| xxh3_64(&(seed + n).to_le_bytes()).to_le_bytes());
     for (folder, seed) in [(&one, 0), (&other, 1 << 32)] {
         let saved = cache(1, 1, 64 << 20);
@@ -637,7 +637,7 @@ fn a_file_that_becomes_another_snapshot_while_it_is_read_is_noticed() {
     let restored = cache(1, 1, 64 << 20);
     let mut restoring = restored.begin_restore(one.file()).expect("begun");
     while restoring.done() == 0 {
-        assert_eq!(restoring.step().expect("whole so far"), None);
+        assert_eq!(restoring.step().expect("intact so far"), None);
     }
     let bytes = fs::read(other.file()).expect("a file");
     let file = fs::OpenOptions::new().write(true).open(one.file()).expect("a file");
@@ -655,7 +655,7 @@ fn a_file_that_becomes_another_snapshot_while_it_is_read_is_noticed() {
 }
 
 #[test]
-fn a_save_that_is_given_up_leaves_the_old_file() {
+fn abandoned_save_leaves_the_old_file() {
     let folder = Folder::new();
     let cache = cache(2, 2, 8 << 20);
     cache.put("key", b"value", 1).expect("written");
@@ -681,7 +681,7 @@ fn a_save_that_is_given_up_leaves_the_old_file() {
 }
 
 #[test]
-fn a_cache_that_is_closed_while_it_is_restored_says_how_far_it_came() {
+fn restore_interrupted_by_close_reports_its_progress() {
     let folder = Folder::new();
     let saved = cache(1, 1, 64 << 20);
     for number in 0..100_000 {
@@ -696,7 +696,7 @@ fn a_cache_that_is_closed_while_it_is_restored_says_how_far_it_came() {
         restoring.step().expect("a step");
     }
     let done = restoring.done();
-    assert!(done < 100_000, "it is over in one step");
+    assert!(done < 100_000, "the restore took only one step");
     other.close();
     let error = restoring.step().expect_err("closed");
     assert_eq!(error, Error::BrokenOff { done, of: 100_000, cause: Box::new(Error::Closed) });
@@ -704,7 +704,7 @@ fn a_cache_that_is_closed_while_it_is_restored_says_how_far_it_came() {
 }
 
 #[test]
-fn errors_of_the_operating_system_come_with_the_path() {
+fn os_errors_include_the_path() {
     let folder = Folder::new();
     let cache = cache(1, 1, 1 << 20);
     let missing = folder.0.join("missing").join("file");
@@ -714,21 +714,21 @@ fn errors_of_the_operating_system_come_with_the_path() {
     for result in [cache.save(&folder.0).map(drop), cache.restore(&folder.0).map(drop)] {
         assert!(matches!(result, Err(Error::File { os_error: Some(21), .. })));
     }
-    // It would be replaced by a file.
+    // A save would replace the device with a regular file.
     for result in [cache.save("/dev/null").map(drop), cache.restore("/dev/null").map(drop)] {
         assert!(matches!(result, Err(Error::File { os_error: None, why, .. }) if why == "it is not a regular file"));
     }
 }
 
 #[test]
-fn a_link_is_followed_and_permissions_stay() {
+fn save_follows_a_symlink_and_keeps_permissions() {
     use std::os::unix::fs::{PermissionsExt, symlink};
     let folder = Folder::new();
     let cache = cache(1, 1, 1 << 20);
     let (link, target) = (folder.0.join("link"), folder.file());
     cache.save(&target).expect("saved");
     let mode = |path: &PathBuf| fs::metadata(path).expect("a file").permissions().mode() & 0o777;
-    assert_eq!(mode(&target), 0o600, "a new one is its owner's");
+    assert_eq!(mode(&target), 0o600, "a new file is private");
     fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).expect("set");
     symlink(&target, &link).expect("a link");
     cache.put("key", b"value", 1).expect("written");
@@ -739,7 +739,7 @@ fn a_link_is_followed_and_permissions_stay() {
 }
 
 #[test]
-fn what_a_killed_process_left_is_removed_when_it_is_old() {
+fn temporary_file_of_a_killed_process_is_removed_once_it_is_old() {
     let folder = Folder::new();
     let cache = cache(1, 1, 1 << 20);
     let (old, young, other) = (
@@ -755,7 +755,7 @@ fn what_a_killed_process_left_is_removed_when_it_is_old() {
         let file = fs::OpenOptions::new().write(true).open(path).expect("a file");
         file.set_modified(hour_ago).expect("set");
     }
-    // While somebody still writes to it, it stays.
+    // The file is kept while a writer still holds its lock.
     let held = fs::OpenOptions::new().write(true).open(&old).expect("a file");
     held.lock().expect("locked");
     cache.save(folder.file()).expect("saved");
@@ -766,7 +766,7 @@ fn what_a_killed_process_left_is_removed_when_it_is_old() {
 }
 
 #[test]
-fn two_saves_to_one_path_leave_one_whole_file() {
+fn concurrent_saves_to_one_path_leave_one_intact_file() {
     let folder = Folder::new();
     let cache = cache(2, 2, 8 << 20);
     for number in 0..10_000 {
@@ -782,7 +782,7 @@ fn two_saves_to_one_path_leave_one_whole_file() {
 }
 
 #[test]
-fn verifying_finds_what_info_does_not_look_at() {
+fn verify_finds_corruption_that_info_does_not_read() {
     let folder = Folder::new();
     let cache = cache(2, 1, 8 << 20);
     for number in 0..10_000 {
@@ -808,7 +808,7 @@ fn verifying_finds_what_info_does_not_look_at() {
 }
 
 #[test]
-fn a_save_beside_writers_and_changing_nodes_invents_nothing_and_misses_nothing() {
+fn save_during_writes_and_node_failures_invents_nothing_and_misses_nothing() {
     let folder = Folder::new();
     let cache = cache(5, 3, 16 << 20);
     const STILL: usize = 10_000;
@@ -828,7 +828,7 @@ fn a_save_beside_writers_and_changing_nodes_invents_nothing_and_misses_nothing()
                         break;
                     }
                     let (key, length) = (time * 7919 % 500 * 2 + writer, 1 + time as usize * 31 % 400);
-                    // The value says its key and its time, so that it can be told from any other.
+                    // The value encodes its key and timestamp, so that it differs from every other.
                     let value = [key.to_le_bytes(), time.to_le_bytes()].concat().repeat(length);
                     cache.put(&format!("busy {key}"), &value, time).expect("written");
                 }
@@ -840,13 +840,13 @@ fn a_save_beside_writers_and_changing_nodes_invents_nothing_and_misses_nothing()
                     break;
                 }
                 cache.fail_node(node, node % 2 == 0).expect("failed");
-                cache.recover_node(node).expect("back");
+                cache.recover_node(node).expect("recovered");
             }
         });
         let _over = Over(&is_over);
         for _ in 0..15 {
             cache.save(folder.file()).expect("saved");
-            let (_, contents) = read(&fs::read(folder.file()).expect("a file")).expect("whole");
+            let (_, contents) = read(&fs::read(folder.file()).expect("a file")).expect("intact");
             for number in 0..STILL {
                 let found = contents.get(format!("still {number}").as_bytes()).expect("it is missing");
                 assert_eq!((found.0.timestamp, found.1.as_deref()), (at(1), Some(name(number).as_bytes())));
@@ -867,23 +867,23 @@ fn a_save_beside_writers_and_changing_nodes_invents_nothing_and_misses_nothing()
 }
 
 #[test]
-fn what_is_written_keeps_its_version() {
+fn saved_entry_keeps_its_version() {
     let folder = Folder::new();
     let saved = cache(3, 2, 1 << 20);
-    let key = Key::new(b"key").expect("short");
-    saved.write(Write::put(key, at(3), Value::new(b"value").expect("short")), None, None).expect("written");
+    let key = Key::new(b"key").expect("valid");
+    saved.write(Write::put(key, at(3), Value::new(b"value").expect("valid")), None, None).expect("written");
     saved.save(folder.file()).expect("saved");
-    let (_, contents) = read(&fs::read(folder.file()).expect("a file")).expect("whole");
-    let version = Version::put(at(3), Value::new(b"value").expect("short").digest());
+    let (_, contents) = read(&fs::read(folder.file()).expect("a file")).expect("intact");
+    let version = Version::put(at(3), Value::new(b"value").expect("valid").digest());
     assert_eq!(contents[&b"key"[..]], (version, Some(b"value".to_vec())));
-    // Two values of one timestamp: the same wins wherever they meet.
+    // Two values with one timestamp: the same one wins in both caches.
     let (again, _) = Cache::load(folder.file()).expect("loaded");
     assert_eq!(saved.put("key", b"other", 3), again.put("key", b"other", 3));
     assert_eq!(saved.get("key"), again.get("key"));
 }
 
 #[test]
-fn the_clock_goes_on_from_that_of_the_saved_cache() {
+fn restore_advances_the_clock_past_the_save_time() {
     let folder = Folder::new();
     let saved = cache(1, 1, 1 << 20);
     let ahead = Cache::now() + 3_600_000_000;
@@ -897,20 +897,20 @@ fn the_clock_goes_on_from_that_of_the_saved_cache() {
 }
 
 #[test]
-fn a_digest_that_is_not_the_values_is_refused() {
+fn value_with_a_wrong_digest_is_rejected() {
     let forged = Contents::from([(b"key".to_vec(), (Version::put(at(1), 7), Some(b"value".to_vec())))]);
     assert!(matches!(read(&written(&forged, 1)), Err(Fault::Format { why, .. })
         if why == "the digest of a value in this block is wrong"));
 }
 
-/// Nodes in this process; once, before one of them is looked at, something happens to the cluster.
+/// In-process nodes that change the cluster's membership once, just before a chosen call of `visit`.
 #[derive(Default)]
 struct Meddling {
     nodes: Embedded,
     cluster: OnceLock<Weak<Cluster<Meddling>>>,
-    /// In this many looks.
+    /// The number of visits until the change.
     meddles_in: AtomicI64,
-    /// A node joins; else one leaves.
+    /// Whether a node joins; otherwise one leaves.
     joins: bool,
 }
 
@@ -926,7 +926,7 @@ impl Runtime for Meddling {
     fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
         if self.meddles_in.fetch_sub(1, Ordering::Relaxed) == 0 {
             let cluster = self.cluster.get().and_then(Weak::upgrade).expect("it is saved");
-            // Everything that one has, or a part of what each has, is on others from now on.
+            // This moves all entries of one node, or a share of every node's, to other nodes.
             if self.joins {
                 cluster.add_node(None).expect("added");
             } else {
@@ -954,7 +954,7 @@ impl Runtime for Meddling {
 }
 
 #[test]
-fn what_changes_hands_while_it_is_saved_is_not_missed() {
+fn save_misses_no_entry_that_is_rebalanced_meanwhile() {
     let folder = Folder::new();
     let all = (0..14).flat_map(|step| (0..4).flat_map(move |look| [false, true].map(|joins| (step, look, joins))));
     for (step, look, joins) in all {
@@ -963,8 +963,8 @@ fn what_changes_hands_while_it_is_saved_is_not_missed() {
         cluster.runtime().cluster.set(Arc::downgrade(&cluster)).expect("once");
         cluster.runtime().meddles_in.store(-1, Ordering::Relaxed);
         for number in 0..500 {
-            let (key, value) = (name(number), Value::new(b"value").expect("short"));
-            cluster.write(Write::put(Key::new(key.as_bytes()).expect("short"), at(1), value), None, None).expect("put");
+            let (key, value) = (name(number), Value::new(b"value").expect("valid"));
+            cluster.write(Write::put(Key::new(key.as_bytes()).expect("valid"), at(1), value), None, None).expect("put");
         }
         let mut saving = cluster.begin_save(folder.file()).expect("begun");
         for now in 0.. {
@@ -973,7 +973,7 @@ fn what_changes_hands_while_it_is_saved_is_not_missed() {
             }
             if let Some(report) = saving.step().expect("a step") {
                 let what = if joins { "a node joined" } else { "node 2 left" };
-                assert_eq!(report.entries, 500, "{what} at look {look} of step {step}");
+                assert_eq!(report.entries, 500, "{what} at visit {look} of step {step}");
                 break;
             }
         }

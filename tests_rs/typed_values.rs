@@ -1,4 +1,4 @@
-//! Rust writes typed values as plain pickles, and reads those that Python writes; what is not plain data is refused.
+//! Typed values: Rust writes them as plain pickles and reads Python's. A pickle that is not plain data is rejected.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ fn cache() -> Cache {
 }
 
 #[test]
-fn a_struct_comes_back_as_it_was() {
+fn struct_round_trips() {
     let scores = BTreeMap::from([("chess".to_owned(), 1.5)]);
     let user = User { name: "Ada".to_owned(), age: Some(36), tags: vec!["x".to_owned(), "x".to_owned()], scores };
     let cache = cache();
@@ -28,7 +28,7 @@ fn a_struct_comes_back_as_it_was() {
 }
 
 #[test]
-fn what_python_writes_is_read() {
+fn pickle_written_by_python_is_read() {
     // pickle.dumps({"name": "Ada", "age": None, "tags": ["x", "x"], "scores": {}}, 5)
     let pickle =
         b"\x80\x05\x95>\x00\x00\x00\x00\x00\x00\x00}\x94(\x8c\x04name\x94\x8c\x03Ada\x94\x8c\x03age\x94N\x8c\x04tags\
@@ -37,11 +37,11 @@ fn what_python_writes_is_read() {
     assert_eq!(cache.put("user", pickle, 1), Ok(true));
     let user = User { name: "Ada".to_owned(), age: None, tags: vec!["x".to_owned(); 2], scores: BTreeMap::new() };
     assert_eq!(cache.get_value::<User>("user"), Ok(Some((user, 1))));
-    assert_eq!(cache.get("user"), Ok(Some((pickle.to_vec(), 1))), "and the bytes are as they were");
+    assert_eq!(cache.get("user"), Ok(Some((pickle.to_vec(), 1))), "the bytes are unchanged");
 }
 
 #[test]
-fn what_is_not_plain_data_is_refused_and_stays() {
+fn pickle_that_is_not_plain_data_is_rejected_but_not_deleted() {
     let cache = cache();
     let nested = [&b"\x80\x05"[..], &b"]".repeat(200_000), &b"a".repeat(199_999), b"."].concat();
     let calls = b"\x80\x05\x8c\x02os\x94\x8c\x06system\x94\x93\x8c\x02ls\x85R.".to_vec();
@@ -59,7 +59,7 @@ fn what_is_not_plain_data_is_refused_and_stays() {
 }
 
 trait Fresh {
-    /// Lets the next write of the same time through.
+    /// Drops all tombstones, so that the next write with the same timestamp is accepted.
     fn clear_for_test(&self);
 }
 
@@ -75,7 +75,7 @@ impl Fresh for Cache {
 }
 
 #[test]
-fn many_are_written_and_read_in_order() {
+fn put_many_and_get_many_preserve_order() {
     let cache = cache();
     let keys: Vec<String> = (0..500).map(|number| format!("key {number}")).collect();
     let items: Vec<(&str, &[u8], u64)> = keys.iter().map(|key| (key.as_str(), key.as_bytes(), 1)).collect();

@@ -1,4 +1,5 @@
-//! What is unpacked is what was packed, under every setting, by whoever packed it; or it is an error, never another value.
+//! The value codec: under any settings of writer and reader, unpacking gives the original value or an error, never
+//! another value.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ use proptest::prelude::*;
 
 const ALL: [Compression; 4] = [Compression::None, Compression::Lz4, Compression::Zstd, Compression::ZstdDict];
 
-/// Answers every question with this dictionary, whatever its number is.
+/// A library that returns this dictionary for every id.
 pub(crate) struct Shelf(pub(crate) Option<Dictionary>);
 
 impl Library for Shelf {
@@ -56,11 +57,11 @@ pub(crate) fn signed(codec: Compression, letters: &[u8]) -> Config {
 }
 
 fn at(timestamp: u64) -> Timestamp {
-    Timestamp::new(timestamp).expect("small")
+    Timestamp::new(timestamp).expect("valid")
 }
 
 pub(crate) fn key(name: &str) -> Key<'_> {
-    Key::new(name.as_bytes()).expect("short")
+    Key::new(name.as_bytes()).expect("valid")
 }
 
 /// A record of about 200 bytes, as a pickle of one frame.
@@ -77,7 +78,7 @@ pub(crate) fn record(number: usize) -> Vec<u8> {
     [&b"\x80\x05\x95"[..], &(body.len() as u64).to_le_bytes(), body.as_bytes()].concat()
 }
 
-/// Bytes that nothing makes shorter.
+/// Incompressible bytes.
 pub(crate) fn noise(number: usize, len: usize) -> Vec<u8> {
     let mut state = (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut next = || {
@@ -91,7 +92,7 @@ pub(crate) fn noise(number: usize, len: usize) -> Vec<u8> {
 
 /// Stored bytes, their form and version.
 fn pack(packing: &ValueCodec, name: &str, timestamp: u64, bytes: &[u8]) -> (Vec<u8>, Form, Version) {
-    let put = Write::put(key(name), at(timestamp), Value::new(bytes).expect("short"));
+    let put = Write::put(key(name), at(timestamp), Value::new(bytes).expect("valid"));
     let packed = packing.pack(put).expect("packed");
     let value = packed.write().value.expect("a put");
     (value.bytes().to_vec(), value.form(), packed.write().version)
@@ -99,21 +100,21 @@ fn pack(packing: &ValueCodec, name: &str, timestamp: u64, bytes: &[u8]) -> (Vec<
 
 fn stored(bytes: &[u8], form: Form) -> Value<'_> {
     match form {
-        Form::Raw => Value::new(bytes).expect("short"),
-        Form::Unframed => Value::unframed(bytes).expect("short"),
-        Form::Packed => Value::packed_before(bytes, 0).expect("short"),
+        Form::Raw => Value::new(bytes).expect("valid"),
+        Form::Unframed => Value::unframed(bytes).expect("valid"),
+        Form::Packed => Value::packed_before(bytes, 0).expect("valid"),
     }
 }
 
 fn unpack(packing: &ValueCodec, name: &str, version: Version, value: Value<'_>) -> Result<Vec<u8>, Error> {
     let (bytes, form) = packing.unpack(key(name), version, value, &Shelf(None))?;
     Ok(match form {
-        Form::Unframed => Value::unframed(&bytes).expect("short").whole().into_owned(),
+        Form::Unframed => Value::unframed(&bytes).expect("valid").whole().into_owned(),
         _ => bytes.into_owned(),
     })
 }
 
-/// A packing that has trained a dictionary, if it is to have one.
+/// A codec for `config`, with a trained dictionary if it uses one.
 fn trained(config: &Config) -> ValueCodec {
     let packing = ValueCodec::new(config);
     if packing.trains() {
@@ -145,7 +146,7 @@ fn values() -> impl Strategy<Value = Vec<u8>> {
 }
 
 #[test]
-fn any_bytes_come_back_under_every_setting() {
+fn any_bytes_round_trip_under_every_setting() {
     let settings = settings();
     proptest!(ProptestConfig::with_cases(300), |(bytes in values(), timestamp in 0..u64::MAX / 2)| {
         let mut digests = Vec::new();
@@ -155,12 +156,12 @@ fn any_bytes_come_back_under_every_setting() {
             prop_assert_eq!(&unpack(packing, "key", version, stored(&packed, form)), &Ok(bytes.clone()));
             digests.push(version);
         }
-        prop_assert!(digests.iter().all(|version| *version == digests[0]), "one value is one version");
+        prop_assert!(digests.iter().all(|version| *version == digests[0]), "one value has one version");
     });
 }
 
 #[test]
-fn bytes_that_were_changed_cut_or_made_longer_give_an_error_or_the_same_value() {
+fn modified_truncated_or_extended_bytes_give_an_error_or_the_same_value() {
     let settings = settings();
     let changes = (values(), any::<prop::sample::Index>(), 1..=u8::MAX, 0..3_u8);
     proptest!(ProptestConfig::with_cases(300), |((bytes, at, bits, how) in changes)| {
@@ -184,7 +185,7 @@ fn bytes_that_were_changed_cut_or_made_longer_give_an_error_or_the_same_value() 
 }
 
 #[test]
-fn every_single_bit_of_a_short_packed_value_counts() {
+fn no_bit_flip_in_a_short_packed_value_gives_another_value() {
     for packing in settings() {
         let bytes = record(7).repeat(6);
         let (packed, form, version) = pack(&packing, "key", 1, &bytes);
@@ -204,7 +205,7 @@ fn every_single_bit_of_a_short_packed_value_counts() {
 }
 
 #[test]
-fn any_bytes_at_all_can_be_unpacked_to_nothing_worse_than_an_error() {
+fn unpacking_arbitrary_bytes_gives_an_error_without_a_panic() {
     let settings = settings();
     proptest!(ProptestConfig::with_cases(2000), |(flag in 0..16_u8, bytes in prop::collection::vec(any::<u8>(), 0..300))| {
         let tagged = [&[flag][..], &bytes].concat();
@@ -216,7 +217,7 @@ fn any_bytes_at_all_can_be_unpacked_to_nothing_worse_than_an_error() {
 }
 
 #[test]
-fn a_bomb_is_refused_before_memory_is_taken_for_it() {
+fn decompression_bomb_is_rejected_before_allocating() {
     let packing = ValueCodec::new(&config(Compression::None));
     for (flag, claimed) in [(1_u8, u32::MAX), (1, 1 << 20), (2, u32::MAX), (2, 1 << 30)] {
         let mut bomb = vec![flag];
@@ -229,7 +230,7 @@ fn a_bomb_is_refused_before_memory_is_taken_for_it() {
         let error = unpack(&packing, "key", Version::put(at(1), 0), stored(&bomb, Form::Packed)).expect_err("a bomb");
         assert!(error.to_string().contains("the declared size is impossibly large"), "{error}");
     }
-    // One that claims little and holds much: zeros by the megabyte, of which no more than claimed is written.
+    // A value that declares a small size but holds megabytes of zeros: no more than the declared size is written.
     let zeros = vec![0; 8 << 20];
     for codec in [Compression::Lz4, Compression::Zstd] {
         let writer = ValueCodec::new(&config(codec));
@@ -242,7 +243,7 @@ fn a_bomb_is_refused_before_memory_is_taken_for_it() {
 }
 
 #[test]
-fn a_value_is_packed_only_when_that_saves_an_eighth() {
+fn value_is_compressed_only_if_that_saves_an_eighth() {
     let packing = ValueCodec::new(&config(Compression::Lz4));
     let noise = noise(1, 4096);
     for (bytes, is_packed) in [(vec![7; 1023], false), (vec![7; 1024], true), (noise, false)] {
@@ -258,7 +259,7 @@ fn a_value_is_packed_only_when_that_saves_an_eighth() {
 fn caches_with_different_settings_read_each_others_values() {
     let cache = Cache::new(config(Compression::None).node_bytes(4 << 20).expect("valid"));
     let caches: Vec<_> = ALL.iter().map(|&codec| cache.with_codec(&config(codec))).collect();
-    // One of them has a dictionary, which the others find with the nodes.
+    // One of the caches has a dictionary, which the others get from the nodes.
     register(&caches[3], record);
     for (writer, by) in caches.iter().zip(ALL) {
         for (name, bytes) in [("small", record(1)), ("large", record(1).repeat(50)), ("huge", record(2).repeat(1000))] {
@@ -275,7 +276,7 @@ fn caches_with_different_settings_read_each_others_values() {
 }
 
 #[test]
-fn a_typed_value_is_packed_like_any_other() {
+fn typed_value_is_compressed_like_any_other() {
     let cache = Cache::new(config(Compression::Lz4));
     let text = "the same words again and again; ".repeat(200);
     cache.put_value("key", &text, 1).expect("written");
@@ -284,7 +285,7 @@ fn a_typed_value_is_packed_like_any_other() {
 }
 
 #[test]
-fn only_what_is_signed_under_a_known_key_is_read() {
+fn only_values_signed_with_a_known_key_are_read() {
     let old = ValueCodec::new(&signed(Compression::Lz4, b"a"));
     let both = ValueCodec::new(&signed(Compression::Lz4, b"ba"));
     let new = ValueCodec::new(&signed(Compression::Lz4, b"b"));
@@ -311,7 +312,7 @@ fn only_what_is_signed_under_a_known_key_is_read() {
 }
 
 #[test]
-fn a_signature_holds_for_one_key_and_one_time() {
+fn signature_is_valid_for_one_key_and_one_timestamp() {
     let packing = ValueCodec::new(&signed(Compression::None, b"k"));
     let (packed, form, version) = pack(&packing, "key", 5, b"value");
     assert_eq!(unpack(&packing, "key", version, stored(&packed, form)), Ok(b"value".to_vec()));
@@ -320,13 +321,13 @@ fn a_signature_holds_for_one_key_and_one_time() {
         let refused = unpack(&packing, name, version, stored(&packed, form));
         assert!(matches!(refused, Err(Error::Serialization(_))), "{refused:?}");
     }
-    // A byte that moves from the value to the key.
+    // Move a byte from the value to the key.
     let (packed, form, version) = pack(&packing, "key", 5, b"1value");
     assert!(unpack(&packing, "key1", version, stored(&packed, form)).is_err());
 }
 
 #[test]
-fn keys_are_16_to_64_bytes_and_never_shown() {
+fn signing_keys_are_16_to_64_bytes_and_never_printed() {
     for bytes in [0, 15, 65] {
         let error = SigningKey::new(&vec![b's'; bytes]).expect_err("a bad length").to_string();
         assert_eq!(
@@ -346,8 +347,8 @@ pub(crate) fn register(cache: &Cache, record: impl Fn(usize) -> Vec<u8>) {
     for number in 0.. {
         cache.put(&format!("sample {number}"), &record(number), 1).expect("written");
         if number % 100 == 0 {
-            // What is read stays.
-            cache.get("old").expect("whole, or a miss");
+            // Reading "old" keeps it from being evicted.
+            cache.get("old").expect("a hit or a miss");
         }
         if number % 1000 == 999 {
             cache.codec().train_if_due(&**cache, Instant::now());
@@ -360,7 +361,7 @@ pub(crate) fn register(cache: &Cache, record: impl Fn(usize) -> Vec<u8>) {
     }
 }
 
-/// Every node is within its bound and agrees with itself. Returns how many dictionaries each live node has.
+/// Checks each node's capacity and internal invariants. Returns the number of dictionaries on each live node.
 pub(crate) fn check_nodes(cache: &Cache) -> Vec<usize> {
     let view = cache.view();
     let mut counts = Vec::new();
@@ -369,7 +370,7 @@ pub(crate) fn check_nodes(cache: &Cache) -> Vec<usize> {
             node.check();
             counts.push(node.dictionaries().len());
         };
-        cache.runtime().visit(member.peer, Wait::Blocking, look).expect("it is there");
+        cache.runtime().visit(member.peer, Wait::Blocking, look).expect("it is up");
     }
     counts
 }
@@ -380,7 +381,7 @@ pub(crate) fn dictionary_cache(node_bytes: u64) -> Cache {
 }
 
 #[test]
-fn a_dictionary_is_trained_and_every_node_that_comes_or_comes_back_has_it() {
+fn trained_dictionary_reaches_every_node_that_joins_or_recovers() {
     let cache = dictionary_cache(1 << 20);
     assert_eq!(cache.value_stats().dictionary, DictionaryState::Collecting(0));
     cache.put("before", &record(5), 1).expect("written");
@@ -395,17 +396,17 @@ fn a_dictionary_is_trained_and_every_node_that_comes_or_comes_back_has_it() {
     let ratio = (after.bytes_in - before.bytes_in) as f64 / (after.bytes_out - before.bytes_out) as f64;
     assert!(ratio > 2.0, "records become {ratio:.2} times smaller");
 
-    cache.fail_node(0, true).expect("there");
-    cache.recover_node(0).expect("there");
-    cache.fail_node(1, false).expect("there");
-    cache.recover_node(1).expect("there");
+    cache.fail_node(0, true).expect("a member");
+    cache.recover_node(0).expect("a member");
+    cache.fail_node(1, false).expect("a member");
+    cache.recover_node(1).expect("a member");
     cache.add_node(None).expect("room");
     assert_eq!(check_nodes(&cache), vec![1; 4]);
     assert!(cache.sync().converged);
-    // The nodes are full, and a node that lost its memory gets back what there is room for.
+    // The nodes are full, so a node that lost its memory regains only as much as fits.
     let mut hits = 0;
     for number in 0..2000 {
-        if let Some(found) = cache.get(&format!("key {number}")).expect("whole, or a miss") {
+        if let Some(found) = cache.get(&format!("key {number}")).expect("a hit or a miss") {
             assert_eq!(found, (record(number), 1));
             hits += 1;
         }
@@ -413,7 +414,7 @@ fn a_dictionary_is_trained_and_every_node_that_comes_or_comes_back_has_it() {
     assert!(hits > 1000, "{hits} of 2000");
     cache.put("key 7", &record(7), 1).expect("written");
     cache.add_node(Some(16 * 1024)).expect("room");
-    assert_eq!(check_nodes(&cache), [1, 1, 1, 1, 0], "one that has no room goes without");
+    assert_eq!(check_nodes(&cache), [1, 1, 1, 1, 0], "a node without room has no dictionary");
     assert_eq!(cache.get("key 7"), Ok(Some((record(7), 1))));
 }
 
@@ -442,7 +443,7 @@ pub(crate) fn reading(number: usize) -> Vec<u8> {
 }
 
 #[test]
-fn when_values_change_another_is_trained_and_the_old_one_stays_as_long_as_a_value_needs_it() {
+fn dictionary_is_retrained_when_values_change_and_the_old_one_is_kept_while_needed() {
     let cache = dictionary_cache(1 << 20);
     register(&cache, record);
     cache.put("old", &record(1), 1).expect("written");
@@ -451,7 +452,7 @@ fn when_values_change_another_is_trained_and_the_old_one_stays_as_long_as_a_valu
 
     let start = Instant::now();
     let train_if_due = |seconds| cache.codec().train_if_due(&*cache, start + Duration::from_secs(seconds));
-    // The key is read again and again, and so stays.
+    // The key is read repeatedly, so it is not evicted.
     for seconds in 0..100 {
         train_if_due(seconds);
         assert_eq!(cache.get("old"), Ok(Some((record(1), 1))));
@@ -459,7 +460,7 @@ fn when_values_change_another_is_trained_and_the_old_one_stays_as_long_as_a_valu
     assert_eq!(cache.value_stats().dictionaries, 2, "a value still needs it");
     cache.clear_all();
     train_if_due(200);
-    assert_eq!(cache.value_stats().dictionaries, 2, "one look is not enough");
+    assert_eq!(cache.value_stats().dictionaries, 2, "one check is not enough to drop it");
     train_if_due(202);
     assert_eq!((cache.value_stats().dictionaries, check_nodes(&cache)), (1, vec![1; 3]));
     cache.put("new", &reading(1), 3).expect("written");
@@ -467,11 +468,11 @@ fn when_values_change_another_is_trained_and_the_old_one_stays_as_long_as_a_valu
 }
 
 #[test]
-fn a_dictionary_stays_while_somebody_is_between_packing_and_putting() {
+fn dictionary_is_kept_between_packing_a_value_and_putting_it() {
     let cache = dictionary_cache(1 << 20);
     register(&cache, record);
     let bytes = record(1);
-    let put = Write::put(key("late"), at(2), Value::new(&bytes).expect("short"));
+    let put = Write::put(key("late"), at(2), Value::new(&bytes).expect("valid"));
     let packed = cache.codec().pack(put).expect("packed");
     assert_eq!(packed.write().value.expect("a put").form(), Form::Packed);
     register(&cache, reading);
@@ -486,7 +487,7 @@ fn a_dictionary_stays_while_somebody_is_between_packing_and_putting() {
 }
 
 #[test]
-fn a_dictionary_that_is_nowhere_is_an_error_that_names_the_key() {
+fn missing_dictionary_is_an_error_that_names_the_key() {
     let packing = trained(&config(Compression::ZstdDict));
     let (packed, form, version) = pack(&packing, "key", 1, &record(3));
     assert_eq!(form, Form::Packed);
@@ -497,19 +498,19 @@ fn a_dictionary_that_is_nowhere_is_an_error_that_names_the_key() {
 }
 
 #[test]
-fn values_of_which_none_is_like_another_train_nothing_and_are_kept_as_they_are() {
+fn random_values_train_no_dictionary_and_are_stored_uncompressed() {
     let cache = dictionary_cache(64 * 1024);
     register(&cache, |number| noise(number, 200));
     let stats = cache.value_stats();
     assert_eq!((stats.dictionaries, stats.packed), (0, 0), "{stats:?}");
     assert_eq!(check_nodes(&cache), [0; 3]);
-    // Bytes of which each was seen before become what they were.
+    // Training starts again once the values are compressible.
     register(&cache, record);
     assert_eq!(cache.value_stats().dictionaries, 1);
 }
 
 #[test]
-fn training_in_the_background_ends_with_the_cache() {
+fn background_training_stops_when_the_cache_is_closed() {
     for pause_ms in [0, 50, 120, 200] {
         let cache = Cache::new(config(Compression::ZstdDict));
         for number in 0..12_000 {

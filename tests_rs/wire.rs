@@ -1,5 +1,5 @@
-//! Calls to real servers: every answer reaches who asked for it, every wait ends in time, and a server that is away costs one
-//! call, not all.
+//! Connections to real servers: every reply reaches its caller, every wait has a deadline, and an unreachable server
+//! delays one call, not all.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -32,7 +32,7 @@ pub(crate) fn commands(all: &[&[&[u8]]]) -> Commands {
     commands
 }
 
-/// What the server answers to one command, as text.
+/// The server's reply to one command, as text.
 pub(crate) fn ask(server: &Server, words: &[&[u8]], time: Duration) -> Result<Vec<u8>, ConnectionError> {
     let deadline = Instant::now() + time;
     let sent = server.send(&commands(&[words]), deadline)?;
@@ -44,7 +44,7 @@ pub(crate) fn ask(server: &Server, words: &[&[u8]], time: Duration) -> Result<Ve
     Ok(answer)
 }
 
-/// Asks until there is an answer again.
+/// Pings until the server replies again.
 pub(crate) fn ask_until_there(server: &Server) {
     let began = Instant::now();
     while let Err(why) = ask(server, &[b"PING"], LONG) {
@@ -54,7 +54,7 @@ pub(crate) fn ask_until_there(server: &Server) {
 }
 
 #[test]
-fn many_threads_share_one_connection_and_each_has_its_own_answers() {
+fn many_threads_share_one_connection_and_each_gets_its_own_replies() {
     with_each(&[], |real| {
         let server = server(&real.url());
         std::thread::scope(|scope| {
@@ -71,7 +71,7 @@ fn many_threads_share_one_connection_and_each_has_its_own_answers() {
                         let deadline = Instant::now() + LONG;
                         let sent = server.send(&pair, deadline).expect("sent");
                         if round % 10 == 0 {
-                            // Nobody waits for these.
+                            // These replies are never collected.
                             continue;
                         }
                         let mut answers = Vec::new();
@@ -89,7 +89,7 @@ fn many_threads_share_one_connection_and_each_has_its_own_answers() {
 }
 
 #[test]
-fn large_values_come_whole_while_others_are_answered() {
+fn large_values_arrive_intact_during_other_calls() {
     with_each(&[], |real| {
         let server = server(&real.url());
         let large: Vec<u8> = (0..20_000_000_u32).map(|number| (number % 251) as u8).collect();
@@ -115,7 +115,7 @@ fn large_values_come_whole_while_others_are_answered() {
 }
 
 #[test]
-fn a_server_that_hangs_costs_one_call_and_is_found_again() {
+fn hung_server_delays_one_call_and_is_reconnected() {
     with_each(&[], |real| {
         let server = server(&real.url());
         ask(&server, &[b"SET", b"key", b"before"], LONG).expect("an answer");
@@ -137,11 +137,11 @@ fn a_server_that_hangs_costs_one_call_and_is_found_again() {
 }
 
 #[test]
-fn a_server_that_is_killed_is_down_at_once_and_another_life_of_it_is_known() {
+fn killed_server_is_down_at_once_and_its_restart_is_detected() {
     for program in programs() {
         let mut real = RealServer::start(&program, &[]);
         let server = server(&real.url());
-        let before = server.connect(Instant::now() + LONG).expect("it is there");
+        let before = server.connect(Instant::now() + LONG).expect("it is up");
         real.restart(|| {
             let began = Instant::now();
             assert!(ask(&server, &[b"PING"], LONG).is_err());
@@ -149,9 +149,9 @@ fn a_server_that_is_killed_is_down_at_once_and_another_life_of_it_is_known() {
             assert!(began.elapsed() < LONG / 2, "{:?}", began.elapsed());
         });
         ask_until_there(&server);
-        let after = server.connect(Instant::now() + LONG).expect("it is there");
+        let after = server.connect(Instant::now() + LONG).expect("it is up");
         assert!(before.run_id.is_some() && before.run_id != after.run_id);
-        // A connection that was closed while nobody used it costs nobody an error.
+        // A connection that was closed while idle fails no call.
         real.restart(|| {});
         std::thread::sleep(Duration::from_millis(20));
         assert_eq!(ask(&server, &[b"ECHO", b"mine"], LONG).as_deref(), Ok(&b"mine"[..]));
@@ -159,7 +159,7 @@ fn a_server_that_is_killed_is_down_at_once_and_another_life_of_it_is_known() {
 }
 
 #[test]
-fn a_connection_that_is_cut_in_the_middle_gives_errors_and_never_anothers_answer() {
+fn killed_connection_gives_errors_and_never_another_callers_reply() {
     with_each(&[], |real| {
         let (server, other) = (server(&real.url()), server(&real.url()));
         let is_over = AtomicBool::new(false);
@@ -198,7 +198,7 @@ fn a_connection_that_is_cut_in_the_middle_gives_errors_and_never_anothers_answer
     });
 }
 
-/// Why a server is of no use, or down.
+/// The error kind and message for a server that is unusable or down.
 pub(crate) fn refused(url: &str) -> (Option<ServerErrorKind>, String) {
     match ask(&server(url), &[b"PING"], LONG) {
         Err(ConnectionError::Refused(why)) => (Some(why.kind), why.to_string()),
@@ -208,7 +208,7 @@ pub(crate) fn refused(url: &str) -> (Option<ServerErrorKind>, String) {
 }
 
 #[test]
-fn servers_that_are_set_up_otherwise_are_refused_with_advice() {
+fn misconfigured_servers_are_rejected_with_advice() {
     with_each(&["--requirepass", "sesame"], |real| {
         assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::NoPassword));
         assert_eq!(refused(&real.url().replace("//", "//:open@")).0, Some(ServerErrorKind::WrongPassword));
@@ -216,7 +216,7 @@ fn servers_that_are_set_up_otherwise_are_refused_with_advice() {
         assert_eq!(ask(&server, &[b"ECHO", b"in"], LONG).as_deref(), Ok(&b"in"[..]));
         ask(&server, &[b"ACL", b"SETUSER", b"app", b"on", b">s/me", b"~*", b"+get"], LONG).expect("an answer");
         let app = self::server(&real.url().replace("//", "//app:s%2Fme@"));
-        assert!(app.connect(Instant::now() + LONG).expect("it may come in").run_id.is_none());
+        assert!(app.connect(Instant::now() + LONG).expect("logged in").run_id.is_none());
     });
     with_each(&["--cluster-enabled", "yes"], |real| assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::Cluster)));
     with_each(&["--replicaof", "127.0.0.1", "1"], |real| {
@@ -225,7 +225,7 @@ fn servers_that_are_set_up_otherwise_are_refused_with_advice() {
 }
 
 #[test]
-fn a_server_that_became_a_replica_is_down_until_it_takes_writes_again() {
+fn server_that_became_a_replica_is_down_until_it_accepts_writes_again() {
     with_each(&[], |real| {
         let (server, operator) = (server(&real.url()), server(&real.url()));
         ask(&server, &[b"SET", b"a", b"1"], LONG).expect("an answer");
@@ -249,7 +249,7 @@ fn scripts_are_loaded_on_each_connection() {
     with_each(&[], |real| {
         let settings = Settings { scripts: vec!["return ARGV[1]".to_owned()], ..Settings::default() };
         let server = Server::new(real.url().parse().expect("a URL"), settings);
-        let facts = server.connect(Instant::now() + LONG).expect("it is there");
+        let facts = server.connect(Instant::now() + LONG).expect("it is up");
         let name = facts.scripts[0].as_bytes();
         let run = || ask(&server, &[b"EVALSHA", name, b"0", b"done"], LONG);
         assert_eq!(run().as_deref(), Ok(&b"done"[..]));
@@ -262,12 +262,12 @@ fn scripts_are_loaded_on_each_connection() {
 }
 
 #[test]
-fn what_a_server_says_unasked_is_told() {
+fn push_messages_reach_the_callback() {
     with_each(&[], |real| {
         let told = Arc::new(Mutex::new(Vec::new()));
         let tell = Arc::clone(&told);
         let on_push: distributed_consistent_cache::wire::OnPush =
-            Arc::new(move |said| tell.lock().expect("told").push(format!("{:?}", said.last())));
+            Arc::new(move |said| tell.lock().expect("a lock").push(format!("{:?}", said.last())));
         let settings = Settings { on_push: Some(on_push), ..Settings::default() };
         let (server, other) = (Server::new(real.url().parse().expect("a URL"), settings), server(&real.url()));
         ask(&server, &[b"CLIENT", b"TRACKING", b"ON", b"BCAST", b"PREFIX", b"shop:"], LONG).expect("an answer");
@@ -275,13 +275,13 @@ fn what_a_server_says_unasked_is_told() {
             ask(&other, &[b"SET", key, b"1"], LONG).expect("an answer");
         }
         assert_eq!(ask(&server, &[b"ECHO", b"mine"], LONG).as_deref(), Ok(&b"mine"[..]));
-        assert_eq!(told.lock().expect("told").len(), 2);
+        assert_eq!(told.lock().expect("a lock").len(), 2);
     });
 }
 
-/// Runs something in a forked child, which must be done with it in time.
+/// Runs `work` in a forked child, which must finish within a minute.
 fn in_child(work: impl FnOnce()) {
-    // Safety: the child does its work, and leaves without running anything of this process.
+    // Safety: the child runs only `work`, and exits without running this process's cleanup code.
     #[expect(unsafe_code, reason = "a fork")]
     unsafe {
         let child = libc::fork();
@@ -292,12 +292,12 @@ fn in_child(work: impl FnOnce()) {
         }
         let mut status = 0;
         assert_eq!(libc::waitpid(child, &raw mut status, 0), child);
-        assert_eq!(status, 0, "the child ended with this");
+        assert_eq!(status, 0, "the child's exit status");
     }
 }
 
 #[test]
-fn a_forked_child_has_a_connection_of_its_own_and_its_parent_keeps_its_own() {
+fn forked_child_opens_its_own_connection_and_the_parent_keeps_its_own() {
     with_each(&[], |real| {
         let server = server(&real.url());
         let is_over = AtomicBool::new(false);
@@ -323,11 +323,11 @@ fn a_forked_child_has_a_connection_of_its_own_and_its_parent_keeps_its_own() {
             }
             is_over.store(true, Ordering::Relaxed);
         });
-        assert_eq!(server.health().connections, 1, "the parent had to connect anew");
+        assert_eq!(server.health().connections, 1, "the parent had to reconnect");
     });
 }
 
-/// Files for TLS: an authority, and a certificate of it for `localhost`. Nothing where there is no `openssl`.
+/// Creates a CA certificate, and a certificate and key for `localhost`. Returns `None` without `openssl`.
 fn certificates(folder: &Path) -> Option<[String; 3]> {
     let make = "
         openssl req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -subj /CN=authority -days 2 &&
@@ -340,7 +340,7 @@ fn certificates(folder: &Path) -> Option<[String; 3]> {
 }
 
 #[test]
-fn over_tls_both_sides_are_who_they_say() {
+fn tls_verifies_both_server_and_client_certificates() {
     let folder = std::env::temp_dir().join(format!("dcc-tls-{}", std::process::id()));
     std::fs::create_dir_all(&folder).expect("a folder");
     let files = certificates(&folder);
@@ -357,12 +357,12 @@ fn over_tls_both_sides_are_who_they_say() {
             continue;
         };
         let url = format!("valkeys://localhost:{port}?cacert={authority}");
-        assert_eq!(refused(&url).0, Some(ServerErrorKind::Certificate), "it asks for a certificate of ours");
+        assert_eq!(refused(&url).0, Some(ServerErrorKind::Certificate), "a client certificate is required");
         let url = format!("{url}&cert={own}&key={key}");
         assert_eq!(
             refused(&url.replace("localhost", "127.0.0.1")).0,
             Some(ServerErrorKind::Certificate),
-            "another name"
+            "wrong host name"
         );
         assert_eq!(
             refused(&format!("valkeys://localhost:{port}")).0,
@@ -387,5 +387,5 @@ fn over_tls_both_sides_are_who_they_say() {
         assert_eq!(ask(&server, &[b"ECHO", b"parent"], LONG).as_deref(), Ok(&b"parent"[..]));
         assert_eq!(server.health().connections, 1);
     }
-    std::fs::remove_dir_all(&folder).expect("the folder goes");
+    std::fs::remove_dir_all(&folder).expect("removed");
 }

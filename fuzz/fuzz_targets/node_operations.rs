@@ -1,13 +1,11 @@
-//! ```text
-//!   the fuzzer's bytes  ->  tests_rs/operations.rs: a story that happens to two or three nodes
-//! ```
-//! The same stories that `make test` lives a few hundred of, led by what they reach in the code.
+//! Fuzzes message sequences on two or three nodes, with the scenarios of `tests_rs/node_operations.rs`. `make test`
+//! runs 200 random ones; here they are guided by coverage.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 
-#[path = "../../tests_rs/operations.rs"]
+#[path = "../../tests_rs/node_operations.rs"]
 mod operations;
 
 fuzz_target!(|bytes: &[u8]| operations::run(bytes));

@@ -1,5 +1,5 @@
-//! Mistakes that replicated caches make, one test for each: what must not happen when a message comes late, a node has
-//! another incarnation, or a marker had to be dropped.
+//! Known failure modes of replicated caches, one test each: a message arrives late, a node has restarted, or a marker
+//! had to be dropped.
 
 use std::borrow::Cow;
 
@@ -25,7 +25,7 @@ pub(crate) fn peer_of(number: u64, node: u8) -> Peer {
     Peer { node, incarnation: Incarnation::new(number, node) }
 }
 
-/// A node that holds its one partition with these peers, and has missed nothing.
+/// A synced node that holds its only partition together with `peers`.
 fn node(peer: Peer, bytes: u64, peers: &[Peer]) -> Node {
     let mut node = Node::new(peer, bytes, 1);
     node.answer(&Request::Hold { partition: 0, peers, maybe_stale: false, serves: true }).expect("held");
@@ -33,15 +33,15 @@ fn node(peer: Peer, bytes: u64, peers: &[Peer]) -> Node {
 }
 
 pub(crate) fn key(name: &str) -> Key<'_> {
-    Key::new(name.as_bytes()).expect("short")
+    Key::new(name.as_bytes()).expect("valid")
 }
 
 pub(crate) fn at(timestamp: u64) -> Timestamp {
-    Timestamp::new(timestamp).expect("small")
+    Timestamp::new(timestamp).expect("valid")
 }
 
 pub(crate) fn put<'a>(name: &'a str, value: &'a [u8], timestamp: u64) -> Write<'a> {
-    Write::put(key(name), at(timestamp), Value::new(value).expect("short"))
+    Write::put(key(name), at(timestamp), Value::new(value).expect("valid"))
 }
 
 fn write(node: &mut Node, write: Write<'_>) -> Dot {
@@ -87,7 +87,7 @@ fn apply(node: &mut Node, delta: &Delta) -> bool {
     matches!(applied, Reply::Applied(true))
 }
 
-/// A whole pull: true when its answer counted.
+/// Runs a complete pull. Returns whether the reply was applied.
 fn pull(asker: &mut Node, answerer: &mut Node) -> bool {
     let begun = begin(asker);
     let delta = ask(answerer, asker.peer(), &begun, None);
@@ -95,7 +95,7 @@ fn pull(asker: &mut Node, answerer: &mut Node) -> bool {
 }
 
 #[test]
-fn the_answer_to_a_pull_does_not_reach_the_next_life_of_the_asker() {
+fn pull_reply_is_rejected_by_the_next_incarnation_of_the_puller() {
     let (old, new, other) = (peer_of(1, 0), peer_of(3, 0), peer_of(2, 1));
     let mut answerer = node(other, SMALL, &[old]);
     write(&mut answerer, put("key", b"value", 1));
@@ -103,13 +103,13 @@ fn the_answer_to_a_pull_does_not_reach_the_next_life_of_the_asker() {
     let delta = ask(&mut answerer, old, &begun, None);
 
     let mut reborn = node(new, SMALL, &[other]);
-    assert_eq!(begin(&mut reborn).ticket, begun.ticket, "its pull has the same number");
+    assert_eq!(begin(&mut reborn).ticket, begun.ticket, "its pull has the same ticket");
     assert!(!apply(&mut reborn, &delta));
     assert_eq!(known(&mut reborn, "key"), Known::Nothing);
 }
 
 #[test]
-fn an_update_that_is_20_seconds_old_does_not_reach_a_restarted_node() {
+fn delayed_update_does_not_reach_a_restarted_node() {
     let runtime = Embedded::default();
     let (first, peer) = (runtime.start(0, SMALL, 1), peer_of(9, 1));
     let old = Peer { node: 0, incarnation: first };
@@ -125,7 +125,7 @@ fn an_update_that_is_20_seconds_old_does_not_reach_a_restarted_node() {
 }
 
 #[test]
-fn a_message_from_a_life_that_is_over_changes_nothing() {
+fn update_from_an_ended_incarnation_changes_nothing() {
     let (dead, present) = (peer_of(1, 1), peer_of(5, 1));
     let mut node = node(peer_of(2, 0), SMALL, &[present]);
     let item = put("key", b"value", 1).item(Dot { incarnation: dead.incarnation, counter: 1 });
@@ -136,7 +136,7 @@ fn a_message_from_a_life_that_is_over_changes_nothing() {
 }
 
 #[test]
-fn a_value_that_found_no_room_leaves_a_marker_that_refuses_what_is_older() {
+fn pulled_value_that_does_not_fit_leaves_a_marker_that_rejects_older_writes() {
     let (full, other) = (peer_of(1, 0), peer_of(2, 1));
     let (mut full_node, mut answerer) = (node(full, SMALL, &[other]), node(other, 4 * SMALL, &[full]));
     for number in 0..3 {
@@ -145,21 +145,21 @@ fn a_value_that_found_no_room_leaves_a_marker_that_refuses_what_is_older() {
     write(&mut answerer, put("key", &[8; 9_000], 5));
     assert!(pull(&mut full_node, &mut answerer));
     assert!(matches!(known(&mut full_node, "key"), Known::Marker(version) if version.timestamp == at(5)));
-    // An older write of it, on its way since before.
+    // An older write of the key, which was delayed in flight.
     let item = put("key", b"old", 4).item(Dot { incarnation: other.incarnation, counter: 9 });
     update(&mut full_node, other, item);
     assert!(matches!(known(&mut full_node, "key"), Known::Marker(version) if version.timestamp == at(5)));
 }
 
-/// Three nodes of which the first has dropped the marker of "gone", removed at time 50, before the others saw it. Its floor
-/// is 50.
+/// The first of three owners, which dropped the tombstone of "gone" (timestamp 50) before the others saw it. Its lost
+/// watermark is 50.
 fn forgetful() -> (Node, Peer, Peer) {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut node = node(first, SMALL, &[second, third]);
     write(&mut node, Write::remove(key("gone"), at(50)));
     let mut number = 0;
     while known(&mut node, "gone") != Known::Nothing {
-        // Markers of long keys, until there is no room for them all.
+        // Write tombstones with long keys until they no longer all fit.
         write(&mut node, Write::remove(key(&format!("{number:0>600}")), at(1)));
         number += 1;
     }
@@ -168,39 +168,39 @@ fn forgetful() -> (Node, Peer, Peer) {
 }
 
 #[test]
-fn what_a_forgetful_node_does_not_vouch_for_is_dropped() {
+fn entry_is_dropped_if_a_peer_that_lost_markers_does_not_confirm_it() {
     let (mut forgetful, second, third) = forgetful();
     let mut other = node(second, SMALL, &[forgetful.peer(), third]);
-    // The second node has not heard of the remove, and of another key what all have.
+    // The second node has missed the remove, and holds another key that both have.
     write(&mut other, put("gone", b"stale", 40));
     let dot = write(&mut other, put("kept", b"value", 40));
     update(&mut forgetful, second, put("kept", b"value", 40).item(dot));
     assert!(pull(&mut other, &mut forgetful));
-    assert_eq!(known(&mut other, "gone"), Known::Nothing, "in maybe_stale a miss, never a stale value");
-    assert_eq!(other.lost_watermark(0), Some(at(50)), "it tells others the same");
+    assert_eq!(known(&mut other, "gone"), Known::Nothing, "a miss, never a stale value");
+    assert_eq!(other.lost_watermark(0), Some(at(50)), "it adopts the lost watermark");
 }
 
 #[test]
-fn what_was_dropped_for_want_of_a_word_comes_back_no_older_from_who_has_not_seen_it() {
+fn dropped_unconfirmed_entry_is_not_replaced_by_an_older_write() {
     let (mut forgetful, second, third) = forgetful();
     let mut other = node(second, SMALL, &[forgetful.peer(), third]);
     write(&mut other, put("key", b"newer", 40));
     assert!(pull(&mut other, &mut forgetful));
-    assert_eq!(known(&mut other, "key"), Known::Nothing, "nobody vouches for it");
-    // The third has seen all that the first had to drop, but not what was dropped here.
+    assert_eq!(known(&mut other, "key"), Known::Nothing, "it was not confirmed");
+    // The third has seen everything that the first lost, but not the entry dropped here.
     let begun = begin(&mut forgetful);
     ask(&mut other, third, &begun, None);
     let older = put("key", b"older", 30).item(Dot { incarnation: third.incarnation, counter: 1 });
     update(&mut other, third, older);
-    assert!(!is_live_at(&mut other, "key", 30), "a newer one was here");
+    assert!(!is_live_at(&mut other, "key", 30), "the dropped value was newer");
 }
 
 #[test]
-fn a_marker_vouches_for_nothing() {
+fn marker_does_not_confirm_a_live_entry() {
     let (mut forgetful, second, third) = forgetful();
     let mut other = node(second, SMALL, &[forgetful.peer(), third]);
     let dot = write(&mut other, put("key", b"value", 40));
-    // The forgetful one knows of this very write, and its value fell off.
+    // The node that lost markers has seen this very write, but holds only its marker.
     let item = Item { held: Held::Evicted, ..put("key", b"value", 40).item(dot) };
     update(&mut forgetful, second, item);
     let begun = begin(&mut other);
@@ -212,7 +212,7 @@ fn a_marker_vouches_for_nothing() {
 }
 
 #[test]
-fn what_is_lost_while_an_answer_is_taken_in_counts_before_its_clock_does() {
+fn markers_dropped_while_applying_a_pull_raise_the_lost_watermark() {
     let (asker, answerer, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut small = node(asker, SMALL, &[answerer, third]);
     let mut large = node(answerer, 64 * SMALL, &[asker, third]);
@@ -222,35 +222,35 @@ fn what_is_lost_while_an_answer_is_taken_in_counts_before_its_clock_does() {
     assert!(pull(&mut small, &mut large));
     let lost_watermark = small.lost_watermark(0).expect("there is no room for eight such markers");
     assert!(lost_watermark >= at(10));
-    // An older value of one that was dropped, from the node that has seen no more than that.
+    // The watermark must be at or above every dropped marker, or a peer could bring back an older value.
     for number in 0..8 {
         let name = format!("{number:0>600}");
         if known(&mut small, &name) == Known::Nothing {
-            assert!(at(10 + number) <= lost_watermark, "a marker was dropped above the lost_watermark");
+            assert!(at(10 + number) <= lost_watermark, "a marker was dropped above the lost watermark");
         }
     }
 }
 
 #[test]
-fn what_is_below_the_floor_comes_as_a_marker_and_stays_one() {
+fn write_below_the_lost_watermark_is_stored_as_a_marker_and_stays_one() {
     let (mut forgetful, second, third) = forgetful();
     let item = |counter| put("gone", b"stale", 40).item(Dot { incarnation: second.incarnation, counter });
     update(&mut forgetful, second, item(1));
     assert!(!is_live_at(&mut forgetful, "gone", 40), "it may be older than the marker that was dropped");
-    // Again, and by the way of a pull.
+    // Again, as a duplicate update and through a pull.
     update(&mut forgetful, second, item(1));
     let mut other = node(second, SMALL, &[forgetful.peer(), third]);
     write(&mut other, put("gone", b"stale", 40));
     pull(&mut forgetful, &mut other);
     assert!(!is_live_at(&mut forgetful, "gone", 40));
-    // Above the lost watermark nothing is maybe stale.
+    // A write above the lost watermark cannot be stale.
     let item = put("gone", b"new", 60).item(Dot { incarnation: second.incarnation, counter: 9 });
     update(&mut forgetful, second, item);
     assert!(is_live_at(&mut forgetful, "gone", 60));
 }
 
 #[test]
-fn a_coordinator_that_forgot_learns_from_one_that_remembers() {
+fn coordinator_that_evicted_a_newer_write_gets_it_back_from_a_replica() {
     let (forgets, remembers) = (peer_of(1, 0), peer_of(2, 1));
     let mut coordinator = node(forgets, SMALL, &[remembers]);
     let mut owner = node(remembers, SMALL, &[forgets]);
@@ -261,13 +261,13 @@ fn a_coordinator_that_forgot_learns_from_one_that_remembers() {
     assert_eq!(dot.counter, 1, "its vector says that it has seen the newer write");
     let dot = write(&mut coordinator, put("key", b"older", 3));
 
-    // Told directly, the owner answers with what it knows, under a new name.
+    // On an update, the owner replies with its newer version under a new dot.
     let reply = update(&mut owner, forgets, put("key", b"older", 3).item(dot));
     let Reply::Seen { newer: Some(items), .. } = reply else { panic!("{reply:?}") };
     coordinator.answer(&Request::Repair { items: Cow::Borrowed(&items) }).expect("answered");
     assert!(is_live_at(&mut coordinator, "key", 9));
 
-    // Not told, it pulls; then the other pulls what was re-dotted.
+    // Without the update, the owner pulls, and then the coordinator pulls the re-dotted version.
     let mut coordinator = node(forgets, SMALL, &[remembers]);
     write(&mut coordinator, put("other", b"value", 1));
     write(&mut coordinator, put("key", b"older", 3));
@@ -278,7 +278,7 @@ fn a_coordinator_that_forgot_learns_from_one_that_remembers() {
 }
 
 #[test]
-fn who_lost_a_newer_marker_coordinates_only_if_nobody_else_can() {
+fn node_that_lost_a_newer_marker_coordinates_only_when_forced() {
     let (mut forgetful, ..) = forgetful();
     let mut ask = |timestamp, force| {
         let write = put("key", b"value", timestamp);
@@ -290,14 +290,14 @@ fn who_lost_a_newer_marker_coordinates_only_if_nobody_else_can() {
 }
 
 #[test]
-fn a_late_repair_leaves_a_marker_that_may_be_older_than_what_was_lost() {
+fn late_repair_does_not_replace_a_marker_below_the_lost_watermark() {
     let (mut forgetful, second, _) = forgetful();
     // A marker of an older remove takes the place of the one that was lost.
     let remove = Write::remove(key("gone"), at(24));
     update(&mut forgetful, second, remove.item(Dot { incarnation: second.incarnation, counter: 1 }));
     assert!(matches!(known(&mut forgetful, "gone"), Known::Marker(version) if version.timestamp == at(24)));
     let before = (known(&mut forgetful, "gone"), forgetful.fingerprint(&[0]));
-    // The lost marker is of time 50. Under a new dot, an older version would come to owners that have forgotten it.
+    // The lost marker has timestamp 50. With a new dot, an older version would reach owners that have dropped it.
     for late in [put("gone", b"value", 26), Write::remove(key("gone"), at(26)), put("gone", b"value", 60)] {
         repair(&mut forgetful, second, late);
         assert_eq!((known(&mut forgetful, "gone"), forgetful.fingerprint(&[0])), before);
@@ -305,7 +305,7 @@ fn a_late_repair_leaves_a_marker_that_may_be_older_than_what_was_lost() {
 }
 
 #[test]
-fn a_repair_below_the_lost_watermark_takes_the_older_value_away_and_brings_none() {
+fn repair_below_the_lost_watermark_replaces_an_older_value_with_a_marker() {
     let (mut forgetful, second, _) = forgetful();
     forgetful.answer(&Request::Write { write: put("gone", b"value", 24), force: true }).expect("room");
     repair(&mut forgetful, second, put("gone", b"value", 26));
@@ -318,19 +318,19 @@ fn repair(node: &mut Node, from: Peer, newer: Write<'_>) {
     node.answer(&Request::Repair { items: Cow::Owned(items) }).expect("answered");
 }
 
-/// The partitions that a node is to audit with a partner.
+/// The partitions for which `node` has an audit due with a partner.
 fn due(node: &mut Node, with: Peer) -> Vec<u16> {
     let brief = Request::Brief { with: with.node, partitions: Cow::Borrowed(&[0, 1]) };
     match node.answer(&brief).expect("answered") {
         Reply::Briefs(briefs) => {
             briefs.into_iter().flat_map(|(briefs, _)| briefs).map(|brief| brief.partition).collect()
         }
-        other => panic!("{other:?} is no answer"),
+        other => panic!("unexpected reply: {other:?}"),
     }
 }
 
 #[test]
-fn what_others_come_to_hold_is_audited_with_everybody_and_nothing_else_is() {
+fn new_holder_triggers_an_audit_of_that_partition_with_every_peer() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut lister = Node::new(first, SMALL, 2);
     for partition in 0..2 {
@@ -339,12 +339,12 @@ fn what_others_come_to_hold_is_audited_with_everybody_and_nothing_else_is() {
     for number in 0..50 {
         write(&mut lister, put(&format!("key {number}"), b"value", 50 - number));
     }
-    assert!(due(&mut lister, second).is_empty(), "writes are no reason");
+    assert!(due(&mut lister, second).is_empty(), "writes trigger no audit");
     lister
         .answer(&Request::Hold { partition: 1, peers: &[second, third], maybe_stale: false, serves: true })
         .expect("held");
     assert_eq!((due(&mut lister, second), due(&mut lister, third)), (vec![1], vec![1]));
-    // What was audited for an older reason stays due.
+    // An audit for an older trigger does not settle the newer one.
     let audited = |due| Request::Audited { with: second.node, done: Cow::Owned(vec![(1, due)]) };
     lister.answer(&audited(0)).expect("answered");
     assert_eq!(due(&mut lister, second), [1]);
@@ -353,7 +353,7 @@ fn what_others_come_to_hold_is_audited_with_everybody_and_nothing_else_is() {
 }
 
 #[test]
-fn a_pull_that_tells_of_more_than_it_brings_is_a_reason_to_audit() {
+fn pull_that_reports_more_dots_than_items_triggers_an_audit() {
     let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
     for (writes_of_one_key, is_due) in [(1, false), (2, true)] {
         let (mut small, mut large) = (node(asker, 64 * SMALL, &[answerer]), node(answerer, 64 * SMALL, &[asker]));
@@ -368,10 +368,10 @@ fn a_pull_that_tells_of_more_than_it_brings_is_a_reason_to_audit() {
 }
 
 #[test]
-fn two_keys_of_one_hash_are_audited_as_two() {
+fn audit_distinguishes_two_keys_with_the_same_hash() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let (mut one, mut other) = (node(first, 64 * SMALL, &[second]), node(second, 64 * SMALL, &[first]));
-    // Found by trying: both have the hash 808f34b408032c94.
+    // Found by brute force: both have the hash 808f34b408032c94.
     let (a, b) = ("jidahpcdfemohfdf", "blodlpchnanindel");
     assert_eq!(key(a).hash(), key(b).hash());
     write(&mut one, put(a, b"value", 1));
@@ -388,7 +388,7 @@ fn two_keys_of_one_hash_are_audited_as_two() {
 }
 
 #[test]
-fn a_lost_chunk_of_an_answer_loses_nothing() {
+fn lost_chunk_of_a_pull_loses_no_write() {
     let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
     let (mut small, mut large) = (node(asker, 64 * SMALL, &[answerer]), node(answerer, 64 * SMALL, &[asker]));
     let names: Vec<String> = (0..300).map(|number| format!("key {number}")).collect();
@@ -399,7 +399,7 @@ fn a_lost_chunk_of_an_answer_loses_nothing() {
     let first = ask(&mut large, asker, &begun, None);
     let next = first.next.expect("more than one chunk");
     assert!(apply(&mut small, &first));
-    // The second is lost, and with it the pull. The version vector must not say that anything of it was seen.
+    // The second chunk is lost, which aborts the pull. The version vector must not count any of the pull as seen.
     let _lost = ask(&mut large, asker, &begun, Some(next));
     assert!(begin(&mut small).vector.is_empty());
 
@@ -418,7 +418,7 @@ fn a_lost_chunk_of_an_answer_loses_nothing() {
 }
 
 #[test]
-fn what_arrives_between_two_chunks_of_an_answer_is_noted_as_seen() {
+fn write_delivered_in_a_later_chunk_is_recorded_as_seen() {
     let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
     let (mut small, mut large) = (node(asker, 64 * SMALL, &[answerer]), node(answerer, 64 * SMALL, &[asker]));
     for number in 0..200 {
@@ -428,13 +428,13 @@ fn what_arrives_between_two_chunks_of_an_answer_is_noted_as_seen() {
     let first = ask(&mut large, asker, &begun, None);
     let next = first.next.expect("more than one chunk");
     assert!(apply(&mut small, &first));
-    // Somebody compares notes with the asker: what it has of the answer is noted.
+    // A peer asks the puller for digests, which records the items received so far as seen.
     let look = Request::Digest { partitions: Cow::Borrowed(&[0]) };
     small.answer(&look).expect("looked");
     let late = (0..).map(|number| format!("late {number}")).find(|name| key(name).hash().0 > next);
     let late = late.expect("one of many");
     write(&mut large, put(&late, b"value", 2));
-    // It comes with the last chunk, and the answer's version vector is still that of the first.
+    // The write arrives in the last chunk, which still carries the version vector of the first.
     let mut second = ask(&mut large, asker, &begun, Some(next));
     assert!(second.next.is_none());
     second.vector = first.vector.clone();
@@ -444,7 +444,7 @@ fn what_arrives_between_two_chunks_of_an_answer_is_noted_as_seen() {
 }
 
 #[test]
-fn what_came_before_the_lost_end_of_an_answer_is_known_to_whoever_compares_notes() {
+fn items_of_an_aborted_pull_are_visible_to_the_next_comparison() {
     let (asker, answerer, other) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut large = node(answerer, 64 * SMALL, &[asker, other]);
     for number in 0..300 {
@@ -454,7 +454,7 @@ fn what_came_before_the_lost_end_of_an_answer_is_known_to_whoever_compares_notes
     let begun = begin(&mut middle);
     let first = ask(&mut large, asker, &begun, None);
     assert!(first.next.is_some() && apply(&mut middle, &first));
-    // The answerer is gone, and a node that has seen nothing compares notes with the one that has a part.
+    // The source is gone. An empty node compares version vectors with the node that has the first chunk.
     let mut last = node(other, 64 * SMALL, &[asker, answerer]);
     let fingerprint = last.fingerprint(&[0]);
     let from = last.peer();
@@ -470,13 +470,13 @@ fn what_came_before_the_lost_end_of_an_answer_is_known_to_whoever_compares_notes
 }
 
 #[test]
-fn a_late_answer_does_not_bring_back_what_was_written_and_forgotten_since() {
+fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
     let (asker, answerer) = (peer_of(1, 0), peer_of(2, 1));
     let (mut small, mut large) = (node(asker, SMALL, &[answerer]), node(answerer, SMALL, &[asker]));
     let old = write(&mut large, put("key", b"old", 1));
     let begun = begin(&mut small);
     let late = ask(&mut large, asker, &begun, None);
-    // Meanwhile the newer write arrives, is settled, and falls off.
+    // Meanwhile a newer write arrives, becomes stable, and is evicted.
     let newer = put("key", b"new", 2).item(Dot { incarnation: answerer.incarnation, counter: old.counter + 1 });
     let upto = old.counter + 1;
     small
@@ -491,16 +491,16 @@ fn a_late_answer_does_not_bring_back_what_was_written_and_forgotten_since() {
     for number in 0..6 {
         write(&mut small, put(&format!("own {number}"), &[7; 4_000], 1));
     }
-    assert_eq!(known(&mut small, "key"), Known::Nothing, "forgotten: every owner has seen it");
+    assert_eq!(known(&mut small, "key"), Known::Nothing, "no marker: every owner has seen it");
     assert!(!apply(&mut small, &late));
     assert_eq!(known(&mut small, "key"), Known::Nothing);
 }
 
 #[test]
-fn equal_versions_are_one_write_under_any_number_of_names() {
+fn equal_versions_with_different_dots_are_one_entry() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut node = node(first, SMALL, &[second, third]);
-    let version = Version::put(at(1), Value::new(b"value").expect("short").digest());
+    let version = Version::put(at(1), Value::new(b"value").expect("valid").digest());
     for from in [second, third, second] {
         update(&mut node, from, put("key", b"value", 1).item(Dot { incarnation: from.incarnation, counter: 1 }));
         assert_eq!(known(&mut node, "key"), Known::Live(version));
@@ -509,27 +509,27 @@ fn equal_versions_are_one_write_under_any_number_of_names() {
 }
 
 #[test]
-fn a_coordinator_does_not_call_stable_what_something_older_may_still_reach_a_peer_after() {
+fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut coordinator = node(first, SMALL, &[second, third]);
     let mut late = node(second, SMALL, &[first, third]);
     let mut far = node(third, SMALL, &[first, second]);
-    // The newest, which the second does not know of when it accepts something older.
+    // The second has not seen the newest write when it accepts an older one.
     let newest = put("key", b"newest", 9);
     let dot = write(&mut coordinator, newest);
     update(&mut far, first, newest.item(dot));
-    assert!(pull(&mut far, &mut coordinator), "the coordinator hears that the third has seen it");
+    assert!(pull(&mut far, &mut coordinator), "the coordinator learns that the third has seen it");
     let older = put("key", b"older", 1);
     let older_dot = write(&mut late, older);
-    // It reaches the coordinator at once, and the third late.
+    // The older write reaches the coordinator at once, and the third late.
     update(&mut coordinator, second, older.item(older_dot));
     update(&mut late, first, newest.item(dot));
     assert!(pull(&mut late, &mut coordinator), "and the second");
-    // All have seen the newest. But not all have seen what the second wrote before it did.
+    // All have seen the newest write, but not all have seen what the second wrote before receiving it.
     let other = put("other", b"value", 10);
     let accepted = coordinator.answer(&Request::Write { write: other, force: false }).expect("room");
     let Reply::Written(Written::Accepted { dot, stable_upto, .. }) = accepted else { panic!("{accepted:?}") };
-    assert_eq!(stable_upto, 0, "the third would forget the newest when it falls off there");
+    assert_eq!(stable_upto, 0, "the third would evict the newest without a marker");
     far.answer(&Request::Update {
         from: first,
         item: other.item(dot),

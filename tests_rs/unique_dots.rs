@@ -1,4 +1,4 @@
-//! A name is given once, also when a partition was given up and comes back by a partner that knows only a part.
+//! A dot is issued only once, even if a node releases a partition and regains it from a peer that missed writes.
 
 use std::borrow::Cow;
 
@@ -15,7 +15,7 @@ use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
 
 #[test]
-fn a_name_is_given_once_also_after_a_partition_was_given_up() {
+fn dot_is_not_reused_after_a_partition_was_released() {
     let peer_of = |node| Peer { node, incarnation: Incarnation::new(1 + u64::from(node), node) };
     let mut nodes = [0, 1].map(|node| Node::new(peer_of(node), 64 * 1024, 1));
     for (node, peer) in [(0, 1), (1, 0)] {
@@ -24,25 +24,25 @@ fn a_name_is_given_once_also_after_a_partition_was_given_up() {
             .expect("held");
     }
     let put = |node: &mut Node, key: &'static [u8]| {
-        let value = Value::new(b"value").expect("short");
-        let write = Write::put(Key::new(key).expect("short"), Timestamp::new(1).expect("small"), value);
+        let value = Value::new(b"value").expect("valid");
+        let write = Write::put(Key::new(key).expect("valid"), Timestamp::new(1).expect("valid"), value);
         match node.answer(&Request::Write { write, force: false }) {
             Ok(Reply::Written(Written::Accepted { dot, .. })) => (dot, write),
             other => panic!("{other:?}"),
         }
     };
-    // The partner hears of the first write, not of the second.
+    // The peer receives the first write, but not the second.
     let (first, write) = put(&mut nodes[0], b"a");
     let item = Item { key: write.key, version: write.version, dot: first, held: Held::Live(write.value.expect("put")) };
     nodes[1]
         .answer(&Request::Update { from: peer_of(0), item, stable_upto: 0, recency: RecencyHint::NONE, epoch: 0 })
         .expect("seen");
     let (second, _) = put(&mut nodes[0], b"b");
-    // Others have seen both, so that the partition is given up.
+    // Release the partition, as if other nodes had seen both writes.
     let vector = nodes[0].vector(0).expect("held").0.clone();
     let released = nodes[0].answer(&Request::Release { partition: 0, vector: Cow::Owned(vector) });
     assert!(matches!(released, Ok(Reply::Released(true))));
-    // It comes back, and the partner that knows the first write only is the first to be asked.
+    // The node regains the partition, and pulls first from the peer that has seen only the first write.
     nodes[0]
         .answer(&Request::Hold { partition: 0, peers: &[peer_of(1)], maybe_stale: true, serves: true })
         .expect("held");
@@ -52,5 +52,5 @@ fn a_name_is_given_once_also_after_a_partition_was_given_up() {
         exchange.reply(reply);
     }
     let (third, _) = put(&mut nodes[0], b"c");
-    assert!(third != first && third != second, "{third:?} was given twice");
+    assert!(third != first && third != second, "{third:?} was issued twice");
 }

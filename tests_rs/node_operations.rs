@@ -1,14 +1,14 @@
+//! Randomized message sequences on two or three small nodes. Any byte string is a scenario in which messages arrive
+//! late, twice, at the wrong node or never, and partitions change their holders. Run by proptest here, and by the
+//! fuzzer in `fuzz/`.
 //! ```text
-//!   bytes  ->  write | tell | commit | a step of anti-entropy | an old letter again | hold | meet | release | restart | time
-//!                 |       |      |            |                      |                                              |
-//!                 v       v      v            v                      v                                              v
-//!              node 0   node 1   node 2      after every message: check(), and what a node promises whatever it hears
+//!   bytes  ->  write | update | commit | anti-entropy step | redeliver | hold | meet | release | restart | time
+//!                 |       |        |            |                 |                                        |
+//!                 v       v        v            v                 v                                        v
+//!              node 0   node 1   node 2      after every message: check(), and the invariants of a single node
 //! ```
-//! Any bytes are a story that happens to two or three small nodes: what is on its way arrives late, twice, elsewhere or
-//! never, and nodes are held together with others. Driven by proptest here, and by the fuzzer in `fuzz/`.
-//!
-//! Promise: the same bytes are the same story. Every message is one that a node could send; only its way is bad. What
-//! the nodes agree upon in the end is not looked at here: that is the simulator's.
+//! The same bytes always give the same scenario. Every message is one that a node could send; only its delivery is
+//! faulty. Convergence is not checked here: the simulator does that.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -33,25 +33,25 @@ use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::values::lent::BorrowedValue;
 
-/// As many partitions as a cache of three nodes of 16 to 64 KiB is cut into.
+/// The partition count of a cache with three nodes of 16 to 64 KiB.
 const PARTITIONS_MAX: u16 = 12;
 
-/// How many letters are remembered, and this many writes and exchanges are on their way; of more, the oldest are lost.
+/// The limit on saved messages, and on writes and exchanges in flight. Beyond it, the oldest are dropped.
 const KEPT_MAX: usize = 24;
 
-/// Nodes of which one hears, and which say nothing, are numbered from here.
+/// The first id of the silent nodes, which are members but send no messages.
 const SILENT_FROM: NodeId = 3;
 const SILENT: u8 = 3;
 
-/// Lives the story that these bytes are, and fails when a node breaks a promise.
+/// Runs the scenario that these bytes encode, and panics if a node violates an invariant.
 pub(crate) fn run(bytes: &[u8]) {
-    let mut story = Story::new(Bytes(bytes));
-    while let Some(operation) = story.bytes.next() {
-        story.live(operation);
+    let mut scenario = Scenario::new(Bytes(bytes));
+    while let Some(operation) = scenario.bytes.next() {
+        scenario.apply(operation);
     }
 }
 
-/// What is left to be read.
+/// The unread input.
 struct Bytes<'a>(&'a [u8]);
 
 impl Bytes<'_> {
@@ -61,12 +61,12 @@ impl Bytes<'_> {
         Some(byte)
     }
 
-    /// The next byte; 0 when there is none.
+    /// The next byte; 0 at the end of the input.
     fn byte(&mut self) -> u8 {
         self.next().unwrap_or_default()
     }
 
-    /// A number from 0 to below `end`.
+    /// A number in `0..end`.
     fn below(&mut self, end: usize) -> usize {
         usize::from(self.byte()) % end.max(1)
     }
@@ -85,9 +85,9 @@ struct Accepted {
     seen_by: NodeSet,
 }
 
-/// A message that can arrive again.
+/// A saved message that can be redelivered.
 #[derive(Clone)]
-enum Letter {
+enum Saved {
     Pull {
         from: Peer,
         partition: PartitionId,
@@ -127,8 +127,8 @@ enum Letter {
     },
 }
 
-impl Letter {
-    /// A copy of what a node is about to be asked, if it can do anything when it comes again.
+impl Saved {
+    /// Copies a request, if redelivering it could have an effect.
     fn copy_of(request: &Request<'_>) -> Option<Self> {
         Some(match request {
             Request::Pull { from, partition, ticket, vector, epoch, after, chunk_bytes } => Self::Pull {
@@ -178,7 +178,7 @@ impl Letter {
     }
 }
 
-/// What a node had seen and knew before a message.
+/// A node's version vectors and versions before a message.
 struct Before {
     clocks: Vec<(PartitionId, VersionVector)>,
     versions: HashMap<(PartitionId, KeyPrint), Version>,
@@ -197,32 +197,32 @@ impl Before {
     }
 }
 
-/// Nodes, and all that is on its way between them.
-struct Story<'a> {
+/// The nodes, and all messages in flight between them.
+struct Scenario<'a> {
     bytes: Bytes<'a>,
     nodes: Vec<Node>,
     partitions: u16,
-    /// Lives that were begun, and changes of the membership.
+    /// Counts of started incarnations, and of membership changes.
     incarnations: u64,
     epoch: u64,
-    /// What time it is; a node that was not told for a while thinks it earlier.
+    /// The current time. A node's own time lags until `pass_time` picks that node.
     now_ms: u64,
-    /// The present incarnations of nodes that say nothing.
+    /// The current incarnations of the silent nodes.
     silent: Vec<Peer>,
     accepted: VecDeque<Accepted>,
     exchanges: VecDeque<AntiEntropy>,
-    letters: VecDeque<(Peer, Letter)>,
-    /// Which write each dot is the name of.
+    messages: VecDeque<(Peer, Saved)>,
+    /// The write that each dot identifies.
     names: HashMap<(PartitionId, Dot), (KeyPrint, Version)>,
 }
 
-impl<'a> Story<'a> {
+impl<'a> Scenario<'a> {
     fn new(mut bytes: Bytes<'a>) -> Self {
         let count = 2 + bytes.below(2) as NodeId;
         let partitions = 1 + bytes.below(usize::from(PARTITIONS_MAX)) as u16;
         let bytes_max = 1024 * (16 + bytes.below(49) as u64);
         let peer_of = |node| Peer { node, incarnation: Incarnation::new(u64::from(node) + 1, node) };
-        let mut story = Self {
+        let mut scenario = Self {
             bytes,
             nodes: (0..count).map(|node| Node::new(peer_of(node), bytes_max, partitions)).collect(),
             partitions,
@@ -232,19 +232,19 @@ impl<'a> Story<'a> {
             silent: (SILENT_FROM..SILENT_FROM + SILENT).map(peer_of).collect(),
             accepted: VecDeque::new(),
             exchanges: VecDeque::new(),
-            letters: VecDeque::new(),
+            messages: VecDeque::new(),
             names: HashMap::new(),
         };
         for node in 0..usize::from(count) {
-            story.hold_all(node, false);
+            scenario.hold_all(node, false);
         }
-        story
+        scenario
     }
 
-    fn live(&mut self, operation: u8) {
+    fn apply(&mut self, operation: u8) {
         match operation % 20 {
             0..=5 => self.write(),
-            6..=8 => self.tell(),
+            6..=8 => self.update(),
             9 => self.settle(),
             10 => self.begin_exchange(),
             11..=13 => self.go_on_with_exchange(),
@@ -275,7 +275,7 @@ impl<'a> Story<'a> {
         format!("key {number}").repeat(if number % 4 == 3 { 40 } else { 1 }).into_bytes()
     }
 
-    /// From nothing to 32 KB; some are a pickle's bytes.
+    /// From 0 bytes to 32 KB; some have a pickle header.
     fn a_value(&mut self) -> Vec<u8> {
         let size = self.bytes.byte();
         let bytes = match usize::from(size) {
@@ -290,15 +290,15 @@ impl<'a> Story<'a> {
         body
     }
 
-    /// Few, so that they are often the same; rarely the largest.
+    /// Drawn from a small range, so that ties are common; rarely the maximum.
     fn a_timestamp(&mut self) -> Timestamp {
         match self.bytes.byte() {
             u8::MAX => Timestamp::MAX,
-            small => Timestamp::new(u64::from(small)).expect("small"),
+            small => Timestamp::new(u64::from(small)).expect("valid"),
         }
     }
 
-    /// Every other value ends, after up to a quarter of a second; some of these were to end later once.
+    /// Every second value has a TTL of up to 256 ms. Some of those shorten a longer TTL.
     fn a_lifetime(&mut self, how: u8) -> Lifetime {
         let ends = |ms: u8| Lifetime::new(self.now_ms, Some(Duration::from_millis(u64::from(ms) + 1)));
         match how >> 4 {
@@ -308,7 +308,7 @@ impl<'a> Story<'a> {
         }
     }
 
-    /// A node is told what time it is, and gives back what has ended.
+    /// Advances one node's time, and lets it reclaim expired entries.
     fn pass_time(&mut self) {
         self.now_ms += u64::from(self.bytes.byte());
         let at = self.a_node();
@@ -317,7 +317,7 @@ impl<'a> Story<'a> {
         let node = &self.nodes[at];
         for id in node.partitions() {
             node.each(id, |_, known, _| {
-                assert_eq!(known.at(self.now_ms), known, "what has ended takes space still");
+                assert_eq!(known.at(self.now_ms), known, "an expired entry was not reclaimed");
             });
         }
     }
@@ -326,10 +326,10 @@ impl<'a> Story<'a> {
         let (at, key, timestamp) = (self.a_node(), self.a_key(), self.a_timestamp());
         let how = self.bytes.byte();
         let value = (!how.is_multiple_of(8)).then(|| self.a_value());
-        let name = Key::new(&key).expect("short");
+        let name = Key::new(&key).expect("valid");
         let write = match &value {
             Some(value) => {
-                let value = Value::new(value).expect("short");
+                let value = Value::new(value).expect("valid");
                 Write::put_expiring(name, timestamp, value, self.a_lifetime(how))
             }
             None => Write::remove(name, timestamp),
@@ -340,8 +340,8 @@ impl<'a> Story<'a> {
                 assert_eq!(dot.incarnation, to.incarnation, "a coordinator gave a dot of another incarnation");
                 let named = (KeyPrint::of(name.bytes()), write.version);
                 let same = self.names.insert((name.hash().partition(self.partitions), dot), named);
-                // The check after the message has met it already; an earlier write of this name is found there.
-                assert!(same.is_none_or(|same| same == named), "a name was given twice");
+                // The check after the message has already recorded this dot, and catches any earlier use.
+                assert!(same.is_none_or(|same| same == named), "a dot was issued twice");
                 let mut seen_by = NodeSet::new();
                 seen_by.insert(to.node);
                 let version = write.version;
@@ -350,26 +350,29 @@ impl<'a> Story<'a> {
                 keep(&mut self.accepted, accepted);
             }
             Some(Ok(Reply::Written(Written::Contested(by)))) => {
-                assert!(write.version < by && write.version.may_supersede(by), "it was outlived by less");
+                assert!(
+                    write.version < by && write.version.may_supersede(by),
+                    "contested by a version that cannot win"
+                );
             }
             Some(Ok(Reply::Written(_))) => {}
             Some(Err(Error::ValueTooLarge { .. })) => {
-                assert_eq!(self.nodes[at].stats(), before, "a refusal changed something");
+                assert_eq!(self.nodes[at].stats(), before, "a rejected write changed something");
             }
             other => panic!("to a write: {other:?}"),
         }
     }
 
-    /// One owner hears of a write, perhaps once more.
-    fn tell(&mut self) {
+    /// Delivers a write to one owner, possibly as a duplicate.
+    fn update(&mut self) {
         let (number, at) = (self.bytes.below(self.accepted.len()), self.a_node());
         let Some(accepted) = self.accepted.remove(number) else { return };
         let to = self.nodes[at].peer();
         if to.node != accepted.coordinator.node {
             let Accepted { coordinator: from, version, dot, stable_upto, recency, epoch, .. } = accepted;
-            let key = Key::new(&accepted.key).expect("short");
+            let key = Key::new(&accepted.key).expect("valid");
             let held = match &accepted.value {
-                Some(value) => Held::Live(Value::new(value).expect("short")),
+                Some(value) => Held::Live(Value::new(value).expect("valid")),
                 None => Held::Removed,
             };
             let item = Item { key, version, dot, held };
@@ -381,9 +384,9 @@ impl<'a> Story<'a> {
                         accepted.seen_by.insert(to.node);
                     }
                     if let Some(items) = newer {
-                        assert!(items.iter().all(|item| item.version > version), "what is newer is not");
+                        assert!(items.iter().all(|item| item.version > version), "a newer item is not newer");
                         let other = self.a_node();
-                        keep(&mut self.letters, (self.nodes[other].peer(), Letter::Repair { items: *items }));
+                        keep(&mut self.messages, (self.nodes[other].peer(), Saved::Repair { items: *items }));
                     }
                 }
                 Some(Ok(Reply::Unknown)) => {}
@@ -394,11 +397,11 @@ impl<'a> Story<'a> {
         keep(&mut self.accepted, accepted);
     }
 
-    /// A coordinator is told who has seen its write.
+    /// Sends a coordinator the commit notice for one of its writes.
     fn settle(&mut self) {
         let number = self.bytes.below(self.accepted.len());
         let Some(&Accepted { coordinator, ref key, dot, seen_by, .. }) = self.accepted.get(number) else { return };
-        let partition = Key::new(key).expect("short").hash().partition(self.partitions);
+        let partition = Key::new(key).expect("valid").hash().partition(self.partitions);
         self.ask(coordinator, &Request::CommitNotice { partition, dot, seen_by });
     }
 
@@ -414,14 +417,14 @@ impl<'a> Story<'a> {
         keep(&mut self.exchanges, if audits { exchange.with_audit() } else { exchange });
     }
 
-    /// Some messages of a conversation: each arrives, arrives twice, or is lost with all that would have followed.
+    /// Delivers some messages of an exchange. Each arrives once or twice, or is lost, which aborts the exchange.
     fn go_on_with_exchange(&mut self) {
         let number = self.bytes.below(self.exchanges.len());
         let Some(mut exchange) = self.exchanges.remove(number) else { return };
         for _ in 0..=self.bytes.below(32) {
             let Some((to, request)) = exchange.next() else { return };
-            if let Some(letter) = Letter::copy_of(&request) {
-                keep(&mut self.letters, (to, letter));
+            if let Some(saved) = Saved::copy_of(&request) {
+                keep(&mut self.messages, (to, saved));
             }
             let fate = self.bytes.byte();
             let mut reply = self.ask(to, &request);
@@ -438,42 +441,42 @@ impl<'a> Story<'a> {
         keep(&mut self.exchanges, exchange);
     }
 
-    /// A letter once more, or late: where it was sent to, or elsewhere; with its ticket, or a wrong one.
+    /// Redelivers a saved message, to its target or to another node, with its own ticket or a wrong one.
     fn deliver_again(&mut self) {
-        let (number, how, at) = (self.bytes.below(self.letters.len()), self.bytes.byte(), self.a_node());
-        let Some((mut to, mut letter)) = self.letters.get(number).cloned() else { return };
-        let is_wrong = match &mut letter {
-            Letter::Apply { delta, .. } if how < 64 => {
+        let (number, how, at) = (self.bytes.below(self.messages.len()), self.bytes.byte(), self.a_node());
+        let Some((mut to, mut saved)) = self.messages.get(number).cloned() else { return };
+        let is_wrong = match &mut saved {
+            Saved::Apply { delta, .. } if how < 64 => {
                 delta.ticket += 1 << 32;
                 true
             }
-            Letter::Apply { .. } if how < 96 && self.nodes[at].peer() != to => {
+            Saved::Apply { .. } if how < 96 && self.nodes[at].peer() != to => {
                 to = self.nodes[at].peer();
                 true
             }
-            Letter::Repair { .. } => {
+            Saved::Repair { .. } => {
                 to = self.nodes[at].peer();
                 false
             }
             _ => false,
         };
-        match self.ask(to, &letter.request()) {
+        match self.ask(to, &saved.request()) {
             Some(Ok(Reply::Applied(is_applied))) => {
-                assert!(!(is_applied && is_wrong), "an answer to another question was believed");
+                assert!(!(is_applied && is_wrong), "the reply to another pull was applied");
             }
             Some(Ok(Reply::Delta(delta))) => {
-                if let Letter::Pull { from, partition, .. } = letter {
-                    keep(&mut self.letters, (from, Letter::Apply { partition, delta }));
+                if let Saved::Pull { from, partition, .. } = saved {
+                    keep(&mut self.messages, (from, Saved::Apply { partition, delta }));
                 }
             }
             Some(Ok(_)) | None => {}
-            Some(Err(error)) => panic!("a letter was refused: {error}"),
+            Some(Err(error)) => panic!("a redelivered message failed: {error}"),
         }
     }
 
     fn read(&mut self) {
         let (at, key, promote) = (self.a_node(), self.a_key(), self.bytes.byte() % 2 == 1);
-        let key = Key::new(&key).expect("short");
+        let key = Key::new(&key).expect("valid");
         let mut digest = None;
         let read = self.nodes[at].get(key, promote, &mut |_, lent| {
             digest = Some(match lent {
@@ -482,13 +485,13 @@ impl<'a> Story<'a> {
             });
         });
         match read.known {
-            Known::Live(version) => assert_eq!(digest, Some(version.digest), "another value than the version's"),
-            Known::Marker(_) | Known::Nothing => assert_eq!(digest, None, "a value was lent, and there is none"),
+            Known::Live(version) => assert_eq!(digest, Some(version.digest), "the value does not match its version"),
+            Known::Marker(_) | Known::Nothing => assert_eq!(digest, None, "a miss returned a value"),
         }
         self.nodes[at].check();
     }
 
-    /// What was read lately at one node is told to another.
+    /// Sends one node's recency hints to another.
     fn share_use(&mut self) {
         let (from, to) = (self.nodes[self.bytes.below(self.nodes.len())].peer(), self.a_node());
         let partitions: Vec<PartitionId> = (0..self.partitions).collect();
@@ -499,7 +502,7 @@ impl<'a> Story<'a> {
         }
     }
 
-    /// A node holds a partition with others than before.
+    /// Changes the peers with which a node holds a partition.
     fn hold(&mut self) {
         let (at, partition, mask) = (self.a_node(), self.a_partition(), self.bytes.byte());
         let me = self.nodes[at].peer();
@@ -520,7 +523,7 @@ impl<'a> Story<'a> {
         }
     }
 
-    /// A node, or every node, hears which incarnations are the present ones. A silent node may have begun another.
+    /// Announces the current incarnations to one node or to all. A silent node may have restarted.
     fn meet(&mut self) {
         let (at, which) = (self.a_node(), self.bytes.byte());
         self.epoch += 1;
@@ -538,19 +541,19 @@ impl<'a> Story<'a> {
         }
     }
 
-    /// A node gives up a partition if another has seen all of it: as of now, or of when the letter was written.
+    /// Releases a partition if another node has seen all of it, either now or when the message was saved.
     fn release(&mut self) {
         let (at, other, partition) = (self.a_node(), self.a_node(), self.a_partition());
         let Some((vector, _)) = self.nodes[other].vector(partition) else { return };
         let (to, vector) = (self.nodes[at].peer(), vector.clone());
-        let letter = Letter::Release { partition, vector };
+        let saved = Saved::Release { partition, vector };
         if self.bytes.byte() % 2 == 1 {
-            self.ask(to, &letter.request());
+            self.ask(to, &saved.request());
         }
-        keep(&mut self.letters, (to, letter));
+        keep(&mut self.messages, (to, saved));
     }
 
-    /// A node begins another incarnation with nothing.
+    /// Restarts a node empty, with a new incarnation.
     fn restart(&mut self) {
         let at = self.a_node();
         let Peer { node, .. } = self.nodes[at].peer();
@@ -560,7 +563,7 @@ impl<'a> Story<'a> {
         self.hold_all(at, true);
     }
 
-    /// Asks a node, if it is in this incarnation, and looks at it before and after.
+    /// Sends a request to a node, if this incarnation is running, and checks its invariants against the state before.
     fn ask(&mut self, to: Peer, request: &Request<'_>) -> Option<Result<Reply, Error>> {
         let at = self.nodes.iter().position(|node| node.peer() == to)?;
         let before = Before::of(&self.nodes[at]);
@@ -574,10 +577,10 @@ impl<'a> Story<'a> {
         node.check();
         let stats = node.stats();
         assert!(stats.bytes_used <= stats.bytes_max, "over the bound: {stats:?}");
-        // What was given up is not compared with what was held before.
+        // A released partition is not compared with its earlier state.
         for (id, seen) in &before.clocks {
             if let Some((vector, _)) = node.vector(*id) {
-                assert!(vector.covers(seen), "a dot was unseen");
+                assert!(vector.covers(seen), "the version vector lost a dot");
             }
         }
         for id in node.partitions() {
@@ -588,13 +591,13 @@ impl<'a> Story<'a> {
                 let earlier = before.versions.get(&(id, key));
                 assert!(earlier.is_none_or(|&earlier| earlier <= version), "a version went back");
                 let named = *self.names.entry((id, dot)).or_insert((key, version));
-                assert_eq!(named, (key, version), "two writes have one name: {dot:?}");
+                assert_eq!(named, (key, version), "two writes have the same dot: {dot:?}");
             });
         }
     }
 }
 
-/// Adds one, and loses the oldest of too many.
+/// Appends an item, and drops the oldest if the queue is full.
 fn keep<T>(kept: &mut VecDeque<T>, one: T) {
     if kept.len() == KEPT_MAX {
         kept.pop_front();
@@ -611,7 +614,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn nodes_keep_their_promises_whatever_becomes_of_messages(
+        fn nodes_keep_their_invariants_under_any_message_delivery(
             bytes in prop::collection::vec(any::<u8>(), 0..3000),
         ) {
             run(&bytes);

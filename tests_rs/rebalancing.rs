@@ -1,5 +1,5 @@
-//! While nodes join, leave or come back as planned, nobody notices: who owned a key and still holds it is asked until the
-//! new owner has pulled.
+//! Rebalancing is invisible to callers: while nodes join, leave or return as planned, a former owner that still holds a
+//! key keeps serving it until the new owner has pulled.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn name(number: usize) -> String {
     format!("key {number}")
 }
 
-/// Every key was put at 10; every other was removed at 20.
+/// Puts every key at timestamp 10, and removes every second one at 20.
 fn fill(cache: &Cache) {
     for number in 0..KEYS {
         assert!(cache.put(&name(number), b"value", 10).expect("written"));
@@ -34,25 +34,25 @@ fn fill(cache: &Cache) {
     }
 }
 
-/// What was filled in is found, and what is older is refused.
+/// Checks that reads find what `fill` wrote, and that older writes are rejected.
 fn check_filled(cache: &Cache, when: &str) {
     let names: Vec<String> = (0..KEYS).map(name).collect();
     let many = cache.get_many(&names.iter().map(String::as_str).collect::<Vec<_>>());
-    let keys: Vec<Key<'_>> = names.iter().map(|name| Key::new(name.as_bytes()).expect("short")).collect();
+    let keys: Vec<Key<'_>> = names.iter().map(|name| Key::new(name.as_bytes()).expect("valid")).collect();
     let in_one_visit = cache.read_many(&keys, None, Wait::Blocking, &mut |_, _, _| {});
-    let hit = Answer::Hit(Timestamp::new(10).expect("small"));
+    let hit = Answer::Hit(Timestamp::new(10).expect("valid"));
     for (number, answer) in in_one_visit.into_iter().enumerate() {
         let expected = if number % 2 == 0 { hit } else { Answer::Miss };
-        assert_eq!(answer, expected, "{} of many in one visit {when}", names[number]);
+        assert_eq!(answer, expected, "{} in read_many {when}", names[number]);
     }
     for (number, (key, of_many)) in names.iter().zip(many).enumerate() {
         let found = (number % 2 == 0).then(|| (b"value".to_vec(), 10));
         assert_eq!(cache.get(key).expect("answered"), found, "{key} {when}");
-        assert_eq!(of_many.expect("answered"), found, "{key} of many {when}");
+        assert_eq!(of_many.expect("answered"), found, "{key} in get_many {when}");
         assert!(!cache.put(key, b"late", 5).expect("answered"), "a late put of {key} {when}");
         assert!(!cache.remove(key, 4).expect("answered"), "a late remove of {key} {when}");
         assert_eq!(cache.get(key).expect("answered"), found, "{key} after late writes {when}");
-        let said = cache.explain(Key::new(key.as_bytes()).expect("short")).expect("open");
+        let said = cache.explain(Key::new(key.as_bytes()).expect("valid")).expect("open");
         assert_eq!(said.answer, Ok(cache_time(found.as_ref())), "{key} explained {when}");
     }
 }
@@ -61,7 +61,7 @@ fn cache_time(found: Option<&(Vec<u8>, u64)>) -> Option<Timestamp> {
     found.and_then(|found| Timestamp::new(found.1))
 }
 
-/// New writes are found at once, and say what they replaced.
+/// Checks that new writes are readable at once, and report what they replaced.
 fn check_writes(cache: &Cache, when: &str) {
     for number in 0..KEYS {
         let key = name(number);
@@ -87,7 +87,7 @@ fn check_written(cache: &Cache, when: &str) {
     }
 }
 
-/// The change is done only half: who comes to own has pulled nothing yet. Then it is done.
+/// Checks reads and writes in the middle of `change`, before new owners have pulled, and again after the rebalance.
 fn check_move(nodes: usize, replicas: usize, quorum: Quorum, when: &str, change: impl Fn(&Cache)) {
     let cache = cache(nodes, replicas, quorum, quorum);
     let when = format!("{when}, {replicas} of {nodes}, {quorum:?}");
@@ -99,16 +99,16 @@ fn check_move(nodes: usize, replicas: usize, quorum: Quorum, when: &str, change:
     check_filled(&cache, &when);
     check_writes(&cache, &when);
     assert!(cache.sync().converged);
-    check_written(&cache, &format!("{when}, when all is done"));
+    check_written(&cache, &format!("{when}, after the rebalance"));
     let view = cache.view();
     assert!((0..view.partitions()).all(|id| view.holders(id).is_empty()), "something is still held {when}");
 }
 
 #[test]
-fn nodes_that_join_or_leave_as_planned_are_not_noticed() {
+fn planned_joins_and_leaves_do_not_affect_reads_or_writes() {
     for (nodes, replicas) in [(4, 1), (5, 2), (5, 3)] {
         for quorum in [Quorum::One, Quorum::Majority, Quorum::All] {
-            // A write of one copy, or of most, need not be where another owner is asked.
+            // With a quorum of one or a majority, a read may ask an owner that the write has not reached.
             if quorum != Quorum::All && replicas > 1 {
                 continue;
             }
@@ -117,20 +117,18 @@ fn nodes_that_join_or_leave_as_planned_are_not_noticed() {
             };
             check_move(nodes, replicas, quorum, "while a node joins", join);
             check_move(nodes, replicas, quorum, "while three nodes join", |cache| (0..3).for_each(|_| join(cache)));
-            check_move(nodes, replicas, quorum, "while a node passes_through", |cache| {
-                cache.retire_node(1).expect("passes_through")
-            });
+            check_move(nodes, replicas, quorum, "while a node leaves", |cache| cache.retire_node(1).expect("leaves"));
             check_move(nodes, replicas, quorum, "while one joins and two leave", |cache| {
-                cache.retire_node(0).expect("passes_through");
+                cache.retire_node(0).expect("leaves");
                 join(cache);
-                cache.retire_node(2).expect("passes_through");
+                cache.retire_node(2).expect("leaves");
             });
         }
     }
 }
 
 #[test]
-fn what_was_written_while_a_node_was_away_is_found_when_it_comes_back() {
+fn writes_made_while_a_node_was_down_are_found_when_it_returns() {
     for lose_memory in [false, true] {
         let cache = cache(4, 1, Quorum::One, Quorum::All);
         for number in 0..KEYS {
@@ -138,7 +136,7 @@ fn what_was_written_while_a_node_was_away_is_found_when_it_comes_back() {
         }
         cache.fail_node(0, lose_memory).expect("failed");
         fill(&cache);
-        assert!(cache.readmit_node(0).expect("there"));
+        assert!(cache.readmit_node(0).expect("a member"));
         check_filled(&cache, "while it comes back");
         check_writes(&cache, "while it comes back");
         assert!(cache.sync().converged);
@@ -147,37 +145,37 @@ fn what_was_written_while_a_node_was_away_is_found_when_it_comes_back() {
 }
 
 #[test]
-fn who_was_away_does_not_speak_for_owners_that_have_yet_to_pull() {
+fn returning_node_does_not_serve_stale_values_for_unsynced_owners() {
     let cache = cache(3, 1, Quorum::One, Quorum::All);
     for number in 0..KEYS {
         cache.put(&name(number), b"before", 1).expect("written");
     }
-    // Node 0 has old values of what others own when it is back, and they are moving on meanwhile.
-    cache.fail_node(0, false).expect("cut off");
+    // Node 0 returns with stale values of keys that others now own, and those keys move again meanwhile.
+    cache.fail_node(0, false).expect("isolated");
     fill(&cache);
-    cache.retire_node(0).expect("passes_through");
-    cache.readmit_node(0).expect("there");
-    check_filled(&cache, "while it passes_through");
+    cache.retire_node(0).expect("leaves");
+    cache.readmit_node(0).expect("a member");
+    check_filled(&cache, "while it leaves");
     cache.admit_node(None).expect("joined");
     cache.admit_node(None).expect("joined");
     check_filled(&cache, "while others join");
     assert!(cache.sync().converged);
-    check_filled(&cache, "when all is done");
+    check_filled(&cache, "after the rebalance");
 }
 
 #[test]
-fn who_serves_on_is_told_of_every_write_so_that_a_second_change_finds_all() {
+fn serving_former_owner_receives_every_write_so_a_second_change_loses_nothing() {
     let cache = cache(3, 1, Quorum::One, Quorum::One);
     fill(&cache);
     cache.admit_node(None).expect("joined");
     check_writes(&cache, "while one joins");
     cache.admit_node(None).expect("joined");
-    cache.retire_node(0).expect("passes_through");
-    check_written(&cache, "while another joins and a third passes_through");
+    cache.retire_node(0).expect("leaves");
+    check_written(&cache, "while another joins and a third leaves");
 }
 
 #[test]
-fn who_served_on_and_owns_again_still_knows_what_is_newest() {
+fn serving_former_owner_that_becomes_an_owner_again_is_still_synced() {
     let cache = cache(2, 1, Quorum::One, Quorum::All);
     fill(&cache);
     let joined = cache.admit_node(None).expect("joined");
@@ -186,19 +184,19 @@ fn who_served_on_and_owns_again_still_knows_what_is_newest() {
     for _ in 0..4 {
         cache.admit_node(None).expect("joined");
     }
-    check_filled(&cache, "while keys move to and fro, and nobody has pulled");
+    check_filled(&cache, "while keys move back and forth, before any pull");
 }
 
 #[test]
-fn what_only_the_one_that_leaves_has_comes_to_owners_that_stay_what_they_were() {
-    // All own everything: nobody comes to own anything, and no owner has a doubt of what it has.
+fn entries_held_only_by_a_leaving_node_reach_the_existing_owners() {
+    // Every node owns everything, so there is no new owner, and no owner becomes unsynced.
     let cache = cache(3, 3, Quorum::One, Quorum::One);
     fill(&cache);
-    cache.remove_node(0).expect("passes_through");
+    cache.remove_node(0).expect("leaves");
     check_filled(&cache, "when it is gone");
 }
 
-/// Every key was put by its user at this time, and no owner of now has pulled any.
+/// A cluster with every key put at `timestamp`, whose current owners have not pulled any of them.
 fn cluster_that_moves(names: &[String], timestamp: u64) -> Cluster<Embedded> {
     let config = Config::new(4, Some(1)).expect("valid").gossip_interval(None).expect("valid");
     let cluster = Cluster::new(config, Embedded::default());
@@ -207,7 +205,7 @@ fn cluster_that_moves(names: &[String], timestamp: u64) -> Cluster<Embedded> {
     }
     for node in 0..4 {
         cluster.admit_node(None).expect("joined");
-        cluster.retire_node(node).expect("passes_through");
+        cluster.retire_node(node).expect("leaves");
     }
     cluster
 }
@@ -217,7 +215,7 @@ fn is_newest(cluster: &Cluster<Embedded>, name: &str, timestamp: u64) -> bool {
 }
 
 #[test]
-fn a_remove_by_the_clock_shuts_out_no_later_version_of_what_only_those_that_serve_on_know() {
+fn remove_by_clock_during_a_rebalance_does_not_reject_a_later_user_timestamp() {
     let names: Vec<String> = (0..KEYS).map(name).collect();
     let cluster = cluster_that_moves(&names, 10);
     for name in &names {
@@ -232,12 +230,12 @@ fn a_remove_by_the_clock_shuts_out_no_later_version_of_what_only_those_that_serv
 }
 
 #[test]
-fn why_a_write_was_refused_is_found_also_where_only_those_that_serve_on_know() {
+fn reject_reason_is_found_when_only_former_owners_hold_the_key() {
     let names: Vec<String> = (0..KEYS).map(name).collect();
     let cluster = cluster_that_moves(&names, 1 << 62);
     for name in &names {
         let now = hybrid_clock::now();
-        assert!(!is_newest(&cluster, name, now.get()), "{name} is of another unit");
+        assert!(!is_newest(&cluster, name, now.get()), "{name} has a timestamp in another unit");
         assert!(matches!(cluster.why_refused(key(name), now, true), RejectReason::ByOtherUnit(_)), "{name}");
     }
 }

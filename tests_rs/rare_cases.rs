@@ -1,4 +1,4 @@
-//! Lines that whole clusters in a bad world rarely need, each held by a test of its own.
+//! Cases of the in-process engine that fault-injection runs rarely reach. Each has its own test.
 
 use std::borrow::Cow;
 
@@ -25,18 +25,18 @@ fn peer_of(number: u64, node: NodeId) -> Peer {
 }
 
 fn put<'a>(name: &'a str, value: &'a [u8], timestamp: u64) -> Write<'a> {
-    let (key, value) = (Key::new(name.as_bytes()).expect("short"), Value::new(value).expect("short"));
-    Write::put(key, Timestamp::new(timestamp).expect("small"), value)
+    let (key, value) = (Key::new(name.as_bytes()).expect("valid"), Value::new(value).expect("valid"));
+    Write::put(key, Timestamp::new(timestamp).expect("valid"), value)
 }
 
 fn known(node: &mut Node, name: &str) -> Known {
-    node.get(Key::new(name.as_bytes()).expect("short"), false, &mut |_, _| {}).known
+    node.get(Key::new(name.as_bytes()).expect("valid"), false, &mut |_, _| {}).known
 }
 
 #[test]
-fn the_same_write_again_brings_back_a_value_that_was_evicted() {
+fn repeating_a_write_restores_its_evicted_value() {
     let mut node = Node::new(peer_of(1, 0), 16 * 1024, 1);
-    // A peer that has seen nothing: what is evicted leaves a marker.
+    // The peer has seen nothing, so an eviction leaves a marker.
     node.answer(&Request::Hold { partition: 0, peers: &[peer_of(2, 1)], maybe_stale: false, serves: true })
         .expect("held");
     let write = |node: &mut Node, write: Write<'_>| match node.answer(&Request::Write { write, force: false }) {
@@ -54,7 +54,7 @@ fn the_same_write_again_brings_back_a_value_that_was_evicted() {
 }
 
 #[test]
-fn a_clock_that_saw_something_above_a_gap_is_not_known_by_one_that_did_not() {
+fn dot_above_a_gap_is_not_counted_as_seen_by_another_vector() {
     let (mine, other) = (Incarnation::new(1, 0), Incarnation::new(2, 1));
     let (mut vector, mut stable) = (VersionVector::new(), VersionVector::new());
     for counter in [1, 3] {
@@ -73,7 +73,7 @@ fn view() -> View {
     View::new(&config, 1, &[0, 1, 2].map(|node| Incarnation::new(1, node)))
 }
 
-/// What a put asks next, and of whom.
+/// The target of the put's next request and, for a commit notice, the nodes that have seen the write.
 fn next(put: &mut Put<'_>, routes: &Routes) -> Option<(Peer, Option<Vec<NodeId>>)> {
     match put.next(routes) {
         Step::Send(to, Request::CommitNotice { seen_by, .. }) => Some((to, Some(seen_by.iter().collect()))),
@@ -83,7 +83,7 @@ fn next(put: &mut Put<'_>, routes: &Routes) -> Option<(Peer, Option<Vec<NodeId>>
 }
 
 #[test]
-fn a_write_that_begins_again_counts_anew_who_has_seen_it() {
+fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
     let (view, write) = (view(), put("key", b"value", 1));
     let routes = Routes::new(&view);
     let mut put = Put::new(write, Quorum::All, &routes);
@@ -91,22 +91,22 @@ fn a_write_that_begins_again_counts_anew_who_has_seen_it() {
     let accepted =
         Written::Accepted { dot, stable_upto: 0, before: Known::Nothing, recency: RecencyHint::NONE, epoch: 0 };
     let seen = || Ok(Reply::Seen { before: Known::Nothing, all_stable: true, newer: None });
-    let (first, _) = next(&mut put, &routes).expect("asks");
-    put.reply(first, Ok(Reply::Written(accepted))).expect("goes on");
-    let (second, _) = next(&mut put, &routes).expect("tells");
-    put.reply(second, seen()).expect("goes on");
-    // The third has another incarnation, so all begins again; and now the second does not answer.
-    let (third, _) = next(&mut put, &routes).expect("tells");
-    put.reply(third, Ok(Reply::Unknown)).expect("goes on");
+    let (first, _) = next(&mut put, &routes).expect("a write");
+    put.reply(first, Ok(Reply::Written(accepted))).expect("no error");
+    let (second, _) = next(&mut put, &routes).expect("an update");
+    put.reply(second, seen()).expect("no error");
+    // The third has a new incarnation, so the write restarts. This time the second does not reply.
+    let (third, _) = next(&mut put, &routes).expect("an update");
+    put.reply(third, Ok(Reply::Unknown)).expect("no error");
     assert!(put.is_outdated(&routes));
     put.restart(&routes);
-    let (again, _) = next(&mut put, &routes).expect("asks");
-    put.reply(again, Ok(Reply::Written(Written::Same { dot, stable_upto: 0, epoch: 0 }))).expect("goes on");
-    let (told, _) = next(&mut put, &routes).expect("tells");
-    put.reply(told, Err(Unreached::Timeout)).expect("goes on");
-    let (told, _) = next(&mut put, &routes).expect("tells");
-    put.reply(told, seen()).expect("goes on");
-    let (_, seen_by) = next(&mut put, &routes).expect("settles");
+    let (again, _) = next(&mut put, &routes).expect("a write");
+    put.reply(again, Ok(Reply::Written(Written::Same { dot, stable_upto: 0, epoch: 0 }))).expect("no error");
+    let (told, _) = next(&mut put, &routes).expect("an update");
+    put.reply(told, Err(Unreached::Timeout)).expect("no error");
+    let (told, _) = next(&mut put, &routes).expect("an update");
+    put.reply(told, seen()).expect("no error");
+    let (_, seen_by) = next(&mut put, &routes).expect("a commit notice");
     assert_eq!(
         seen_by,
         Some(vec![first.node, third.node].into_iter().collect::<std::collections::BTreeSet<_>>().into_iter().collect())
@@ -114,28 +114,28 @@ fn a_write_that_begins_again_counts_anew_who_has_seen_it() {
 }
 
 #[test]
-fn a_write_that_may_have_been_accepted_before_it_began_again_is_not_said_to_be_nowhere() {
+fn restarted_write_that_may_have_been_accepted_is_not_reported_as_unwritten() {
     let view = view();
     let routes = Routes::new(&view);
     let mut put = Put::new(put("key", b"value", 1), Quorum::All, &routes);
-    // The first owner may have accepted it, and the second is another incarnation than the view says.
-    let (first, _) = next(&mut put, &routes).expect("asks");
-    put.reply(first, Err(Unreached::Timeout)).expect("goes on");
-    let (second, _) = next(&mut put, &routes).expect("asks");
-    put.reply(second, Err(Unreached::Down)).expect("goes on");
+    // The first owner may have accepted it, and the second has a newer incarnation than the view.
+    let (first, _) = next(&mut put, &routes).expect("a write");
+    put.reply(first, Err(Unreached::Timeout)).expect("no error");
+    let (second, _) = next(&mut put, &routes).expect("a write");
+    put.reply(second, Err(Unreached::Down)).expect("no error");
     assert!(put.is_outdated(&routes));
-    // Nobody is left when it begins again.
-    let nobody = Routes::new(&view.with_members(|members| {
+    // No node is left when the write restarts.
+    let all_failed = Routes::new(&view.with_members(|members| {
         members.iter_mut().flatten().for_each(|member| member.state = State::Failed);
     }));
-    put.restart(&nobody);
-    assert!(next(&mut put, &nobody).is_none());
-    let ended = put.outcome(&nobody, || 0);
+    put.restart(&all_failed);
+    assert!(next(&mut put, &all_failed).is_none());
+    let ended = put.outcome(&all_failed, || 0);
     assert!(matches!(ended, Err(Error::Quorum { reached: 0, .. })), "{ended:?}");
 }
 
 #[test]
-fn the_incarnation_of_a_node_that_failed_is_over_for_all() {
+fn incarnation_ends_when_a_node_fails_but_not_when_it_is_isolated() {
     let view = view();
     let present = view.peer(1);
     let incarnation_in =
@@ -155,22 +155,22 @@ fn the_incarnation_of_a_node_that_failed_is_over_for_all() {
 }
 
 #[test]
-fn who_serves_on_decides_what_is_newest_while_no_owner_can() {
-    // Node 0 owned everything; it leaves, and node 1, which comes, has pulled nothing yet.
+fn serving_former_owner_coordinates_while_no_owner_is_synced() {
+    // Node 0 owned everything and is leaving. Node 1 is joining, and has pulled nothing yet.
     let config = Config::new(1, Some(1)).expect("valid");
     let before = View::new(&config, 1, &[Incarnation::new(1, 0)]);
     let (old, new) = (before.peer(0), peer_of(2, 1));
     let view = before.with_members(|members| {
         members[1] =
             Some(Member { peer: new, state: State::Live, bytes_max: 16 * 1024, leaving: false, is_outgrown: false });
-        members[0].as_mut().expect("there").leaving = true;
+        members[0].as_mut().expect("found").leaving = true;
     });
     let routes = Routes::new(&view);
     assert_eq!((routes.owner(0, 0), routes.owner(0, 1), routes.serving(0, 0)), (Some(new), None, Some(old)));
     let mut nodes = [old, new].map(|peer| Node::new(peer, 16 * 1024, 1));
     let ask = |node: &mut Node, request: &Request<'_>| node.answer(request).expect("answered");
     ask(&mut nodes[0], &Request::Hold { partition: 0, peers: &[], maybe_stale: false, serves: true });
-    let remove = Write::remove(Key::new(b"key").expect("short"), Timestamp::new(20).expect("small"));
+    let remove = Write::remove(Key::new(b"key").expect("valid"), Timestamp::new(20).expect("valid"));
     assert!(matches!(
         ask(&mut nodes[0], &Request::Write { write: remove, force: false }),
         Reply::Written(Written::Accepted { .. })
@@ -179,36 +179,36 @@ fn who_serves_on_decides_what_is_newest_while_no_owner_can() {
         ask(&mut nodes[at], &Request::Meet { incarnations: view.incarnations(), epoch: view.epoch() });
         ask(&mut nodes[at], &Request::Hold { partition: 0, peers: &[peer], maybe_stale, serves: true });
     }
-    // Node 0 can be asked, but what it is told is lost on the way.
+    // Node 0 can coordinate, but updates to it are lost.
     let mut put = Put::new(put("key", b"late", 5), Quorum::One, &routes);
     while let Step::Send(to, request) = put.next(&routes) {
         let reply = match request {
             Request::Update { .. } if to == old => Err(Unreached::Timeout),
             request => Ok(ask(&mut nodes[usize::from(to.node)], &request)),
         };
-        put.reply(to, reply).expect("goes on");
+        put.reply(to, reply).expect("no error");
     }
     assert!(!put.outcome(&routes, || 0).expect("ended").newest, "it was removed later");
-    assert_eq!(known(&mut nodes[1], "key"), Known::Nothing, "no value came to live");
+    assert_eq!(known(&mut nodes[1], "key"), Known::Nothing, "the late value is not stored");
 }
 
 #[test]
-fn what_was_lost_counts_on_when_a_node_spares_all_it_can() {
+fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
     let (mine, peer) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = Node::new(mine, 16 * 1024, 1);
     node.answer(&Request::Hold { partition: 0, peers: &[peer], maybe_stale: false, serves: true }).expect("held");
-    // Nobody has seen what is written, and there are more markers than are kept.
+    // The peer sees none of these writes, and their markers exceed the limit.
     for number in 0..400 {
         let name = format!("key {number}");
         let write = put(&name, &[0; 100], 1000);
         node.answer(&Request::Write { write, force: false }).expect("written");
     }
     assert_eq!(node.lost_watermark(0).map(Timestamp::get), Some(1000), "markers were lost");
-    // Every other write of the peer arrives, so that what was seen and what was lost of it take all that the node has.
+    // Only every second write of the peer arrives, so the vectors of seen and lost dots fill the node.
     for counter in (1..900).step_by(2) {
         let name = format!("another {counter}");
-        let key = Key::new(name.as_bytes()).expect("short");
-        let version = Version::remove(Timestamp::new(counter).expect("small"));
+        let key = Key::new(name.as_bytes()).expect("valid");
+        let version = Version::remove(Timestamp::new(counter).expect("valid"));
         let item = Item { key, version, dot: Dot { incarnation: peer.incarnation, counter }, held: Held::Removed };
         let update = Request::Update { from: peer, item, stable_upto: 0, recency: RecencyHint::NONE, epoch: 0 };
         node.answer(&update).expect("answered");
@@ -217,18 +217,18 @@ fn what_was_lost_counts_on_when_a_node_spares_all_it_can() {
     let pull =
         Request::Pull { from: peer, partition: 0, ticket: 1, vector, epoch: 0, after: None, chunk_bytes: 1 << 20 };
     let Ok(Reply::Delta(delta)) = node.answer(&pull) else { panic!("an answer") };
-    let lost = delta.lost.expect("whoever pulls hears that markers were lost").lost;
+    let lost = delta.lost.expect("the pull reply reports the lost markers").lost;
     let first = Dot { incarnation: mine.incarnation, counter: 1 };
     let theirs = Dot { incarnation: peer.incarnation, counter: 899 };
     assert!(lost.dots.has(first) && lost.dots.has(theirs) && lost.lost_watermark.get() >= 1000, "{lost:?}");
     assert!(
         !node.is_outgrown() && node.lost_watermark(0).is_some(),
-        "a peer that has seen nothing does not know of it"
+        "the peer has seen nothing, so the loss stays recorded"
     );
 }
 
 #[test]
-fn a_cut_between_any_two_of_a_hundred_nodes_is_one() {
+fn network_partition_affects_only_its_two_nodes_of_a_hundred() {
     let incarnations: Vec<Incarnation> = (0..100).map(|node| Incarnation::new(1, node)).collect();
     let view = View::new(&Config::new(100, Some(3)).expect("valid"), 16, &incarnations);
     for (one, other) in [(3, 5), (3, 67), (70, 6), (99, 64)] {
@@ -245,7 +245,7 @@ fn a_cut_between_any_two_of_a_hundred_nodes_is_one() {
 }
 
 #[test]
-fn a_condition_that_held_has_held_though_somebody_writes_before_all_owners_know() {
+fn conditional_write_succeeds_even_if_overwritten_before_it_is_replicated() {
     let config = Config::new(2, Some(2)).expect("valid").gossip_interval(None).expect("valid");
     let cache = Cache::new(config);
     let mut writing = cache.begin(put("count", b"1", 1).only(Condition::IfAbsent), None, None).expect("it fits");
@@ -253,7 +253,7 @@ fn a_condition_that_held_has_held_though_somebody_writes_before_all_owners_know(
         match cache.turn(&mut writing).expect("all are live") {
             Turn::Send(to, request) => {
                 if matches!(request, Request::Update { .. }) {
-                    // It has read the 1, and is told that it wrote the 2.
+                    // Another caller has read the 1, and successfully writes the 2.
                     assert!(cache.put("count", b"2", 2).expect("written"));
                 }
                 writing.reply(to, cache.runtime().carry(to, &request, Wait::Blocking)).expect("answered");
@@ -262,6 +262,6 @@ fn a_condition_that_held_has_held_though_somebody_writes_before_all_owners_know(
             Turn::Done(outcome) => break outcome,
         }
     };
-    assert!(outcome.newest, "else whoever counts would count once more");
+    assert!(outcome.newest, "otherwise an increment would be applied twice");
     assert_eq!(cache.get("count").expect("answered"), Some((b"2".to_vec(), 2)));
 }

@@ -1,4 +1,4 @@
-//! Whatever bytes a client sends, the server answers what it should, or that it is no request, and goes on.
+//! The monitoring HTTP server: any input gets the right response or an error status, and never stops the server.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use distributed_consistent_cache::monitor::serve::say;
 use distributed_consistent_cache::observe::Observe;
 use distributed_consistent_cache::values::ValueCodec;
 
-/// The first lines of all answers to these bytes, of a server for its own machine only.
+/// The status codes of all responses to these bytes, from a server that is bound to loopback.
 fn answers(asked: &[u8]) -> Vec<String> {
     let config = Config::new(3, Some(2)).expect("valid");
     let packing = ValueCodec::new(&config);
@@ -27,14 +27,14 @@ fn check(asked: &str, expected: &[&str]) {
 }
 
 #[test]
-fn requests_of_one_connection_are_answered_one_after_the_other() {
+fn pipelined_requests_are_answered_in_order() {
     let one = "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n";
     check(&one.repeat(3), &["200"; 3]);
     check(&format!("{one}GET /none HTTP/1.1\r\nHost: localhost\r\n\r\n{one}"), &["200", "404", "200"]);
 }
 
 #[test]
-fn what_names_another_host_or_none_is_told_nothing() {
+fn request_with_a_foreign_or_missing_host_is_forbidden() {
     for host in ["Host: evil.example\r\n", "", "Host: localhost\r\nHost: localhost\r\n", "Host: localhost:x\r\n"] {
         check(&format!("GET /metrics HTTP/1.1\r\n{host}\r\n"), &["403"]);
     }
@@ -43,7 +43,7 @@ fn what_names_another_host_or_none_is_told_nothing() {
 }
 
 #[test]
-fn what_is_no_request_is_told_so_or_not_answered() {
+fn malformed_request_gets_an_error_status_or_no_response() {
     check("", &[]);
     check("GET /", &[]);
     check("\u{0}\u{1}\u{2}\r\n\r\n", &["400"]);

@@ -1,5 +1,5 @@
-//! Calls to what only pretends to be a server, or is a bad one: what it says is never taken for the answer to something else,
-//! and whoever set it up is told what is wrong.
+//! Calls to fake and misbehaving servers: a reply is never matched with the wrong request, and each error says what is
+//! wrong with the setup.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -15,7 +15,7 @@ use crate::wire::{LONG, SHORT, ask, ask_until_there, commands, refused, server};
 /// The replies to the handshake of a server that allows neither CLIENT, INFO nor CONFIG GET.
 const GREETING: &str = "%2\r\n+server\r\n+valkey\r\n+version\r\n+9.1.2\r\n-ERR no\r\n-NOPERM no\r\n-ERR no\r\n-ERR no\r\n-ERR no\r\n-NOPERM no\r\n+PONG\r\n";
 
-/// Something that listens: each connection, with its number, is given to `talk` on a thread of its own.
+/// Starts a fake server and returns its URL. `talk` gets each connection and its number, on its own thread.
 fn fake(talk: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("valkey://{}", listener.local_addr().expect("an address"));
@@ -29,25 +29,25 @@ fn fake(talk: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> String {
     url
 }
 
-/// Waits until something was said, and hears all of it.
-fn hear(stream: &mut TcpStream) -> Vec<u8> {
-    let mut heard = vec![0; 65_536];
-    let len = stream.read(&mut heard).unwrap_or(0);
-    heard.truncate(len);
-    heard
+/// Blocks until bytes arrive, and returns them.
+fn receive(stream: &mut TcpStream) -> Vec<u8> {
+    let mut received = vec![0; 65_536];
+    let len = stream.read(&mut received).unwrap_or(0);
+    received.truncate(len);
+    received
 }
 
-fn say(stream: &mut TcpStream, words: &[u8]) {
-    // The other side may have hung up.
+fn send(stream: &mut TcpStream, words: &[u8]) {
+    // The client may have closed the connection.
     let _ = stream.write_all(words);
 }
 
 #[test]
-fn what_repeats_a_password_is_not_repeated() {
+fn password_echoed_by_a_server_is_not_in_the_error() {
     for begins in ["400 ", "?", "-ERR ", "HTTP/1.1 400 "] {
         let url = fake(move |_, mut stream| {
-            let heard = hear(&mut stream);
-            say(&mut stream, &[begins.as_bytes(), &heard[..], b"\r\n"].concat());
+            let received = receive(&mut stream);
+            send(&mut stream, &[begins.as_bytes(), &received[..], b"\r\n"].concat());
         });
         let (_, said) = refused(&url.replace("://", "://app:sesame@"));
         assert!(!said.contains("ses"), "{said}");
@@ -55,15 +55,15 @@ fn what_repeats_a_password_is_not_repeated() {
 }
 
 #[test]
-fn a_late_answer_reaches_nobody() {
+fn late_reply_is_not_given_to_a_later_request() {
     let url = fake(|number, mut stream| {
-        hear(&mut stream);
-        say(&mut stream, GREETING.as_bytes());
-        while !hear(&mut stream).is_empty() {
+        receive(&mut stream);
+        send(&mut stream, GREETING.as_bytes());
+        while !receive(&mut stream).is_empty() {
             if number == 0 {
                 std::thread::sleep(2 * SHORT);
             }
-            say(&mut stream, format!(":{number}\r\n").as_bytes());
+            send(&mut stream, format!(":{number}\r\n").as_bytes());
         }
     });
     let server = server(&url);
@@ -76,7 +76,7 @@ fn a_late_answer_reaches_nobody() {
 }
 
 #[test]
-fn replies_in_pieces_are_whole_and_those_that_are_none_end_the_connection() {
+fn fragmented_replies_are_reassembled_and_malformed_ones_close_the_connection() {
     for (said, found) in [
         ("$3\r\nAda\r\n", Ok(b"Ada".to_vec())),
         ("$3\r\nAd", Err("the server closed it")),
@@ -86,13 +86,13 @@ fn replies_in_pieces_are_whole_and_those_that_are_none_end_the_connection() {
         ("+one\r\n+two\r\n", Ok(b"one".to_vec())),
     ] {
         let url = fake(move |_, mut stream| {
-            hear(&mut stream);
+            receive(&mut stream);
             for byte in GREETING.as_bytes().chunks(1) {
-                say(&mut stream, byte);
+                send(&mut stream, byte);
             }
-            hear(&mut stream);
+            receive(&mut stream);
             for byte in said.as_bytes().chunks(1) {
-                say(&mut stream, byte);
+                send(&mut stream, byte);
                 std::thread::sleep(Duration::from_millis(1));
             }
         });
@@ -107,7 +107,7 @@ fn replies_in_pieces_are_whole_and_those_that_are_none_end_the_connection() {
 }
 
 #[test]
-fn what_is_no_server_of_ours_is_told_by_name() {
+fn unusable_server_gives_a_specific_error_with_advice() {
     for (said, kind, advice) in [
         ("HTTP/1.1 400 Bad Request\r\n\r\n", Some(ServerErrorKind::Foreign), "HTTP/1.1 400"),
         ("ERROR\r\n", Some(ServerErrorKind::Foreign), "neither Valkey nor Redis"),
@@ -130,8 +130,8 @@ fn what_is_no_server_of_ours_is_told_by_name() {
         ),
     ] {
         let url = fake(move |_, mut stream| {
-            hear(&mut stream);
-            say(&mut stream, said.as_bytes());
+            receive(&mut stream);
+            send(&mut stream, said.as_bytes());
             std::thread::sleep(2 * LONG);
         });
         let (found, words) = refused(&url.replace("//", "//app:sesame@"));
@@ -142,20 +142,20 @@ fn what_is_no_server_of_ours_is_told_by_name() {
 }
 
 #[test]
-fn a_long_answer_may_take_long_as_long_as_it_goes_on() {
+fn long_reply_does_not_time_out_while_it_makes_progress() {
     const PARTS: usize = 6;
-    // So many parts of an answer come, each of which takes half of the time of a call.
+    // The server sends `parts` parts of a reply, each after half the call's timeout.
     let says = |parts: usize| {
         fake(move |_, mut stream| {
-            hear(&mut stream);
-            say(&mut stream, GREETING.as_bytes());
-            hear(&mut stream);
-            say(&mut stream, format!("${}\r\n", PARTS * STEP_BYTES).as_bytes());
+            receive(&mut stream);
+            send(&mut stream, GREETING.as_bytes());
+            receive(&mut stream);
+            send(&mut stream, format!("${}\r\n", PARTS * STEP_BYTES).as_bytes());
             for _ in 0..parts {
                 std::thread::sleep(SHORT / 2);
-                say(&mut stream, &vec![b'x'; STEP_BYTES]);
+                send(&mut stream, &vec![b'x'; STEP_BYTES]);
             }
-            say(&mut stream, if parts == PARTS { b"\r\n+PONG\r\n" } else { b"" });
+            send(&mut stream, if parts == PARTS { b"\r\n+PONG\r\n" } else { b"" });
             std::thread::sleep(LONG);
         })
     };
@@ -163,24 +163,24 @@ fn a_long_answer_may_take_long_as_long_as_it_goes_on() {
     std::thread::scope(|scope| {
         let long = scope.spawn(|| ask(&slow, &[b"GET", b"long"], SHORT).map(|answer| answer.len()));
         std::thread::sleep(SHORT / 4);
-        assert_eq!(ask(&slow, &[b"PING"], SHORT).as_deref(), Ok(&b"PONG"[..]), "who waits behind it waits on");
+        assert_eq!(ask(&slow, &[b"PING"], SHORT).as_deref(), Ok(&b"PONG"[..]), "the call behind it keeps waiting");
         assert_eq!(long.join().expect("no panic"), Ok(PARTS * STEP_BYTES));
     });
     let began = Instant::now();
     assert_eq!(ask(&server(&says(PARTS - 2)), &[b"GET", b"long"], SHORT), Err(ConnectionError::Timeout));
-    assert!(began.elapsed() < LONG / 2, "it has ceased to come");
+    assert!(began.elapsed() < LONG / 2, "a stalled reply times out");
 }
 
 #[test]
-fn listening_ends_in_time_though_the_server_is_never_quiet() {
+fn listen_returns_at_its_deadline_during_continuous_pushes() {
     let url = fake(|_, mut stream| {
-        hear(&mut stream);
-        say(&mut stream, GREETING.as_bytes());
+        receive(&mut stream);
+        send(&mut stream, GREETING.as_bytes());
         let (began, pushes) = (Instant::now(), b">1\r\n+news\r\n".repeat(10_000));
         while began.elapsed() < LONG && stream.write_all(&pushes).is_ok() {}
     });
     let server = server(&url);
-    server.connect(Instant::now() + LONG).expect("it is there");
+    server.connect(Instant::now() + LONG).expect("it is up");
     let began = Instant::now();
     for _ in 0..5 {
         assert_eq!(server.listen(Instant::now() + SHORT), Ok(()));
@@ -189,17 +189,17 @@ fn listening_ends_in_time_though_the_server_is_never_quiet() {
 }
 
 #[test]
-fn who_does_not_listen_is_not_waited_for() {
+fn send_times_out_if_the_server_does_not_read() {
     let url = fake(|_, mut stream| {
-        hear(&mut stream);
-        say(&mut stream, GREETING.as_bytes());
+        receive(&mut stream);
+        send(&mut stream, GREETING.as_bytes());
         std::thread::sleep(2 * LONG);
     });
     let server = server(&url);
-    server.connect(Instant::now() + LONG).expect("it is there");
+    server.connect(Instant::now() + LONG).expect("it is up");
     let began = Instant::now();
     std::thread::scope(|scope| {
-        // More than any socket takes; and what is sent after it, or cannot be.
+        // A request larger than any socket buffer, and a second one that is queued behind it or cannot be sent.
         let large = scope.spawn(|| ask(&server, &[b"SET", b"a", &vec![0; 100_000_000]], SHORT));
         let small = scope.spawn(|| ask(&server, &[b"GET", b"a"], 2 * SHORT));
         assert!(large.join().expect("it returns").is_err() && small.join().expect("it returns").is_err());
@@ -208,12 +208,12 @@ fn who_does_not_listen_is_not_waited_for() {
 }
 
 #[test]
-fn a_caller_that_panics_leaves_the_others_their_answers() {
+fn panicking_caller_does_not_lose_the_replies_of_other_callers() {
     let url = fake(|_, mut stream| {
-        hear(&mut stream);
-        say(&mut stream, GREETING.as_bytes());
-        hear(&mut stream);
-        say(&mut stream, b":1\r\n:2\r\n:3\r\n");
+        receive(&mut stream);
+        send(&mut stream, GREETING.as_bytes());
+        receive(&mut stream);
+        send(&mut stream, b":1\r\n:2\r\n:3\r\n");
         std::thread::sleep(2 * LONG);
     });
     let server = server(&url);

@@ -1,4 +1,4 @@
-//! Values that are packed on their way to the nodes: whatever the setting, what comes back is what was given, or an error.
+//! Compression of values on their way to the nodes: under any setting, a read returns the original value or an error.
 
 use distributed_consistent_cache::model::config::Compression;
 use distributed_consistent_cache::model::key::Key;
@@ -18,29 +18,29 @@ fn cache(compression: Compression) -> Cache {
     Cache::new(config(compression))
 }
 
-/// What a writer with this setting makes of a value.
+/// The bytes that a writer with this setting stores for a value.
 fn pack(given: &[u8], compression: Compression) -> Vec<u8> {
-    let put = Write::put(Key::new(b"").expect("short"), Timestamp::MAX, Value::new(given).expect("short"));
+    let put = Write::put(Key::new(b"").expect("valid"), Timestamp::MAX, Value::new(given).expect("valid"));
     let packing = ValueCodec::new(&config(compression));
     let packed = packing.pack(put).expect("packed");
     packed.write().value.expect("a put").bytes().to_vec()
 }
 
-/// The same as a node takes it.
+/// The value as a node receives it: `packed` if that differs from `given`.
 fn stored<'a>(given: &'a [u8], packed: &'a [u8]) -> Value<'a> {
-    let value = Value::new(given).expect("short");
-    if packed == given { value } else { value.packed(packed).expect("short") }
+    let value = Value::new(given).expect("valid");
+    if packed == given { value } else { value.packed(packed).expect("valid") }
 }
 
 fn text(bytes: usize) -> Vec<u8> {
     b"Everything that repeats can be told in fewer words. ".iter().copied().cycle().take(bytes).collect()
 }
 
-/// Writes what a writer with another setting, or one that is broken, would write.
+/// Writes stored bytes directly, as a writer with another setting or with a bug would.
 fn put_stored(cache: &Cache, key: &str, value: Value<'_>, timestamp: u64) -> bool {
-    let timestamp = Timestamp::new(timestamp).expect("small");
+    let timestamp = Timestamp::new(timestamp).expect("valid");
     cache
-        .write(Write::put(Key::new(key.as_bytes()).expect("short"), timestamp, value), None, None)
+        .write(Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, value), None, None)
         .expect("room")
         .newest
 }
@@ -61,7 +61,7 @@ fn writers_with_different_settings_read_each_others_values() {
 }
 
 #[test]
-fn the_same_value_is_the_same_version_however_it_is_packed() {
+fn same_value_has_the_same_version_under_any_compression() {
     let cache = cache(Compression::None);
     let given = text(5_000);
     for writer in ALL {
@@ -72,14 +72,14 @@ fn the_same_value_is_the_same_version_however_it_is_packed() {
 }
 
 #[test]
-fn a_corrupt_value_is_an_error_that_names_the_key_and_stays_one() {
+fn corrupt_value_is_an_error_that_names_the_key_until_overwritten() {
     let given = text(5_000);
     for writer in [Compression::Lz4, Compression::Zstd] {
         let cache = cache(writer);
-        let (value, mut broken) = (Value::new(&given).expect("short"), pack(&given, writer));
+        let (value, mut broken) = (Value::new(&given).expect("valid"), pack(&given, writer));
         let last = broken.len() - 1;
         broken[last] ^= 1;
-        put_stored(&cache, "some key", value.packed(&broken).expect("short"), 1);
+        put_stored(&cache, "some key", value.packed(&broken).expect("valid"), 1);
         for _ in 0..2 {
             let Err(Error::Serialization(why)) = cache.get("some key") else { panic!("it was read") };
             assert!(why.contains("\"some key\"") && why.contains("corrupt"), "{why}");
@@ -90,7 +90,7 @@ fn a_corrupt_value_is_an_error_that_names_the_key_and_stays_one() {
 }
 
 #[test]
-fn what_fits_only_when_it_is_packed_is_written() {
+fn value_that_fits_only_when_compressed_is_stored() {
     let large = text(400_000);
     let config = Config::new(1, None).expect("one").node_bytes(64 * 1024).expect("in range");
     let cache = Cache::new(config.clone().compression(Compression::Lz4));
@@ -101,9 +101,9 @@ fn what_fits_only_when_it_is_packed_is_written() {
 }
 
 #[test]
-fn unpacking_asks_for_the_digest_of_what_was_given() {
+fn unpack_verifies_the_digest_of_the_original_value() {
     let (given, packing) = (text(5_000), ValueCodec::new(&config(Compression::Lz4)));
-    let (key, value) = (Key::new(b"key").expect("short"), Value::new(&given).expect("short"));
+    let (key, value) = (Key::new(b"key").expect("valid"), Value::new(&given).expect("valid"));
     let packed = pack(&given, Compression::Lz4);
     let unpack = |digest: u64| {
         let version = Version::put(Timestamp::MAX, digest);

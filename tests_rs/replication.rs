@@ -1,5 +1,4 @@
-//! What a node believes of what others tell it, and what it does not: each line that decides it is held by a test of its
-//! own.
+//! Replication rules of one node: which messages from its peers it accepts or rejects. Each rule has its own test.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Version;
 use distributed_consistent_cache::model::write::Write;
 
-use crate::mistakes::{at, key, peer_of, put};
+use crate::replication_faults::{at, key, peer_of, put};
 
 const SMALL: u64 = 16 * 1024;
 
@@ -30,14 +29,14 @@ fn hold(node: &mut Node, peers: &[Peer], maybe_stale: bool) {
     node.answer(&Request::Hold { partition: 0, peers, maybe_stale, serves: true }).expect("held");
 }
 
-/// A node that holds its one partition with these peers, and has missed nothing.
+/// A synced node that holds its only partition together with `peers`.
 fn node(peer: Peer, peers: &[Peer]) -> Node {
     let mut node = Node::new(peer, SMALL, 1);
     hold(&mut node, peers, false);
     node
 }
 
-/// A write that is accepted: up to which of its writes the node says that all have seen them.
+/// Makes a write that must be accepted. Returns the counter up to which the node's own writes are stable.
 fn write(node: &mut Node, write: Write<'_>) -> u64 {
     match node.answer(&Request::Write { write, force: true }).expect("room") {
         Reply::Written(Written::Accepted { stable_upto, .. }) => stable_upto,
@@ -64,7 +63,7 @@ fn begin(node: &mut Node) -> Begun {
     }
 }
 
-/// What a node answers to a pull by one that has seen this.
+/// The reply of `answerer` to a pull with the version vector in `begun`.
 fn ask(answerer: &mut Node, from: Peer, begun: &Begun) -> Box<Delta> {
     let (ticket, vector, epoch) = (begun.ticket, Cow::Borrowed(&begun.vector), begun.epoch);
     let pull = Request::Pull { from, partition: 0, ticket, vector, epoch, after: None, chunk_bytes: 1 << 20 };
@@ -79,7 +78,7 @@ fn apply(node: &mut Node, delta: &Delta) -> bool {
     matches!(node.answer(&Request::Apply { partition: 0, delta }), Ok(Reply::Applied(true)))
 }
 
-/// A whole pull: true when its answer counted.
+/// Runs a complete pull. Returns whether the reply was applied.
 fn pull(asker: &mut Node, answerer: &mut Node) -> bool {
     let begun = begin(asker);
     let delta = ask(answerer, asker.peer(), &begun);
@@ -87,11 +86,11 @@ fn pull(asker: &mut Node, answerer: &mut Node) -> bool {
 }
 
 fn meet(node: &mut Node, incarnations: &[Peer], epoch: u64) {
-    node.answer(&Request::Meet { incarnations, epoch }).expect("met");
+    node.answer(&Request::Meet { incarnations, epoch }).expect("answered");
 }
 
 #[test]
-fn a_write_from_before_it_came_to_hold_the_partition_is_not_taken() {
+fn update_is_rejected_if_its_epoch_predates_holding_the_partition() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = Node::new(first, SMALL, 1);
     meet(&mut node, &[first, second], 5);
@@ -103,7 +102,7 @@ fn a_write_from_before_it_came_to_hold_the_partition_is_not_taken() {
 }
 
 #[test]
-fn what_peers_said_before_it_owned_the_partition_again_does_not_make_it_synced() {
+fn replies_from_before_regaining_a_partition_do_not_make_a_node_synced() {
     let all @ [first, second, third] = [peer_of(1, 0), peer_of(2, 1), peer_of(3, 2)];
     let (mut asker, mut synced) = (node(first, &[second, third]), node(second, &[first, third]));
     let [mut second_unsynced, mut third_unsynced] = [second, third].map(|peer| {
@@ -114,20 +113,20 @@ fn what_peers_said_before_it_owned_the_partition_again_does_not_make_it_synced()
     hold(&mut asker, &[second, third], true);
     assert!(pull(&mut asker, &mut second_unsynced));
     let late = ask(&mut synced, first, &begin(&mut asker));
-    // It was no owner for a while, and was told of no write.
+    // The node was not an owner for a while, so it received no updates.
     meet(&mut asker, &all, 2);
     hold(&mut asker, &[second, third], true);
-    assert!(!apply(&mut asker, &late), "an answer from before");
-    assert!(pull(&mut asker, &mut third_unsynced) && !is_synced(&asker), "the second may know more by now");
-    for (epoch, is_believed) in [(1, false), (2, true)] {
+    assert!(!apply(&mut asker, &late), "the reply is from an earlier epoch");
+    assert!(pull(&mut asker, &mut third_unsynced) && !is_synced(&asker), "the second may have newer writes");
+    for (epoch, is_trusted) in [(1, false), (2, true)] {
         let (partitions, prints) = (Cow::Owned(vec![0]), asker.fingerprints(&[0]));
         asker.answer(&Request::InSync { with: second, partitions, prints, epoch }).expect("answered");
-        assert_eq!(is_synced(&asker), is_believed, "compared in epoch {epoch}");
+        assert_eq!(is_synced(&asker), is_trusted, "compared in epoch {epoch}");
     }
 }
 
 #[test]
-fn who_holds_the_partition_no_longer_is_not_believed() {
+fn update_is_rejected_if_its_sender_no_longer_holds_the_partition() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut node = node(first, &[second]);
     meet(&mut node, &[first, second, third], 0);
@@ -137,7 +136,7 @@ fn who_holds_the_partition_no_longer_is_not_believed() {
 }
 
 #[test]
-fn the_answer_to_an_earlier_question_is_not_taken_for_that_to_a_later_one() {
+fn reply_to_an_earlier_pull_is_rejected_once_a_new_pull_has_begun() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let (mut asker, mut answerer) = (node(first, &[second]), node(second, &[first]));
     write(&mut answerer, put("key", b"value", 1));
@@ -149,7 +148,7 @@ fn the_answer_to_an_earlier_question_is_not_taken_for_that_to_a_later_one() {
 }
 
 #[test]
-fn an_audit_waits_until_both_have_seen_the_same() {
+fn audit_is_postponed_until_the_version_vectors_match() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = node(first, &[second]);
     write(&mut node, put("key", b"value", 1));
@@ -166,7 +165,7 @@ fn an_audit_waits_until_both_have_seen_the_same() {
     assert!(matches!(compared(VersionVector::new().fingerprint()), Compared::NotNow));
 }
 
-/// Three owners. The first has removed "key" at 500, and has lost the marker. The remove is on its way to the others.
+/// Three owners. The first removed "key" at 500 and lost the tombstone. The others have not received the remove yet.
 fn owners_of_a_lost_remove() -> ([Node; 3], Item<'static>) {
     let all @ [first, second, third] = [peer_of(1, 0), peer_of(2, 1), peer_of(3, 2)];
     let mut owners = [node(first, &[second, third]), Node::new(second, 64 * SMALL, 1), node(third, &[first, second])];
@@ -174,7 +173,7 @@ fn owners_of_a_lost_remove() -> ([Node; 3], Item<'static>) {
     owners.iter_mut().for_each(|owner| meet(owner, &all, 0));
     let remove = Write::remove(key("key"), at(500));
     write(&mut owners[0], remove);
-    // There is no room for this many markers. They come to the others at once.
+    // More tombstones than the first has room for. The others receive them immediately.
     for counter in 2..200 {
         let name = format!("other {counter}");
         let other = Write::remove(key(&name), at(1000 + counter));
@@ -188,7 +187,7 @@ fn owners_of_a_lost_remove() -> ([Node; 3], Item<'static>) {
     (owners, remove.item(dot(first, 1)))
 }
 
-/// Two exchanges with an audit: in the first the two find out, in the second it is told.
+/// Two anti-entropy exchanges with an audit: the first finds the difference, and the second repairs it.
 fn gossip(one: &mut Node, other: &mut Node) {
     for _ in 0..2 {
         let mut exchange = AntiEntropy::new(one.peer(), other.peer(), &[0]).with_audit();
@@ -200,23 +199,23 @@ fn gossip(one: &mut Node, other: &mut Node) {
 }
 
 #[test]
-fn a_write_below_a_lost_remove_goes_though_a_third_owner_stays_away() {
+fn audit_deletes_a_write_older_than_a_lost_remove_while_a_third_owner_is_down() {
     let ([mut first, mut second, _], remove) = owners_of_a_lost_remove();
     let old = put("key", b"value", 450);
     write(&mut first, old);
-    // In this order the second has no reason to think that the first lacks the remove.
+    // In this order, the second has no reason to suspect that the first lacks the remove.
     update(&mut second, first.peer(), old.item(dot(first.peer(), 200)), 0);
     assert_audit_removes(&mut first, &mut second, remove);
 }
 
 #[test]
-fn a_write_below_a_lost_remove_goes_though_the_other_was_known_to_have_the_remove() {
+fn audit_deletes_a_write_older_than_a_lost_remove_that_the_peer_was_known_to_have() {
     let ([mut first, mut second, _], remove) = owners_of_a_lost_remove();
     update(&mut second, first.peer(), remove, 0);
     gossip(&mut first, &mut second);
     let old = put("key", b"value", 450);
     write(&mut first, old);
-    // The second hears of it from a third, which lacks the remove, and then stays away.
+    // The second pulls the write from a third owner, which lacks the remove and then stays down.
     let mut third = node(peer_of(3, 2), &[first.peer(), second.peer()]);
     update(&mut third, first.peer(), old.item(dot(first.peer(), 200)), 0);
     assert!(pull(&mut second, &mut third));
@@ -224,7 +223,7 @@ fn a_write_below_a_lost_remove_goes_though_the_other_was_known_to_have_the_remov
 }
 
 #[test]
-fn a_write_below_a_lost_remove_goes_though_its_coordinator_stays_away() {
+fn audit_deletes_a_write_older_than_a_lost_remove_while_its_coordinator_is_down() {
     let ([mut first, mut second, mut third], remove) = owners_of_a_lost_remove();
     gossip(&mut third, &mut first);
     let old = put("key", b"value", 450);
@@ -235,18 +234,18 @@ fn a_write_below_a_lost_remove_goes_though_its_coordinator_stays_away() {
     assert_audit_removes(&mut first, &mut second, remove);
 }
 
-/// The remove comes to the second. Then both have seen the same, and only an audit can take the first's value away.
+/// Delivers the remove to `second`. The version vectors then match, so only an audit can delete the value of `first`.
 fn assert_audit_removes(first: &mut Node, second: &mut Node, remove: Item<'_>) {
     update(second, first.peer(), remove, 0);
     assert!(matches!(known(first, "key"), Known::Live(_)));
-    assert_eq!(first.fingerprint(&[0]), second.fingerprint(&[0]), "no pull brings anything");
+    assert_eq!(first.fingerprint(&[0]), second.fingerprint(&[0]), "a pull would transfer nothing");
     gossip(first, second);
     gossip(second, first);
     assert_eq!(known(first, "key"), Known::Marker(remove.version));
 }
 
 #[test]
-fn a_write_above_all_that_was_lost_is_no_reason_to_audit() {
+fn write_above_the_lost_watermark_triggers_no_audit() {
     let ([mut first, second, _], _) = owners_of_a_lost_remove();
     write(&mut first, put("key", b"value", 2000));
     update(&mut first, second.peer(), put("another", b"value", 2000).item(dot(second.peer(), 1)), 0);
@@ -254,12 +253,12 @@ fn a_write_above_all_that_was_lost_is_no_reason_to_audit() {
 }
 
 #[test]
-fn two_that_count_each_others_write_as_seen_and_never_got_it_agree_on_the_newer_one() {
+fn owners_converge_when_each_counts_the_others_write_as_seen_without_receiving_it() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let holder = |this: Peer, other: Peer, timestamp| {
         let mut holder = node(this, &[other, third]);
         write(&mut holder, put("key", b"value", timestamp));
-        // The third has seen the other's write, and has nothing of it any more.
+        // The third has seen the other's write, but no longer holds anything for it.
         let begun = begin(&mut holder);
         let mut delta = ask(&mut node(third, &[first, second]), this, &begun);
         (delta.ticket, delta.vector) = (begun.ticket, seen(other, &[1]).vector);
@@ -267,7 +266,7 @@ fn two_that_count_each_others_write_as_seen_and_never_got_it_agree_on_the_newer_
         holder
     };
     let (mut older, mut newer) = (holder(first, second, 1), holder(second, first, 2));
-    assert_eq!(older.fingerprint(&[0]), newer.fingerprint(&[0]), "no pull brings anything");
+    assert_eq!(older.fingerprint(&[0]), newer.fingerprint(&[0]), "a pull would transfer nothing");
     gossip(&mut older, &mut newer);
     for node in [&mut older, &mut newer] {
         assert!(matches!(known(node, "key"), Known::Live(version) if version.timestamp == at(2)));
@@ -275,17 +274,17 @@ fn two_that_count_each_others_write_as_seen_and_never_got_it_agree_on_the_newer_
 }
 
 #[test]
-fn an_audit_tells_values_apart_that_end_at_different_times() {
+fn audit_distinguishes_values_with_different_expiry_times() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
-    // Both have seen one write of the third, and have it with these seconds to live.
+    // Both have seen the same write of the third, and hold it with these TTLs in seconds.
     let compared = |one: u64, other: u64| {
         let of = |this: Peer, peer: Peer, seconds| {
             let mut of = node(this, &[third]);
             let lifetime = Lifetime::new(1, Some(Duration::from_secs(seconds)));
-            let value = Value::new(b"value").expect("short");
+            let value = Value::new(b"value").expect("valid");
             let write = Write::put_expiring(key("key"), at(1), value, lifetime);
             update(&mut of, third, write.item(dot(third, 1)), 0);
-            // That another comes to hold it is a reason to audit.
+            // A new holder triggers an audit.
             hold(&mut of, &[peer, third], false);
             of
         };
@@ -305,7 +304,7 @@ fn an_audit_tells_values_apart_that_end_at_different_times() {
 }
 
 #[test]
-fn what_a_peer_has_seen_counts_only_if_it_knows_of_the_same_change_of_the_membership() {
+fn peer_vector_counts_for_stability_only_in_the_same_membership_epoch() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     for (epoch, counts) in [(4, false), (5, true), (6, false)] {
         let mut node = node(first, &[second]);
@@ -315,12 +314,12 @@ fn what_a_peer_has_seen_counts_only_if_it_knows_of_the_same_change_of_the_member
         let partitions = Cow::Borrowed(&[0 as PartitionId][..]);
         node.answer(&Request::Compare { from: second, partitions, fingerprint, epoch }).expect("answered");
         let stable_upto = write(&mut node, put("other", b"value", 1));
-        assert_eq!(stable_upto, u64::from(counts), "a peer of change {epoch}");
+        assert_eq!(stable_upto, u64::from(counts), "a peer in epoch {epoch}");
     }
 }
 
 #[test]
-fn an_owner_that_was_away_has_to_pull_before_it_is_synced_again() {
+fn returning_owner_is_not_synced_until_it_pulls() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = node(first, &[second]);
     assert!(is_synced(&node));
@@ -329,7 +328,7 @@ fn an_owner_that_was_away_has_to_pull_before_it_is_synced_again() {
 }
 
 #[test]
-fn who_is_not_synced_makes_nobody_synced_but_all_of_them_together_and_in_their_present_lives() {
+fn unsynced_peers_make_a_node_synced_only_once_all_current_incarnations_replied() {
     let (first, second, third, reborn) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2), peer_of(4, 1));
     let peer = |peer: Peer, others: &[Peer]| {
         let mut peer = Node::new(peer, SMALL, 1);
@@ -338,17 +337,17 @@ fn who_is_not_synced_makes_nobody_synced_but_all_of_them_together_and_in_their_p
     };
     let mut asker = peer(first, &[second, third]);
     assert!(pull(&mut asker, &mut peer(second, &[first, third])));
-    assert!(!is_synced(&asker), "one of two is not all");
-    // The one that was heard begins a new incarnation: what it said in the one before does not count for this one.
+    assert!(!is_synced(&asker), "only one of two peers has replied");
+    // The peer that replied restarts. The reply of its old incarnation does not count for the new one.
     hold(&mut asker, &[reborn, third], false);
     assert!(pull(&mut asker, &mut peer(third, &[first, reborn])));
-    assert!(!is_synced(&asker), "the new incarnation was not heard");
+    assert!(!is_synced(&asker), "the new incarnation has not replied");
     assert!(pull(&mut asker, &mut peer(reborn, &[first, third])));
-    assert!(is_synced(&asker), "what they have together is all there is");
+    assert!(is_synced(&asker), "together, the peers have every write");
 }
 
 #[test]
-fn a_partition_is_not_given_up_with_what_others_have_not_seen() {
+fn partition_is_not_released_while_it_has_writes_that_others_have_not_seen() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = node(first, &[second]);
     write(&mut node, put("key", b"value", 1));
@@ -365,7 +364,7 @@ fn a_partition_is_not_given_up_with_what_others_have_not_seen() {
 }
 
 #[test]
-fn a_second_name_of_a_write_is_passed_on_to_who_knows_the_first() {
+fn second_dot_of_a_write_is_sent_to_a_peer_that_has_seen_the_first() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut node = node(first, &[second, third]);
     for from in [second, third] {
@@ -378,7 +377,7 @@ fn a_second_name_of_a_write_is_passed_on_to_who_knows_the_first() {
 }
 
 #[test]
-fn repair_does_not_bring_back_a_value_that_was_evicted() {
+fn repair_does_not_restore_an_evicted_value() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let (mut small, mut other) = (node(first, &[second, third]), node(second, &[first, third]));
     write(&mut small, put("key", &[1; 3_000], 5));
@@ -389,18 +388,18 @@ fn repair_does_not_bring_back_a_value_that_was_evicted() {
     for number in 0..4 {
         write(&mut small, Write::remove(key(&format!("own {number}")), at(6)));
     }
-    // The same write under another name: there is room for it now.
+    // The same write with another dot. There is room for it now.
     write(&mut other, put("key", &[1; 3_000], 5));
     assert!(pull(&mut small, &mut other));
     assert!(matches!(known(&mut small, "key"), Known::Marker(_)));
 }
 
-/// A remove that an incarnation accepted as its `counter`-th write.
+/// A remove that `by` accepted as its write number `counter`.
 fn removed(by: Peer, counter: u64) -> Item<'static> {
     Item { key: key("key"), version: Version::remove(at(counter)), dot: dot(by, counter), held: Held::Removed }
 }
 
-/// A pull by one that has seen these writes of an incarnation.
+/// The start of a pull by a node that has seen these writes of `of`.
 fn seen(of: Peer, counters: &[u64]) -> Begun {
     let mut vector = VersionVector::new();
     counters.iter().for_each(|&counter| vector.see(dot(of, counter)));
@@ -408,12 +407,12 @@ fn seen(of: Peer, counters: &[u64]) -> Begun {
 }
 
 #[test]
-fn what_one_has_not_seen_is_not_stable_though_all_have_seen_what_is_above_it() {
+fn unseen_dot_is_not_stable_even_if_a_later_dot_is() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut node = node(first, &[second, third]);
     update(&mut node, third, removed(third, 1), 0);
     update(&mut node, third, removed(third, 3), 0);
-    // The second has seen as much; then comes what lies between, which it has not seen.
+    // The second has seen the same dots. Then the dot between them arrives, which the second has not seen.
     ask(&mut node, second, &seen(third, &[1, 3]));
     update(&mut node, third, removed(third, 2), 0);
     let delta = ask(&mut node, third, &seen(third, &[1, 2, 3]));
@@ -421,13 +420,13 @@ fn what_one_has_not_seen_is_not_stable_though_all_have_seen_what_is_above_it() {
 }
 
 #[test]
-fn a_life_that_is_over_is_not_closed_before_all_have_seen_all_of_it() {
+fn ended_incarnation_is_not_closed_until_all_owners_have_seen_all_its_writes() {
     let (first, second, third, later) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2), peer_of(9, 2));
     let mut node = node(first, &[second, third]);
     update(&mut node, third, removed(third, 1), 0);
     meet(&mut node, &[first, second, later], 0);
     ask(&mut node, second, &seen(third, &[1]));
-    // The next incarnation of that node has pulled one more of it from somebody.
+    // That node's next incarnation has pulled one more write of the old one from a peer.
     let begun = begin(&mut node);
     let mut reborn = Node::new(later, SMALL, 1);
     hold(&mut reborn, &[first, second], true);
@@ -440,7 +439,7 @@ fn a_life_that_is_over_is_not_closed_before_all_have_seen_all_of_it() {
 }
 
 #[test]
-fn an_update_that_comes_twice_revives_no_marker_that_all_have_seen() {
+fn duplicate_update_does_not_revive_a_stable_marker() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = node(first, &[second]);
     write(&mut node, put("own", &[1; 3_000], 5));
@@ -449,7 +448,7 @@ fn an_update_that_comes_twice_revives_no_marker_that_all_have_seen() {
     for number in 0..5 {
         write(&mut node, put(&format!("own {number}"), &[3; 3_000], 5));
     }
-    // All have seen it, and its marker is still there: one that is older is in its way.
+    // The write is stable, but its marker remains because an older marker is ahead of it.
     let next = put("next", b"value", 5).item(dot(second, 2));
     let update_of = |item| Request::Update { from: second, item, stable_upto: 1, recency: RecencyHint::NONE, epoch: 0 };
     node.answer(&update_of(next)).expect("answered");
@@ -459,7 +458,7 @@ fn an_update_that_comes_twice_revives_no_marker_that_all_have_seen() {
 }
 
 #[test]
-fn an_update_that_comes_twice_revives_no_marker_where_others_were_lost() {
+fn duplicate_update_does_not_revive_a_marker_after_markers_were_lost() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = node(first, &[second]);
     for number in 0..400 {
@@ -477,7 +476,7 @@ fn an_update_that_comes_twice_revives_no_marker_where_others_were_lost() {
 }
 
 #[test]
-fn a_write_between_two_chunks_of_an_answer_does_not_count_as_seen_before_it_came() {
+fn write_between_two_chunks_of_a_pull_is_not_seen_until_it_arrives() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let [mut asker, mut answerer] = [(first, second), (second, first)].map(|(this, other)| {
         let mut node = Node::new(this, 16 << 20, 1);
@@ -502,7 +501,7 @@ fn a_write_between_two_chunks_of_an_answer_does_not_count_as_seen_before_it_came
 }
 
 #[test]
-fn a_remove_for_whose_marker_there_is_no_room_is_remembered_as_lost() {
+fn tombstone_that_does_not_fit_raises_the_lost_watermark() {
     let (first, second) = (peer_of(1, 0), peer_of(2, 1));
     let (mut node, name) = (node(first, &[second]), "k".repeat(SMALL as usize));
     update(&mut node, second, Write::remove(key(&name), at(7)).item(dot(second, 1)), 0);
@@ -510,7 +509,7 @@ fn a_remove_for_whose_marker_there_is_no_room_is_remembered_as_lost() {
 }
 
 #[test]
-fn a_ghost_does_not_vouch_for_a_value_that_is_older_than_a_lost_remove() {
+fn ghost_does_not_confirm_a_value_older_than_a_lost_remove() {
     let ([mut first, mut second, _], _) = owners_of_a_lost_remove();
     // This makes room for one more marker.
     write(&mut first, put("other 199", b"value", 2000));

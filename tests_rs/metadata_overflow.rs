@@ -1,4 +1,4 @@
-//! What a node knows can outgrow it: then something gives way, by rule, and never the bound.
+//! Replication metadata can outgrow a node. The node then sheds metadata or stops, but never exceeds its capacity.
 
 use std::collections::BTreeSet;
 
@@ -22,15 +22,15 @@ fn cluster(nodes: usize, replicas: usize, node_bytes: u64) -> Nodes {
     Cluster::new(config, Embedded::default())
 }
 
-/// Puts, perhaps connected to a node.
+/// Puts a value, optionally through the node `via`.
 fn put(cluster: &Nodes, key: &str, value: &[u8], timestamp: u64, via: Option<NodeId>) -> Result<bool, Error> {
-    let timestamp = Timestamp::new(timestamp).expect("small");
-    let write = Write::put(Key::new(key.as_bytes()).expect("short"), timestamp, Value::new(value).expect("short"));
+    let timestamp = Timestamp::new(timestamp).expect("valid");
+    let write = Write::put(Key::new(key.as_bytes()).expect("valid"), timestamp, Value::new(value).expect("valid"));
     cluster.write(write, None, via).map(|outcome| outcome.newest)
 }
 
 fn get(cluster: &Nodes, key: &str) -> Option<u64> {
-    let (key, mut found) = (Key::new(key.as_bytes()).expect("short"), None);
+    let (key, mut found) = (Key::new(key.as_bytes()).expect("valid"), None);
     let owners = cluster.owners(key).expect("open");
     for owner in owners {
         found = found.max(cluster.read_at(owner, key, &mut |_, _| {}).expect("live"));
@@ -38,11 +38,11 @@ fn get(cluster: &Nodes, key: &str) -> Option<u64> {
     found.map(Timestamp::get)
 }
 
-/// Every node as it is; none of them uses more bytes than it has.
+/// Checks that no node uses more than its capacity.
 fn check_bound(cluster: &Nodes) {
     for (member, stats) in cluster.nodes() {
         assert!(stats.bytes_used <= stats.bytes_max, "{member:?} uses too much: {stats:?}");
-        // Whoever looks at a node finds that its parts agree.
+        // Also check the node's internal invariants.
         let _ = distributed_consistent_cache::embedded::runtime::Runtime::visit(
             cluster.runtime(),
             member.peer,
@@ -54,7 +54,7 @@ fn check_bound(cluster: &Nodes) {
     }
 }
 
-/// A few numbers that are as good as random.
+/// A cheap pseudo-random function.
 fn mix(number: u64) -> u64 {
     let mixed = (number + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (mixed ^ mixed >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9) >> 20
@@ -72,7 +72,7 @@ fn longest(cluster: &Nodes, key: &str, timestamp: u64) -> usize {
 }
 
 #[test]
-fn what_fits_in_fresh_nodes_fits_in_old_ones_with_many_copies_and_few_timestamps() {
+fn largest_value_still_fits_after_many_writes_with_many_replicas_and_few_timestamps() {
     for replicas in [20, 100] {
         let fresh = longest(&cluster(100, replicas, 16 * KIB), "large", 1 << 40);
         let cluster = cluster(100, replicas, 16 * KIB);
@@ -84,42 +84,42 @@ fn what_fits_in_fresh_nodes_fits_in_old_ones_with_many_copies_and_few_timestamps
                 check_bound(&cluster);
             }
         }
-        assert!(cluster.sync().converged, "{replicas} copies");
-        // Now and then a round finds what all have seen, until all know; then digests are all there is to say.
+        assert!(cluster.sync().converged, "{replicas} replicas");
+        // Stability spreads over occasional rounds. Once it has reached all nodes, they exchange only digests.
         for _ in 0..100 {
             cluster.gossip();
         }
         let report = cluster.gossip();
-        assert!(report.items == 0 && report.bytes <= 64 * 100, "{replicas} copies: {report:?}");
-        assert_eq!(longest(&cluster, "large", 1 << 40), fresh, "{replicas} copies");
+        assert!(report.items == 0 && report.bytes <= 64 * 100, "{replicas} replicas: {report:?}");
+        assert_eq!(longest(&cluster, "large", 1 << 40), fresh, "{replicas} replicas");
         for number in 0..50 {
             let key = format!("new {number}");
             assert!(put(&cluster, &key, b"value", 1 << 50, None).expect("not refused"));
             assert_eq!(get(&cluster, &key), Some(1 << 50));
         }
         check_bound(&cluster);
-        assert!(cluster.nodes().iter().all(|(member, _)| member.state == State::Live), "nobody had to give way");
+        assert!(cluster.nodes().iter().all(|(member, _)| member.state == State::Live), "no node was outgrown");
     }
 }
 
 #[test]
-fn clocks_take_a_small_part_of_a_mebibyte_however_many_copies_there_are() {
+fn version_vectors_take_at_most_an_eighth_of_a_mebibyte_with_many_replicas() {
     for replicas in [20, 100] {
         let cluster = cluster(100, replicas, 1024 * KIB);
         for number in 0..1_500 {
             let key = format!("k{}", mix(number) % 500);
-            put(&cluster, &key, &mix(number).to_le_bytes(), mix(number) >> 12 & 3, None).expect("small");
+            put(&cluster, &key, &mix(number).to_le_bytes(), mix(number) >> 12 & 3, None).expect("written");
         }
         cluster.gossip();
         let report = cluster.sync();
-        assert!(report.converged && report.rounds <= 8, "{replicas} copies: {report:?}");
+        assert!(report.converged && report.rounds <= 8, "{replicas} replicas: {report:?}");
         for (_, stats) in cluster.nodes() {
-            assert!(stats.vector_bytes <= stats.bytes_max / 8, "{replicas} copies: {stats:?}");
+            assert!(stats.vector_bytes <= stats.bytes_max / 8, "{replicas} replicas: {stats:?}");
         }
     }
 }
 
-/// Nodes of 16 KiB, each with everything; those with an odd number have plenty.
+/// Nodes that each own everything: even ids have 16 KiB, odd ids 4 MiB.
 fn of_two_sizes(nodes: usize) -> Nodes {
     let cluster = cluster(nodes, nodes, 16 * KIB);
     for node in (1..nodes).step_by(2) {
@@ -129,15 +129,15 @@ fn of_two_sizes(nodes: usize) -> Nodes {
     cluster
 }
 
-/// Node 1 crashes and comes back this many times. Nobody uses more than it has, and in the end all agree. How many
-/// incarnations node 0 has had.
+/// Crashes and recovers node 1 `crashes` times. Checks that no node exceeds its capacity, and that all converge in the
+/// end. Returns the number of incarnations of node 0.
 fn crash_again_and_again(nodes: usize, crashes: u64, keys: u64, away: impl Fn(&Nodes), back: impl Fn(&Nodes)) -> usize {
     let fresh = longest(&of_two_sizes(nodes), "large", 1 << 40);
     let cluster = of_two_sizes(nodes);
     away(&cluster);
     let (mut timestamp, mut incarnations) = (0_u64, BTreeSet::new());
     for crash in 0..crashes {
-        // What fits in fresh nodes is not refused by those that know much.
+        // A value that fits in a fresh node is not rejected by a node with much metadata.
         for number in 0..if crash % 10 == 0 { 6 } else { 0 } {
             timestamp += 1;
             let is_put = put(&cluster, &format!("large {number}"), &vec![7; fresh - 16], timestamp, Some(1));
@@ -146,7 +146,7 @@ fn crash_again_and_again(nodes: usize, crashes: u64, keys: u64, away: impl Fn(&N
         }
         for number in 0..keys {
             timestamp += 1;
-            // One that is cut off fails the quorum of all.
+            // An isolated node makes a quorum of all fail.
             let _ = put(&cluster, &format!("k{number}"), &timestamp.to_le_bytes(), timestamp, Some(1));
             check_bound(&cluster);
         }
@@ -167,67 +167,67 @@ fn crash_again_and_again(nodes: usize, crashes: u64, keys: u64, away: impl Fn(&N
     assert!(cluster.nodes().iter().all(|(member, _)| member.state == State::Live), "all have come back");
     let report = cluster.gossip();
     assert!(report.items == 0 && report.bytes <= 64 * nodes as u64, "{report:?}");
-    // Whatever fits in a fresh node fits again, on all.
+    // A value that fits in a fresh node fits again, on every node.
     assert_eq!(longest(&cluster, "large", 1 << 40), fresh);
     assert!(put(&cluster, "new", b"value", 1 << 50, None).expect("accepted") && get(&cluster, "new") == Some(1 << 50));
     incarnations.len()
 }
 
 #[test]
-fn no_node_uses_more_than_it_has_while_one_is_away_and_another_crashes_again_and_again() {
+fn capacity_holds_while_one_node_is_isolated_and_another_crashes_repeatedly() {
     let incarnations = crash_again_and_again(
         3,
         150,
         36,
-        |cluster| cluster.fail_node(2, false).expect("cut off"),
+        |cluster| cluster.fail_node(2, false).expect("isolated"),
         |cluster| assert!(cluster.recover_node(2).is_ok()),
     );
-    // What it knew is gone with it: nobody else knows it, and it comes back at once.
+    // No other node has the metadata that outgrew node 0, so node 0 returns at once.
     assert!(incarnations <= 3, "node 0 began {incarnations} incarnations");
 }
 
 #[test]
-fn a_node_that_was_outgrown_stays_down_while_others_know_too_much_for_it() {
+fn outgrown_node_stays_down_while_its_peers_metadata_would_not_fit() {
     let incarnations = crash_again_and_again(
         4,
         150,
         36,
-        |cluster| cluster.fail_node(2, false).expect("cut off"),
+        |cluster| cluster.fail_node(2, false).expect("isolated"),
         |cluster| assert!(cluster.recover_node(2).is_ok()),
     );
-    // Node 3 keeps what node 0 could not, until node 2 is back.
+    // Node 3 keeps the metadata that did not fit in node 0, until node 2 returns.
     assert_eq!(incarnations, 1, "node 0 began {incarnations} incarnations");
 }
 
 #[test]
-fn no_node_uses_more_than_it_has_while_two_are_cut_and_another_crashes_again_and_again() {
+fn capacity_holds_during_a_network_partition_while_a_node_crashes_repeatedly() {
     let incarnations = crash_again_and_again(
         3,
         150,
         36,
-        |cluster| cluster.cut(&[0, 1], &[2]).expect("cut"),
+        |cluster| cluster.cut(&[0, 1], &[2]).expect("split"),
         |cluster| cluster.heal().expect("healed"),
     );
     assert!(incarnations <= 3, "node 0 began {incarnations} incarnations");
 }
 
 #[test]
-fn the_last_node_that_knowledge_outgrows_goes_on_empty_at_once() {
+fn last_live_node_restarts_empty_at_once_when_outgrown() {
     let cluster = cluster(3, 3, 16 * KIB);
-    cluster.fail_node(2, false).expect("cut off");
+    cluster.fail_node(2, false).expect("isolated");
     for round in 0..400_u64 {
         for number in 0..36 {
             let timestamp = 100 * round + number;
-            put(&cluster, &format!("k{number}"), b"value", timestamp, None).expect("somebody is live");
+            put(&cluster, &format!("k{number}"), b"value", timestamp, None).expect("a node is live");
             check_bound(&cluster);
         }
-        // The other of the two, so that nobody keeps an incarnation for long.
+        // Alternate between the two nodes, so that neither keeps an incarnation for long.
         let other = (round % 2) as usize;
         cluster.fail_node(other, true).expect("failed");
         cluster.recover_node(other).expect("recovered");
         check_bound(&cluster);
     }
-    cluster.recover_node(2).expect("back");
+    cluster.recover_node(2).expect("recovered");
     for _ in 0..6 {
         cluster.sync();
         cluster.gossip();
@@ -237,7 +237,7 @@ fn the_last_node_that_knowledge_outgrows_goes_on_empty_at_once() {
 }
 
 #[test]
-fn a_node_too_small_for_what_it_would_have_to_know_stays_down_and_the_others_go_on() {
+fn node_too_small_for_its_metadata_stays_down_and_the_others_keep_serving() {
     let cluster = cluster(2, 2, 64 * 1024 * KIB);
     let small = cluster.add_node(Some(16 * KIB)).expect("it joins");
     cluster.fail_node(0, true).expect("failed");
@@ -248,7 +248,7 @@ fn a_node_too_small_for_what_it_would_have_to_know_stays_down_and_the_others_go_
     }
     cluster.sync();
     assert_eq!(get(&cluster, "k7"), Some(7));
-    cluster.recover_node(0).expect("back");
+    cluster.recover_node(0).expect("recovered");
     assert!(cluster.sync().converged);
     check_bound(&cluster);
     assert!(cluster.view().member(small).is_some());
