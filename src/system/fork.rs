@@ -1,16 +1,15 @@
+//! Fork safety: `pthread_atfork` handlers that give the child a consistent copy of all state that other threads use.
 //! ```text
-//!   fork:  prepare   every lock of everything that is registered is taken, so that all of it is whole
-//!          parent    they are let go of
-//!          child     they are made as new, and each is told: it has only this thread
+//!   fork:  prepare   takes every lock of every registered object, so that all of them are consistent
+//!          parent    releases the locks
+//!          child     resets the locks, and tells each object that only this thread exists
 //! ```
-//! What a fork does to what other threads were using: nothing. The child has its own copy, as it was at that moment.
+//! The C library calls the handlers around every fork, even one that Python does not know of. No thread is stopped:
+//! lock holders release soon, because critical sections are short and never wait for the interpreter.
 //!
-//! The C library calls these, around every fork, also one that Python knows nothing of. No thread is stopped; those who hold
-//! a lock let go of it soon, because a lock is held for a look and nobody waits for the interpreter under one.
-//!
-//! Promise: it waits for [`PATIENCE`] at most; what it did not get hold of by then is told that it is not whole.
+//! Invariant: a fork waits at most [`LOCK_TIMEOUT`]. An object that is still locked then counts as inconsistent.
 
-#![cfg_attr(not(unix), expect(dead_code, unused_imports, reason = "nothing forks there"))]
+#![cfg_attr(not(unix), expect(dead_code, unused_imports, reason = "no fork on this platform"))]
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
@@ -20,66 +19,66 @@ use parking_lot::lock_api::RawMutex;
 
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
 
-/// Something that lives on in a forked child.
+/// An object that stays usable in a forked child.
 pub trait Forked: Send + Sync {
-    /// Shows each of its locks, and finishes what would be left half done without one.
+    /// Visits each of its locks, and finishes any work in progress that no lock protects.
     fn locks(&self, each: &mut dyn FnMut(&RawLock));
 
-    /// There is this thread only, in a new process, and every lock is free. With `is_whole` false the locks are not, and
-    /// nothing of it may be used or dropped.
+    /// Called in the child, on its only thread, with every lock free. If `is_whole` is false, the locks are not free,
+    /// and no part of the object may be used or dropped.
     fn in_child(&self, is_whole: bool, alone: &OnlyThread);
 }
 
-/// A fork waits so long for locks, in all.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The total time that a fork waits for locks.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// It waits so long for one while it holds others; then it lets go of them for a moment.
+/// How long a fork waits for one lock while holding others. Then it releases them briefly.
 const TURN: Duration = Duration::from_millis(2);
 
-/// How many forks lie between this process and the one that loaded the library.
+/// The number of forks between the process that loaded the library and this one.
 static FORKS: AtomicU32 = AtomicU32::new(0);
 
-/// All that is registered, and lives.
+/// All registered objects.
 static REGISTERED: Mutex<Vec<Weak<dyn Forked>>> = Mutex::new(Vec::new());
 
-/// Held by the one fork that is under way.
+/// Held by the fork in progress.
 static UNDER_WAY: Mutex<Vec<Taken>> = Mutex::new(Vec::new());
 
-/// What a fork holds of one.
+/// One registered object, and the locks that a fork holds on it.
 struct Taken {
     of: Arc<dyn Forked>,
-    /// `None` if it could not get all.
+    /// `None` if the fork could not take all of them.
     locks: Option<Vec<Held>>,
 }
 
 /// A lock that is held.
 struct Held(*const RawLock);
 
-// Safety: the lock is a part of what `Taken::of` keeps alive, and locks are for all threads.
-#[expect(unsafe_code, reason = "a lock beside what keeps it alive")]
+// Safety: the lock belongs to the object that `Taken::of` keeps alive, and any thread may use a lock.
+#[expect(unsafe_code, reason = "a pointer stored next to its owner")]
 unsafe impl Send for Held {}
 
 impl Held {
-    #[expect(unsafe_code, reason = "a lock beside what keeps it alive")]
+    #[expect(unsafe_code, reason = "a pointer stored next to its owner")]
     fn lock(&self) -> &RawLock {
-        // Safety: it is a part of what `Taken::of` keeps alive, and does not move, being shared.
+        // Safety: the lock belongs to the object that `Taken::of` keeps alive, which is shared and so does not move.
         unsafe { &*self.0 }
     }
 }
 
-/// Which process this is: another number in each forked child.
+/// The fork generation: it differs from the parent's in each forked child.
 #[inline]
 pub fn generation() -> u32 {
     FORKS.load(Ordering::Relaxed)
 }
 
-/// From now on it lives through forks.
+/// Registers an object with the fork handlers.
 pub fn register(forked: Weak<dyn Forked>) {
     #[cfg(unix)]
     {
         static BEGUN: std::sync::Once = std::sync::Once::new();
         BEGUN.call_once(|| {
-            // Safety: the three functions are there for as long as the library, which is never unloaded.
+            // Safety: the three functions live as long as the library, which is never unloaded.
             #[expect(unsafe_code, reason = "the C library calls back")]
             let failed = unsafe { libc::pthread_atfork(Some(prepare), Some(in_parent), Some(in_child)) };
             if failed != 0 {
@@ -92,7 +91,7 @@ pub fn register(forked: Weak<dyn Forked>) {
     registered.push(forked);
 }
 
-/// Takes the locks of one; `None` when that takes longer than there is time.
+/// Takes all locks of one object. Returns `None` if that is not possible before `until`.
 #[cfg(unix)]
 fn take(of: &dyn Forked, until: Instant) -> Option<Vec<Held>> {
     loop {
@@ -112,7 +111,7 @@ fn take(of: &dyn Forked, until: Instant) -> Option<Vec<Held>> {
         if Instant::now() >= until {
             return None;
         }
-        // Whoever waits for one of them has a turn.
+        // Let the threads that wait for these locks run.
         std::thread::sleep(TURN);
     }
 }
@@ -135,8 +134,8 @@ fn try_for(lock: &RawLock, time: Duration) -> bool {
 #[cfg(unix)]
 fn let_go(locks: &[Held]) {
     for held in locks {
-        // Safety: `take` took it, and nobody else lets go of it.
-        #[expect(unsafe_code, reason = "what was taken without a guard")]
+        // Safety: `take` locked it, and nothing else unlocks it.
+        #[expect(unsafe_code, reason = "locked without a guard")]
         unsafe {
             held.lock().unlock();
         }
@@ -145,10 +144,10 @@ fn let_go(locks: &[Held]) {
 
 #[cfg(unix)]
 extern "C" fn prepare() {
-    // One fork after the other. The guards are left behind: `in_parent` and `in_child` have no way to be given them.
+    // Serialize forks. The guards are leaked, because they cannot be passed to `in_parent` and `in_child`.
     std::mem::forget(UNDER_WAY.lock());
     let registered = REGISTERED.lock();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + LOCK_TIMEOUT;
     let all = registered.iter().filter_map(Weak::upgrade);
     let taken = all.map(|of| {
         let locks = take(&*of, until);
@@ -158,11 +157,11 @@ extern "C" fn prepare() {
     std::mem::forget(registered);
 }
 
-/// Puts what a fork holds in its place, and gives back what was there.
+/// Stores the locks that the current fork holds, and returns the previous contents.
 #[cfg(unix)]
 fn under_way(taken: Vec<Taken>) -> Vec<Taken> {
-    // Safety: `prepare` locked it for this fork, and the same thread calls this until it is let go of.
-    #[expect(unsafe_code, reason = "what was taken without a guard")]
+    // Safety: `prepare` locked it for this fork, and only the same thread calls this until it is unlocked.
+    #[expect(unsafe_code, reason = "locked without a guard")]
     unsafe {
         std::mem::replace(&mut *UNDER_WAY.data_ptr(), taken)
     }
@@ -172,13 +171,13 @@ fn under_way(taken: Vec<Taken>) -> Vec<Taken> {
 extern "C" fn in_parent() {
     let taken = under_way(Vec::new());
     taken.iter().filter_map(|taken| taken.locks.as_ref()).for_each(|locks| let_go(locks));
-    // Safety: `prepare` locked both, and left the guards behind.
-    #[expect(unsafe_code, reason = "what was taken without a guard")]
+    // Safety: `prepare` locked both, and leaked the guards.
+    #[expect(unsafe_code, reason = "locked without a guard")]
     unsafe {
         REGISTERED.force_unlock();
         UNDER_WAY.force_unlock();
     }
-    // With no lock held: it may be the last of something.
+    // Drop with no lock held: this may be the last reference to an object.
     drop(taken);
 }
 
@@ -188,8 +187,8 @@ extern "C" fn in_child() {
     let taken = under_way(Vec::new());
     for Taken { of, locks } in &taken {
         for held in locks.iter().flatten() {
-            // Safety: this is the only thread, and it held the lock, so that what it guards is whole.
-            #[expect(unsafe_code, reason = "what was taken without a guard")]
+            // Safety: this is the only thread, and it held the lock, so the guarded data is consistent.
+            #[expect(unsafe_code, reason = "locked without a guard")]
             unsafe {
                 held.lock().renew();
             }
@@ -197,12 +196,12 @@ extern "C" fn in_child() {
         of.in_child(locks.is_some(), &OnlyThread::of_a_child());
     }
     // Safety: this is the only thread, and it held both.
-    #[expect(unsafe_code, reason = "what was taken without a guard")]
+    #[expect(unsafe_code, reason = "locked without a guard")]
     unsafe {
         raw(&REGISTERED).renew();
         raw(&UNDER_WAY).renew();
     }
-    // With no lock held: it may be the last of something. What is not whole is not dropped.
+    // Drop with no lock held: this may be the last reference to an object. Inconsistent objects are leaked.
     let (whole, broken): (Vec<_>, Vec<_>) = taken.into_iter().partition(|taken| taken.locks.is_some());
     std::mem::forget(broken);
     drop(whole);
@@ -231,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_finds_every_lock_free_and_what_it_guards_whole() {
+    fn child_finds_every_lock_free_and_its_data_consistent() {
         let pair: Arc<Pair> = Arc::default();
         let weak: Weak<Pair> = Arc::downgrade(&pair);
         register(weak);
@@ -251,7 +250,7 @@ mod tests {
         };
         let threads: Vec<_> = (0..4).map(work).collect();
         for _ in 0..200 {
-            // Safety: the child only takes locks, and leaves without running anything of this process.
+            // Safety: the child only takes locks, and exits without running this process's cleanup code.
             #[expect(unsafe_code, reason = "a fork")]
             unsafe {
                 let child = libc::fork();
@@ -262,10 +261,10 @@ mod tests {
                 }
                 let mut status = 0;
                 assert_eq!(libc::waitpid(child, &raw mut status, 0), child);
-                assert_eq!(status, 0, "the child ended with this");
+                assert_eq!(status, 0, "the child's exit status");
             }
         }
         is_over.store(true, Ordering::Relaxed);
-        threads.into_iter().for_each(|thread| thread.join().expect("it works"));
+        threads.into_iter().for_each(|thread| thread.join().expect("no panic"));
     }
 }

@@ -1,13 +1,13 @@
+//! A fork-safe mutex and condition variable. All state is in the lock itself, with no process-wide table of waiters. So
+//! a fork can take a lock, and the child can reset it whichever threads waited for it in the parent (`fork.rs`). The
+//! guards and their guarantees are those of `parking_lot`.
 //! ```text
-//!   lock:    free -> held              one atomic step, as long as nobody else wants it
-//!            held -> held, waited for  and sleep at the lock's own gate
-//!   unlock:  -> free                   and wake one, if it was waited for
+//!   lock:    free -> held              one atomic operation if uncontended
+//!            held -> held, waited for  then sleep at the lock's own gate
+//!   unlock:  -> free                   and wake one waiter, if there is any
 //! ```
-//! Locks whose whole state is in themselves: no table of the process says who sleeps where. So a fork can take them, and the
-//! child can make them as new, whoever slept at them in the parent (`fork.rs`). The rest, the guards and what they promise, is
-//! that of parking_lot.
 //!
-//! Promise: a panic lets go of a lock, and leaves it usable. There is no order among those who wait.
+//! Invariant: a panic releases a lock without poisoning it. Waiters are not served in order.
 
 use std::cell::UnsafeCell;
 use std::sync::PoisonError;
@@ -20,32 +20,32 @@ use parking_lot::lock_api::{self, RawMutex};
 pub struct OnlyThread(());
 
 impl OnlyThread {
-    /// For a thread that a fork has left alone in a new process.
+    /// For the only thread of a forked child.
     #[cfg(unix)]
     pub(crate) const fn of_a_child() -> Self {
         Self(())
     }
 }
 
-/// What a lock guards, and the lock.
+/// A mutex and the data that it guards.
 pub type Mutex<T> = lock_api::Mutex<RawLock, T>;
 
-/// While it lives, the lock is held.
+/// Holds the lock until it is dropped.
 pub type MutexGuard<'a, T> = lock_api::MutexGuard<'a, RawLock, T>;
 
-/// The lock itself.
+/// The raw lock of a mutex.
 pub fn raw<T>(mutex: &Mutex<T>) -> &RawLock {
-    // Safety: taking it and letting go of it are unsafe themselves.
-    #[expect(unsafe_code, reason = "a look at the lock, not at what it guards")]
+    // Safety: unlocking through the raw lock is itself unsafe.
+    #[expect(unsafe_code, reason = "exposes the lock, not the guarded data")]
     unsafe {
         mutex.raw()
     }
 }
 
-/// Makes a lock as new that guards nothing but whose turn it is.
+/// Resets a lock that guards no data.
 pub fn renew_turn(turn: &Mutex<()>, _: &OnlyThread) {
-    // Safety: there is no other thread, and nothing that would not be whole.
-    #[expect(unsafe_code, reason = "whoever had the turn is not in this process")]
+    // Safety: there is no other thread, and no data that could be inconsistent.
+    #[expect(unsafe_code, reason = "the holder is not in this process")]
     unsafe {
         raw(turn).renew();
     }
@@ -53,22 +53,21 @@ pub fn renew_turn(turn: &Mutex<()>, _: &OnlyThread) {
 
 const FREE: u32 = 0;
 const HELD: u32 = 1;
-/// Somebody sleeps at the gate, or is about to.
+/// A thread sleeps at the gate, or is about to.
 const WAITED_FOR: u32 = 2;
 
-/// How often it is tried again before sleeping: a lock is held for a look. The first few times without giving the turn
-/// away.
+/// Retries before sleeping, since critical sections are short. The first `BUSY_TRIES` spin; the rest yield.
 const TRIES: u32 = 10;
 const BUSY_TRIES: u32 = 3;
 
-/// A lock without what it guards.
+/// A lock without the guarded data.
 pub struct RawLock {
     state: AtomicU32,
     gate: Gate,
 }
 
-// Safety: only the thread that took `FREE` away, in one atomic step, has the lock, until it puts `FREE` back.
-#[expect(unsafe_code, reason = "a lock of our own, because those of others do not survive a fork")]
+// Safety: only the thread that atomically replaced `FREE` holds the lock, until it stores `FREE` again.
+#[expect(unsafe_code, reason = "a custom lock, because existing ones are not fork-safe")]
 unsafe impl RawMutex for RawLock {
     const INIT: Self = Self { state: AtomicU32::new(FREE), gate: Gate::new() };
 
@@ -112,20 +111,20 @@ impl RawLock {
                 return;
             }
         }
-        // Whoever lets go of it from here on finds that it is waited for, and passes the gate before it wakes somebody.
+        // From here on, an unlocking thread sees `WAITED_FOR`, and passes the gate before it wakes a waiter.
         let mut passing = self.gate.pass();
         while self.state.swap(WAITED_FOR, Ordering::Acquire) != FREE {
             passing = self.gate.sleep(passing);
         }
     }
 
-    /// Makes it free and as new.
+    /// Resets the lock to its initial, unlocked state.
     ///
     /// # Safety
-    /// The process has no other thread than this one, no guard of the lock is left, and what it guards is whole.
-    #[expect(unsafe_code, reason = "those who slept at it are not in this process to be woken")]
+    /// This is the process's only thread, no guard of the lock remains, and the guarded data is consistent.
+    #[expect(unsafe_code, reason = "its waiters are not in this process")]
     pub unsafe fn renew(&self) {
-        // Safety: as the caller promises, nobody uses the gate.
+        // Safety: the caller guarantees that no thread uses the gate.
         unsafe { self.gate.renew() };
         self.state.store(FREE, Ordering::Release);
     }
@@ -139,8 +138,8 @@ struct Sleepers {
     woken: std::sync::Condvar,
 }
 
-// Safety: shared, its parts are used as they are shared; `renew` is called by the only thread there is.
-#[expect(unsafe_code, reason = "what is inside is made for many threads, but for `renew`")]
+// Safety: both parts are `Sync`, and `renew` is called only when there is one thread.
+#[expect(unsafe_code, reason = "the contents are thread-safe, except for `renew`")]
 unsafe impl Sync for Gate {}
 
 type Passing<'a> = std::sync::MutexGuard<'a, ()>;
@@ -154,7 +153,7 @@ impl Gate {
 
     const fn sleepers(&self) -> &Sleepers {
         // Safety: only `renew` writes to it, when there is no other thread.
-        #[expect(unsafe_code, reason = "what is inside is shared, but for `renew`")]
+        #[expect(unsafe_code, reason = "the contents are shared, except in `renew`")]
         unsafe {
             &*self.0.get()
         }
@@ -174,13 +173,13 @@ impl Gate {
         self.sleepers().woken.notify_one();
     }
 
-    /// Makes it as new.
+    /// Resets the gate.
     ///
     /// # Safety
-    /// The process has no other thread than this one.
-    #[expect(unsafe_code, reason = "what those left behind who are not in this process")]
+    /// This is the process's only thread.
+    #[expect(unsafe_code, reason = "overwrites state left by the parent's threads")]
     unsafe fn renew(&self) {
-        // Safety: nobody else is there. What was there is not dropped: it may be held by one who is not in this process.
+        // Safety: there is no other thread. The old value is not dropped: a thread of the parent may have held it.
         unsafe {
             let Self(fresh) = Self::new();
             self.0.get().write(fresh.into_inner());
@@ -188,7 +187,7 @@ impl Gate {
     }
 }
 
-/// Where threads wait for what somebody else does under a lock.
+/// A condition variable for [`Mutex`].
 pub struct Condvar(Gate);
 
 impl Default for Condvar {
@@ -198,29 +197,29 @@ impl Default for Condvar {
 }
 
 impl Condvar {
-    /// Lets go of the lock, waits to be notified for so long at most, and takes the lock again. It may come back sooner.
+    /// Unlocks, waits at most `time` for a notification, and locks again. Spurious wake-ups are possible.
     pub fn wait_for<T>(&self, held: &mut MutexGuard<'_, T>, time: Duration) {
-        // Whoever changes what is waited for from here on passes this gate before it wakes somebody.
+        // From here on, a thread that changes the condition passes this gate before it wakes a waiter.
         let passing = self.0.pass();
         let sleep = || drop(self.0.sleepers().woken.wait_timeout(passing, time));
         MutexGuard::unlocked(held, sleep);
     }
 
-    /// Wakes one. To be called without the lock.
+    /// Wakes one waiter. Call it without the lock.
     pub fn notify_one(&self) {
         self.0.wake_one();
     }
 
-    /// Wakes all. To be called without the lock.
+    /// Wakes all waiters. Call it without the lock.
     pub fn notify_all(&self) {
         drop(self.0.pass());
         self.0.sleepers().woken.notify_all();
     }
 
-    /// Makes it as new.
+    /// Resets it in a forked child.
     pub fn renew(&self, _: &OnlyThread) {
         // Safety: there is no other thread.
-        #[expect(unsafe_code, reason = "those who wait at it are not in this process to be woken")]
+        #[expect(unsafe_code, reason = "its waiters are not in this process")]
         unsafe {
             self.0.renew();
         }
@@ -233,7 +232,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn one_at_a_time_has_it_and_all_have_their_turn() {
+    fn mutex_is_exclusive_and_every_thread_makes_progress() {
         let sum = Arc::new(Mutex::new(0_u64));
         let add = |_| {
             let sum = Arc::clone(&sum);
@@ -247,12 +246,12 @@ mod tests {
             })
         };
         let threads: Vec<_> = (0..8).map(add).collect();
-        threads.into_iter().for_each(|thread| thread.join().expect("it adds"));
+        threads.into_iter().for_each(|thread| thread.join().expect("no panic"));
         assert_eq!(*sum.lock(), 160_000);
     }
 
     #[test]
-    fn who_is_about_to_sleep_when_it_becomes_free_is_woken() {
+    fn unlock_wakes_a_waiter_that_is_about_to_sleep() {
         let mutex = Mutex::new(());
         let lock = raw(&mutex);
         std::thread::scope(|scope| {
@@ -270,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_told() {
+    fn condvar_wakes_its_waiter() {
         let told = Arc::new((Mutex::new(0), Condvar::default()));
         let teller = Arc::clone(&told);
         let thread = std::thread::spawn(move || {
@@ -284,11 +283,11 @@ mod tests {
             told.1.wait_for(&mut held, Duration::from_secs(600));
         }
         drop(held);
-        thread.join().expect("it tells");
+        thread.join().expect("no panic");
     }
 
     #[test]
-    fn a_panic_lets_go_of_it() {
+    fn panic_releases_the_lock() {
         let lock = Arc::new(Mutex::new(()));
         let taken = Arc::clone(&lock);
         let thread = std::thread::spawn(move || {
@@ -300,11 +299,11 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_waited_for_can_be_made_as_new() {
+    fn contended_lock_can_be_reset() {
         let lock = RawLock::INIT;
         lock.lock();
         lock.state.store(WAITED_FOR, Ordering::Relaxed);
-        // Safety: no other thread knows of it.
+        // Safety: no other thread has access to it.
         #[expect(unsafe_code, reason = "what a forked child does")]
         unsafe {
             lock.renew();

@@ -1,36 +1,35 @@
+//! An allocator that serves large allocations with `mmap` on Linux. Elsewhere, the system allocator serves all of them.
 //! ```text
-//!   piece below 128 KiB  ->  the system's allocator
-//!   up to 2 MiB          ->  a mapping of its own; of those that were freed, four at most are kept for the next
-//!   longer               ->  a mapping of its own, in huge pages where there are some
+//!   below 128 KiB  ->  the system allocator
+//!   up to 2 MiB    ->  its own mapping; at most four freed mappings are cached for reuse
+//!   larger         ->  its own mapping, in huge pages where available
 //! ```
-//! Where pieces of memory come from, on Linux; elsewhere the system's allocator gives all of them.
+//! The C library retains freed memory. Each thread may have an arena, which keeps up to twice the largest allocation
+//! ever freed, at most 64 MiB, and `malloc_trim` does not release it. So the temporary buffers of a call with a large
+//! value would stay resident, once per thread.
 //!
-//! The C library keeps what was freed: an arena, of which each thread may have one, as much as two of the longest pieces that
-//! were ever freed, up to 64 MiB, and `malloc_trim` leaves it there. What a call with a long value needs for a moment would
-//! stay, once for each thread.
-//!
-//! Promise: a long piece goes back to the operating system when it is freed, but for four until `give_back`; and none
-//! has the C library keep more than it did. A layout tells where a piece is from.
+//! Invariants: a freed large allocation returns to the operating system, except for the four cached until `give_back`,
+//! and never makes the C library retain more. An allocation's layout determines where it came from.
 
 use std::alloc::{GlobalAlloc, Layout};
 
-/// The system's allocator, and mappings for long pieces.
+/// The system allocator, with mappings for large allocations.
 pub struct System;
 
-/// Whether a piece is mapped.
+/// Whether an allocation with this layout is mapped.
 #[inline]
-#[cfg_attr(not(target_os = "linux"), expect(clippy::absurd_extreme_comparisons, reason = "no piece is long there"))]
+#[cfg_attr(not(target_os = "linux"), expect(clippy::absurd_extreme_comparisons, reason = "nothing is mapped there"))]
 const fn is_long(layout: Layout) -> bool {
     layout.size() >= mapping::LONG_BYTES && layout.align() <= mapping::PAGE_BYTES
 }
 
-/// Gives back what is kept for the next.
+/// Unmaps the cached mappings.
 pub fn give_back() {
     mapping::give_back();
 }
 
-// Safety: a layout is mapped or it is not, whenever it is asked about. What was mapped is unmapped, what the system's
-// allocator gave goes back to it, and a piece that becomes another kind is copied.
+// Safety: `is_long` depends only on the layout. So mappings are unmapped, the system allocator's blocks return to it,
+// and an allocation that changes its kind is copied.
 #[expect(unsafe_code, reason = "an allocator")]
 unsafe impl GlobalAlloc for System {
     #[inline]
@@ -38,7 +37,7 @@ unsafe impl GlobalAlloc for System {
         if is_long(layout) {
             return mapping::take(layout.size());
         }
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         unsafe { std::alloc::System.alloc(layout) }
     }
 
@@ -47,13 +46,13 @@ unsafe impl GlobalAlloc for System {
         if is_long(layout) {
             return mapping::map(layout.size());
         }
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         unsafe { std::alloc::System.alloc_zeroed(layout) }
     }
 
     #[inline]
     unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
-        // Safety: as it came, from where a piece of this layout comes from.
+        // Safety: the arguments are forwarded to the source that serves this layout.
         unsafe {
             if is_long(layout) {
                 mapping::free(piece, layout.size())
@@ -65,8 +64,8 @@ unsafe impl GlobalAlloc for System {
 
     #[inline]
     unsafe fn realloc(&self, piece: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // Safety: the caller gives a size that a layout may have, and a piece of the old one. Both pieces are as long as what is
-        // copied; the old one is given back only when there is a new one.
+        // Safety: the caller passes a valid size, and an allocation with the old layout. Both allocations hold the
+        // copied bytes, and the old one is freed only if the new one exists.
         unsafe {
             let wanted = Layout::from_size_align_unchecked(size, layout.align());
             match (is_long(layout), is_long(wanted)) {
@@ -90,23 +89,23 @@ mod mapping {
     use std::ptr::null_mut;
     use std::sync::atomic::{AtomicPtr, Ordering};
 
-    /// Pieces of this many bytes are mapped, as the C library does with them until it was given one back.
+    /// Allocations from this size up are mapped. The C library does the same until the first one is freed.
     pub(super) const LONG_BYTES: usize = 128 * 1024;
-    /// What every mapping is aligned to.
+    /// The alignment of every mapping.
     pub(super) const PAGE_BYTES: usize = 4096;
-    /// What comes with a value of a round length.
+    /// Room for the overhead around a value whose length is a power of two.
     const SPARE_BYTES: usize = 64 * 1024;
     const SHORTEST: usize = (512 << 10) + SPARE_BYTES;
     const LONGEST: usize = (2 << 20) + SPARE_BYTES;
-    /// Mappings of this many bytes are kept for the next: fresh pages take longer than what is done with them. Of a
-    /// piece that is longer than all of them, huge pages are asked for.
+    /// The sizes of the mappings that are cached for reuse, because faulting in fresh pages takes longer than the work
+    /// done on them. Larger allocations request huge pages.
     const KEPT: [usize; 4] = [SHORTEST, SHORTEST, (1 << 20) + SPARE_BYTES, LONGEST];
 
-    /// Where they are kept: whoever exchanges a place for nothing has what was there, also after a fork.
+    /// The cache slots. The thread that swaps a slot with null owns its mapping, also after a fork.
     static PLACES: [AtomicPtr<u8>; KEPT.len()] = [const { AtomicPtr::new(null_mut()) }; KEPT.len()];
 
-    /// The length of a piece's mapping: one of a few, so that another piece can have it. The operating system rounds longer ones
-    /// up to whole pages by itself. What nobody touches takes addresses, and no memory.
+    /// The mapping length for an allocation: one of a few size classes, so that it can be reused. The operating system
+    /// rounds larger ones up to whole pages. Untouched pages take address space but no memory.
     const fn mapped(bytes: usize) -> usize {
         if bytes > LONGEST {
             bytes
@@ -117,7 +116,7 @@ mod mapping {
         }
     }
 
-    /// The places for mappings of this many bytes.
+    /// The cache slots for mappings of this length.
     fn places(mapped: usize) -> impl Iterator<Item = &'static AtomicPtr<u8>> {
         PLACES.iter().zip(KEPT).filter(move |(_, kept)| *kept == mapped).map(|(place, _)| place)
     }
@@ -128,16 +127,16 @@ mod mapping {
         kept.find(|piece| !piece.is_null()).unwrap_or_else(|| map(bytes))
     }
 
-    /// Fresh, and so all zeros.
+    /// A fresh mapping, which is zeroed.
     #[cold]
     pub(super) fn map(bytes: usize) -> *mut u8 {
         let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-        // Safety: it asks for fresh memory anywhere.
-        #[expect(unsafe_code, reason = "memory of one's own")]
+        // Safety: it requests fresh memory at any address.
+        #[expect(unsafe_code, reason = "raw memory management")]
         let start = given(unsafe { libc::mmap(null_mut(), mapped(bytes), protection, flags, -1, 0) });
         if bytes > LONGEST && !start.is_null() {
-            // Safety: it was mapped with this length. It is advice: what becomes of it does not matter.
-            #[expect(unsafe_code, reason = "memory of one's own")]
+            // Safety: it was mapped with this length. The call is only advice, so its result does not matter.
+            #[expect(unsafe_code, reason = "raw memory management")]
             unsafe {
                 libc::madvise(start.cast(), bytes, libc::MADV_HUGEPAGE);
             }
@@ -146,31 +145,31 @@ mod mapping {
     }
 
     /// # Safety
-    /// It came from here with this length, and nobody uses it.
-    #[expect(unsafe_code, reason = "whoever frees must know that nobody uses it")]
+    /// It was allocated here with this length, and is no longer used.
+    #[expect(unsafe_code, reason = "the caller must know that it is unused")]
     #[cold]
     pub(super) unsafe fn free(piece: *mut u8, bytes: usize) {
         let keep = |place: &AtomicPtr<u8>| {
             place.compare_exchange(null_mut(), piece, Ordering::Release, Ordering::Relaxed).is_ok()
         };
         if !places(mapped(bytes)).any(keep) {
-            // Safety: as the caller says.
+            // Safety: guaranteed by the caller.
             unsafe { libc::munmap(piece.cast(), mapped(bytes)) };
         }
     }
 
-    /// Pages move without being copied. `None` where there is no memory, and then the piece is as it was.
+    /// Resizes a mapping without copying. Returns null, and leaves it unchanged, if there is no memory.
     ///
     /// # Safety
-    /// It came from here with this length.
-    #[expect(unsafe_code, reason = "whoever moves must know that nobody uses it")]
+    /// It was allocated here with this length.
+    #[expect(unsafe_code, reason = "the caller must know that it may move")]
     #[cold]
     pub(super) unsafe fn resize(piece: *mut u8, bytes: usize, wanted: usize) -> *mut u8 {
         let (from, to) = (mapped(bytes), mapped(wanted));
         if from == to {
             return piece;
         }
-        // Safety: as the caller says.
+        // Safety: guaranteed by the caller.
         given(unsafe { libc::mremap(piece.cast(), from, to, libc::MREMAP_MAYMOVE) })
     }
 
@@ -178,8 +177,8 @@ mod mapping {
         for (place, bytes) in PLACES.iter().zip(KEPT) {
             let piece = place.swap(null_mut(), Ordering::Acquire);
             if !piece.is_null() {
-                // Safety: what was kept in this place has this length, and is nobody's any more.
-                #[expect(unsafe_code, reason = "memory of one's own")]
+                // Safety: a mapping in this slot has this length, and is no longer used.
+                #[expect(unsafe_code, reason = "raw memory management")]
                 unsafe {
                     libc::munmap(piece.cast(), bytes);
                 }
@@ -192,7 +191,7 @@ mod mapping {
     }
 }
 
-/// No piece is mapped.
+/// Nothing is mapped on other platforms.
 #[cfg(not(target_os = "linux"))]
 mod mapping {
     pub(super) const LONG_BYTES: usize = usize::MAX;
@@ -206,10 +205,10 @@ mod mapping {
         std::ptr::null_mut()
     }
 
-    #[expect(unsafe_code, reason = "as where pieces are mapped")]
+    #[expect(unsafe_code, reason = "same signature as on Linux")]
     pub(super) unsafe fn free(_: *mut u8, _: usize) {}
 
-    #[expect(unsafe_code, reason = "as where pieces are mapped")]
+    #[expect(unsafe_code, reason = "same signature as on Linux")]
     pub(super) unsafe fn resize(_: *mut u8, _: usize, _: usize) -> *mut u8 {
         std::ptr::null_mut()
     }
@@ -222,12 +221,12 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Bytes that tell their place.
+    /// A test pattern that depends on the offset.
     fn byte(at: usize) -> u8 {
         (at % 251) as u8
     }
 
-    /// A piece that is filled, and given back.
+    /// A test allocation, freed on drop.
     struct Piece {
         start: *mut u8,
         layout: Layout,
@@ -245,9 +244,9 @@ mod tests {
             piece
         }
 
-        /// Its bytes, which were zero or filled.
+        /// Its bytes, which are zeroed or filled.
         fn bytes(&self) -> &[u8] {
-            // Safety: it is so long, and nobody writes meanwhile.
+            // Safety: it has this length, and is not written meanwhile.
             #[expect(unsafe_code, reason = "an allocator")]
             unsafe {
                 std::slice::from_raw_parts(self.start, self.layout.size())
@@ -256,7 +255,7 @@ mod tests {
 
         fn fill(&mut self) {
             for at in 0..self.layout.size() {
-                // Safety: it is so long.
+                // Safety: it has this length.
                 #[expect(unsafe_code, reason = "an allocator")]
                 unsafe {
                     self.start.add(at).write(byte(at));
@@ -265,7 +264,7 @@ mod tests {
         }
 
         fn resize(&mut self, size: usize) {
-            // Safety: it has this layout, and the size is one of another.
+            // Safety: it has this layout, and the new size is valid.
             #[expect(unsafe_code, reason = "an allocator")]
             let start = unsafe { System.realloc(self.start, self.layout, size) };
             assert!(!start.is_null());
@@ -277,7 +276,7 @@ mod tests {
 
     impl Drop for Piece {
         fn drop(&mut self) {
-            // Safety: it has this layout, and nobody uses it.
+            // Safety: it has this layout, and is no longer used.
             #[expect(unsafe_code, reason = "an allocator")]
             unsafe {
                 System.dealloc(self.start, self.layout);
@@ -285,7 +284,7 @@ mod tests {
         }
     }
 
-    /// All kinds, and their edges.
+    /// Sizes of every class, and around their boundaries.
     fn sizes() -> impl Strategy<Value = usize> {
         let edges = [128 << 10, (512 << 10) + (64 << 10), (1 << 20) + (64 << 10), (2 << 20) + (64 << 10), 5 << 20];
         let near = (prop::sample::select(edges.to_vec()), 0..3_usize).prop_map(|(edge, by)| edge - 1 + by);
@@ -296,7 +295,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn pieces_keep_what_is_in_them_whatever_they_become(
+        fn allocations_keep_their_contents_across_size_classes(
             steps in prop::collection::vec((sizes(), sizes(), any::<bool>()), 1..12),
         ) {
             let mut held = Vec::new();
@@ -317,7 +316,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_piece_that_is_not_kept_for_the_next_is_gone() {
+    fn freed_allocation_that_is_not_cached_is_unmapped() {
         let mapped = |piece: usize| {
             let maps = std::fs::read_to_string("/proc/self/maps").expect("Linux has it");
             let ends = maps.lines().filter_map(|line| line.split(' ').next()?.split_once('-'));
@@ -328,6 +327,6 @@ mod tests {
         let last = piece.start.addr() + (77 << 20) - 1;
         assert!(mapped(last));
         drop(piece);
-        assert!(!mapped(last), "a long piece stays");
+        assert!(!mapped(last), "a large allocation is still mapped");
     }
 }

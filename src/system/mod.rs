@@ -1,11 +1,11 @@
+//! Operating-system facilities for the cache: memory, locks, threads, signals and fork.
 //! ```text
-//!   memory     heap: of one owner, in pools    shared: large values, read while their node goes on
-//!              mapped: long pieces of their own     shortage: what happens when there is none
-//!   threads    lock: what survives a fork      fork: what a child finds      workers: who does bulk work
-//!              signals: for threads of the program only
+//!   memory     heap: a node's own allocator    shared: large values, read without the node's lock
+//!              mapped: large allocations by mmap    shortage: out-of-memory handling
+//!   threads    lock: fork-safe locks    fork: the fork handlers    workers: the pool for bulk work
+//!              signals: blocked in the cache's threads
 //!              stripes: per-thread state    read_mostly: parallel reads of an LRU cache
 //! ```
-//! What the operating system gives, as a cache needs it.
 
 pub mod block_on;
 pub mod fork;

@@ -1,12 +1,12 @@
+//! Reference-counted storage for a node's large values. A reader takes a share, and copies without the node's lock.
 //! ```text
 //!   node   Vault ----> heap: [ counts | bytes ]  [ counts | bytes ]
-//!                               ^ a reader's share: when the last one goes, the block waits in `returned`
-//!                                                 until the node looks
+//!                               ^ a reader's share: when the last one is dropped, the block waits in `returned`
+//!                                                 until the node reclaims it
 //! ```
-//! The memory of a node's large values. A reader takes a share and copies when the node is no longer held.
 //!
-//! Promise: what a share reads stays as it is, also when the entry is evicted and when the node is gone. No lock is taken: only
-//! the node changes the heap, and who gives a block back leaves it where the node finds it.
+//! Invariants: a share's bytes never change, even after the entry is evicted or the node is dropped. No lock is taken:
+//! only the node changes the heap, and readers return blocks through an atomic list.
 
 use std::cell::UnsafeCell;
 use std::ptr::NonNull;
@@ -15,37 +15,37 @@ use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 
 use crate::system::heap::Heap;
 
-/// In front of the bytes of a block. The bytes follow.
+/// The header that precedes a block's bytes.
 #[repr(C)]
 struct Head {
-    /// How many have a share, the node included.
+    /// The number of shares, including the node's.
     shares: AtomicUsize,
     home: *const Home,
 }
 
-/// What a block has in front of its bytes.
+/// The size of a block's header.
 pub const HEAD_BYTES: usize = size_of::<Head>();
 const _: () = assert!(HEAD_BYTES == 16);
 
-/// Where blocks live. Each block in use has a count of it, so that it outlives them all.
+/// The heap that holds the blocks. Each used block has a reference to it, so it outlives them all.
 struct Home {
     heap: UnsafeCell<Heap<false>>,
-    /// Blocks that their last reader gave back, each with the next in the place of its bytes.
+    /// A linked list of blocks that their last reader dropped. Each stores the next pointer in place of its bytes.
     returned: AtomicPtr<Head>,
 }
 
-// Safety: only the one `Vault` of a home touches its heap, and it is not cloned; `returned` is atomic. When the vault is gone,
-// only the last count of the home is left to drop the heap.
-#[expect(unsafe_code, reason = "one owner, and an atomic word for all others")]
+// Safety: only a home's single `Vault`, which cannot be cloned, touches its heap, and `returned` is atomic. Once the
+// vault is dropped, only the last reference to the home touches the heap, to drop it.
+#[expect(unsafe_code, reason = "one owner, and an atomic for all other threads")]
 unsafe impl Sync for Home {}
-// Safety: as above: whoever has the vault, on whatever thread, is the only one that touches the heap.
-#[expect(unsafe_code, reason = "one owner, and an atomic word for all others")]
+// Safety: as above: only the thread that holds the vault touches the heap.
+#[expect(unsafe_code, reason = "one owner, and an atomic for all other threads")]
 unsafe impl Send for Home {}
 
-/// The node's side.
+/// The node's handle, which allocates and frees blocks.
 pub struct Vault(Arc<Home>);
 
-/// A share of some bytes. Cloning it shares them once more.
+/// A counted reference to immutable bytes. Cloning adds a share.
 pub struct SharedBytes {
     bytes: NonNull<u8>,
     len: usize,
@@ -54,34 +54,34 @@ pub struct SharedBytes {
 // Safety: the bytes do not change, and the count is atomic.
 #[expect(unsafe_code, reason = "immutable bytes with an atomic count")]
 unsafe impl Send for SharedBytes {}
-// Safety: as above: many threads may read what does not change.
+// Safety: as above: many threads may read immutable bytes.
 #[expect(unsafe_code, reason = "immutable bytes with an atomic count")]
 unsafe impl Sync for SharedBytes {}
 
 impl Vault {
-    /// For a node of this many bytes.
+    /// A vault for a node of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         let heap = UnsafeCell::new(Heap::new(bytes_max));
         Self(Arc::new(Home { heap, returned: AtomicPtr::new(std::ptr::null_mut()) }))
     }
 
-    /// What it takes from the operating system.
+    /// The memory held from the operating system.
     pub fn bytes_held(&self) -> usize {
-        // Safety: a vault is one node's, and it is borrowed: nobody changes the heap meanwhile.
+        // Safety: the vault is the heap's only user, and it is borrowed, so the heap does not change meanwhile.
         #[expect(unsafe_code, reason = "the vault is the heap's only user")]
         unsafe {
             (*self.0.heap.get()).bytes_held()
         }
     }
 
-    /// Room for this many bytes, to be filled; `None` when there is no memory, and then nothing changed.
+    /// Allocates `len` uninitialized bytes. Returns `None`, and changes nothing, if there is no memory.
     pub fn allocate(&mut self, len: usize) -> Option<NonNull<u8>> {
         self.take_back();
         let home = Arc::as_ptr(&self.0);
         let heap = self.heap();
         let block = heap.allocate(HEAD_BYTES + len);
         let block = block.or_else(|| {
-            // What may be free is given back first: then as much more as is needed takes nothing in all.
+            // Release surplus free memory first, so that growing does not raise the total.
             heap.tighten();
             heap.grow(HEAD_BYTES + len).then(|| heap.allocate(HEAD_BYTES + len)).flatten()
         });
@@ -89,9 +89,9 @@ impl Vault {
             heap.purge(0);
             heap.grow(HEAD_BYTES + len).then(|| heap.allocate(HEAD_BYTES + len)).flatten()
         })?;
-        // Safety: the block is fresh, aligned to 16, and has room for the head and the bytes. The home is an `Arc`'s, and the
-        // block has a count of it from now on.
-        #[expect(unsafe_code, reason = "a head in front of raw bytes")]
+        // Safety: the block is fresh, aligned to 16, and has room for the header and the bytes. The home is in an
+        // `Arc`, and the block now holds a reference to it.
+        #[expect(unsafe_code, reason = "a header before raw bytes")]
         unsafe {
             Arc::increment_strong_count(home);
             block.cast::<Head>().write(Head { shares: AtomicUsize::new(1), home });
@@ -99,18 +99,18 @@ impl Vault {
         }
     }
 
-    /// The node's share of a block goes. Its memory is free when the last share is gone.
+    /// Drops the node's share of a block. The memory is freed with the last share.
     ///
     /// # Safety
-    /// It was allocated here, and the node uses it no more.
-    #[expect(unsafe_code, reason = "whoever frees must know that it is the node's share")]
+    /// It was allocated here, and the node no longer uses it.
+    #[expect(unsafe_code, reason = "the caller must own the node's share")]
     pub unsafe fn free(&mut self, bytes: NonNull<u8>) {
         self.take_back();
-        // Safety: the head is in front of the bytes, and alive while there are shares.
+        // Safety: the header precedes the bytes, and lives while there are shares.
         unsafe {
             let head = head_of(bytes);
             if (*head).shares.fetch_sub(1, Ordering::AcqRel) == 1 {
-                // The vault itself has another count.
+                // The vault itself holds another reference.
                 Arc::decrement_strong_count((*head).home);
                 self.reclaim(head);
             }
@@ -121,28 +121,28 @@ impl Vault {
         }
     }
 
-    /// One more share of a block, which has so many bytes.
+    /// Adds a share of a block of `len` bytes.
     ///
     /// # Safety
-    /// It was allocated here, is so long, was filled, and the node has a share of it.
-    #[expect(unsafe_code, reason = "whoever shares must know that it is alive")]
+    /// It was allocated here with this length and is initialized, and the node has a share of it.
+    #[expect(unsafe_code, reason = "the caller must know that the block is alive")]
     pub unsafe fn share(bytes: NonNull<u8>, len: usize) -> SharedBytes {
-        // Safety: the head is in front of the bytes, and alive while there are shares. So many shares that the count
-        // overflows do not fit in memory.
+        // Safety: the header precedes the bytes, and lives while there are shares. The count cannot overflow: that many
+        // shares do not fit in memory.
         unsafe { (*head_of(bytes)).shares.fetch_add(1, Ordering::Relaxed) };
         SharedBytes { bytes, len }
     }
 
     #[inline]
     fn heap(&mut self) -> &mut Heap<false> {
-        // Safety: a vault is one node's, and it is borrowed mutably: nobody else touches the heap.
+        // Safety: the vault is the heap's only user, and it is borrowed mutably.
         #[expect(unsafe_code, reason = "the vault is the heap's only user")]
         unsafe {
             &mut *self.0.heap.get()
         }
     }
 
-    /// Takes what readers gave back.
+    /// Reclaims the blocks that readers have returned.
     #[inline]
     fn take_back(&mut self) {
         if self.0.returned.load(Ordering::Relaxed).is_null() {
@@ -150,8 +150,8 @@ impl Vault {
         }
         let mut head = self.0.returned.swap(std::ptr::null_mut(), Ordering::Acquire);
         while !head.is_null() {
-            // Safety: what was given back is nobody's, and its bytes begin with where the next is.
-            #[expect(unsafe_code, reason = "a list through blocks that nobody uses")]
+            // Safety: a returned block has no shares, and its bytes start with the pointer to the next.
+            #[expect(unsafe_code, reason = "a linked list through unused blocks")]
             unsafe {
                 let next = head.add(1).cast::<*mut Head>().read();
                 self.reclaim(head);
@@ -161,10 +161,10 @@ impl Vault {
     }
 
     /// # Safety
-    /// A block of this vault that nobody has a share of, and whose count of the home was given up.
-    #[expect(unsafe_code, reason = "whoever reclaims must know that it is nobody's")]
+    /// The block belongs to this vault, has no shares, and has released its reference to the home.
+    #[expect(unsafe_code, reason = "the caller must know that it has no shares")]
     unsafe fn reclaim(&mut self, head: *mut Head) {
-        // Safety: as the caller says.
+        // Safety: guaranteed by the caller.
         unsafe { self.heap().free(NonNull::new_unchecked(head.cast())) };
     }
 }
@@ -172,7 +172,7 @@ impl Vault {
 impl Drop for Vault {
     fn drop(&mut self) {
         self.take_back();
-        // What readers still have stays as it is, but not the free memory around it.
+        // Blocks that readers still share are kept, but the free memory around them is released.
         self.heap().purge(0);
     }
 }
@@ -180,7 +180,7 @@ impl Drop for Vault {
 impl SharedBytes {
     /// The bytes.
     pub fn bytes(&self) -> &[u8] {
-        // Safety: they were filled before they were shared, do not change, and live while there is a share.
+        // Safety: they were initialized before they were shared, never change, and live while there is a share.
         #[expect(unsafe_code, reason = "bytes behind a pointer")]
         unsafe {
             std::slice::from_raw_parts(self.bytes.as_ptr(), self.len)
@@ -191,7 +191,7 @@ impl SharedBytes {
 impl Clone for SharedBytes {
     fn clone(&self) -> Self {
         // Safety: this share keeps it alive.
-        #[expect(unsafe_code, reason = "one more share of what is alive")]
+        #[expect(unsafe_code, reason = "adds a share of a live block")]
         unsafe {
             Vault::share(self.bytes, self.len)
         }
@@ -200,10 +200,10 @@ impl Clone for SharedBytes {
 
 impl Drop for SharedBytes {
     fn drop(&mut self) {
-        // Safety: the head is alive while there are shares. Whoever has the last one leaves the block to the vault: a block has at
-        // least 16 KiB, so there is room for a link. The home is alive until its count of this block is given up, by the
-        // vault, or here, when there is no vault: then the count of the home that the block had is the block's last use.
-        #[expect(unsafe_code, reason = "the last share gives the block back")]
+        // Safety: the header lives while there are shares. The last share returns the block to the vault; a block has
+        // at least 16 KiB, so there is room for a link. The block's reference keeps the home alive until it is dropped
+        // here, after the last access to the block. If the vault is gone, that may drop the home too.
+        #[expect(unsafe_code, reason = "the last share returns the block")]
         unsafe {
             let head = head_of(self.bytes);
             if (*head).shares.fetch_sub(1, Ordering::AcqRel) != 1 {
@@ -224,11 +224,11 @@ impl Drop for SharedBytes {
 }
 
 /// # Safety
-/// The bytes are of a block of a vault.
-#[expect(unsafe_code, reason = "a head in front of raw bytes")]
+/// The bytes belong to a vault's block.
+#[expect(unsafe_code, reason = "a header before raw bytes")]
 #[inline]
 const unsafe fn head_of(bytes: NonNull<u8>) -> *mut Head {
-    // Safety: as the caller says.
+    // Safety: guaranteed by the caller.
     unsafe { bytes.as_ptr().sub(HEAD_BYTES).cast() }
 }
 
@@ -240,7 +240,7 @@ mod tests {
 
     fn filled(vault: &mut Vault, byte: u8) -> (NonNull<u8>, SharedBytes) {
         let bytes = vault.allocate(LEN).expect("there is memory");
-        // Safety: it was allocated with this length, and is the vault's until it is freed.
+        // Safety: it was allocated with this length, and stays valid until it is freed.
         unsafe {
             bytes.as_ptr().write_bytes(byte, LEN);
             (bytes, Vault::share(bytes, LEN))
@@ -252,11 +252,11 @@ mod tests {
     }
 
     #[test]
-    fn a_share_outlives_its_entry_and_its_node() {
+    fn share_outlives_its_entry_and_its_node() {
         let mut vault = Vault::new(1 << 26);
         let (first, share) = filled(&mut vault, 1);
         let (second, another) = filled(&mut vault, 2);
-        // Safety: both were allocated here and are used no more.
+        // Safety: both were allocated here and are no longer used.
         unsafe {
             vault.free(first);
             vault.free(second);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_on_other_threads_give_blocks_back() {
+    fn blocks_dropped_on_other_threads_are_reclaimed() {
         let mut vault = Vault::new(1 << 24);
         std::thread::scope(|scope| {
             let (send, receive) = std::sync::mpsc::channel::<(SharedBytes, u8)>();
@@ -281,10 +281,10 @@ mod tests {
             for round in 0..2000_u32 {
                 let (bytes, share) = filled(&mut vault, round as u8);
                 send.send((share, round as u8)).expect("it listens");
-                // Safety: it was allocated here and is used no more.
+                // Safety: it was allocated here and is no longer used.
                 unsafe { vault.free(bytes) };
                 if round % 64 == 0 {
-                    // Let the reader come after: what it gave back is used again.
+                    // Let the reader catch up, so that its returned blocks are reused.
                     std::thread::yield_now();
                 }
             }

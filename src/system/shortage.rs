@@ -1,17 +1,17 @@
+//! Out-of-memory handling: a global allocator with an emergency reserve, and fallible allocation helpers.
 //! ```text
-//!   small allocation  ->  the system's allocator  --none left-->  the reserve     and it is short from then on
-//!   large allocation  ->  the same, or a mapping  --none left-->  the caller is told, and says so: `OutOfMemory`
+//!   small allocation  ->  the system allocator    --fails-->  the reserve, and memory counts as short
+//!   large allocation  ->  the same, or a mapping  --fails-->  the caller returns `OutOfMemory`
 //!
-//!   a call that begins, a loop over many keys:  check  ->  short?  ->  room again?  ->  go on, or `OutOfMemory`
+//!   at the start of a call, in a loop over keys:  check  ->  short?  ->  recovered?  ->  continue, or `OutOfMemory`
 //! ```
-//! When there is no memory. What depends on sizes from outside asks for memory in a way that can fail; what is left are small
-//! pieces here and there, for which Rust has no way to fail but to end the process. They are served from a reserve that
-//! was put aside when the module was loaded, so that a call that has begun can come to its end; the next one is refused.
+//! Allocations whose size depends on input are fallible. For the remaining small ones, Rust can only abort the process.
+//! They fall back to a reserve that is set aside when the module loads, so a running call can finish; the next fails.
 //!
-//! Long pieces, on Linux, are mappings of their own (`mapped.rs`), which go back to the operating system when they are freed.
+//! On Linux, large allocations are separate mappings (`mapped.rs`), which return to the operating system when freed.
 //!
-//! Promise: a piece of up to 4 MiB is had as long as 16 MiB of reserve last, and while some of it is in use every write, and
-//! every walk over many keys, is refused with `OutOfMemory` until there is room again.
+//! Invariant: an allocation of up to 4 MiB succeeds while the 16 MiB reserve lasts. Once the reserve has been used,
+//! every write and every scan over many keys fails with `OutOfMemory` until memory is available again.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::UnsafeCell;
@@ -22,20 +22,20 @@ use crate::model::error::{Error, Need};
 use crate::system::heap::Heap;
 use crate::system::mapped::{self, System};
 
-/// What is put aside. It takes addresses, and memory only once it is used.
+/// The size of the reserve. It takes address space, but no memory until it is used.
 const RESERVE_BYTES: usize = 16 << 20;
-/// Longer pieces are not taken from the reserve: who asks for them can do without.
+/// Larger allocations do not use the reserve: their callers can handle a failure.
 const PIECE_BYTES_MAX: usize = 4 << 20;
-/// What the heap of the reserve aligns to by itself, and what it is asked for at most.
+/// The natural alignment of the reserve's heap, and the largest alignment that it serves.
 const HEAP_ALIGN: usize = 16;
 const ALIGN_MAX: usize = 4096;
-/// It is short until so much can be had at once.
+/// The shortage ends when an allocation this much larger than `PIECE_BYTES_MAX` succeeds.
 const ROOM_BYTES: usize = 1 << 20;
-/// Whoever has the reserve has it for less than a microsecond, but for a thread that a fork left behind.
+/// Bounds the spin. The reserve is held for under a microsecond, unless a fork left it locked.
 const SPINS_MAX: u32 = 1 << 20;
 
 static SHORT: AtomicBool = AtomicBool::new(false);
-/// Where the reserve is: nowhere at first, which is far from every address.
+/// The address of the reserve. The initial value is far from every real address.
 static START: AtomicUsize = AtomicUsize::new(usize::MAX / 2);
 static RESERVE: Reserve = Reserve { is_taken: AtomicBool::new(false), heap: UnsafeCell::new(None) };
 
@@ -44,17 +44,17 @@ struct Reserve {
     heap: UnsafeCell<Option<Heap<false>>>,
 }
 
-// Safety: the heap is touched only by who has set `is_taken`, and there is one of those at a time.
-#[expect(unsafe_code, reason = "a lock of one word, which needs no memory")]
+// Safety: only the thread that has set `is_taken` touches the heap, and there is one such thread at a time.
+#[expect(unsafe_code, reason = "a spin lock, which allocates nothing")]
 unsafe impl Sync for Reserve {}
 
 impl Reserve {
     fn with<T>(&self, run: impl FnOnce(&mut Option<Heap<false>>) -> T) -> Option<T> {
         for _ in 0..SPINS_MAX {
             if self.is_taken.compare_exchange_weak(false, true, Ordering::Acquire, Ordering::Relaxed).is_ok() {
-                // Safety: this thread has set `is_taken`, and `run` does not come here again: a heap with a pool allocates
+                // Safety: this thread has set `is_taken`, and `run` does not re-enter: a heap that has a pool allocates
                 // nothing.
-                #[expect(unsafe_code, reason = "a lock of one word, which needs no memory")]
+                #[expect(unsafe_code, reason = "a spin lock, which allocates nothing")]
                 let done = run(unsafe { &mut *self.heap.get() });
                 self.is_taken.store(false, Ordering::Release);
                 return Some(done);
@@ -76,9 +76,9 @@ impl Reserve {
         if before == 0 {
             return piece;
         }
-        // Safety: an aligned place lies within `before`, and has at least a word in front of it: there stands where the piece
-        // begins.
-        #[expect(unsafe_code, reason = "a piece within a piece")]
+        // Safety: there is an aligned address within `before` bytes, with at least one word before it. That word stores
+        // the start of the allocation.
+        #[expect(unsafe_code, reason = "an aligned allocation inside a larger one")]
         unsafe {
             let aligned = piece.add(before - (piece as usize + before) % layout.align());
             aligned.cast::<usize>().sub(1).write(piece as usize);
@@ -86,7 +86,7 @@ impl Reserve {
         }
     }
 
-    /// What a piece takes more, if the heap's own alignment is not enough.
+    /// The extra bytes needed for an alignment above the heap's own.
     const fn before(align: usize) -> usize {
         if align <= HEAP_ALIGN { 0 } else { align + size_of::<usize>() }
     }
@@ -95,14 +95,14 @@ impl Reserve {
     fn free(&self, piece: *mut u8, layout: Layout) {
         let piece = match Self::before(layout.align()) {
             0 => piece,
-            // Safety: it was allocated with this layout, and a word in front of it says where it begins.
-            #[expect(unsafe_code, reason = "a piece within a piece")]
+            // Safety: it was allocated with this layout, so the word before it holds the real start.
+            #[expect(unsafe_code, reason = "an aligned allocation inside a larger one")]
             _ => unsafe { *piece.cast::<usize>().sub(1) as *mut u8 },
         };
         self.with(|heap| {
             if let (Some(heap), Some(piece)) = (heap, NonNull::new(piece)) {
                 // Safety: it lies within the reserve, so it was allocated there.
-                #[expect(unsafe_code, reason = "a piece goes back to the reserve")]
+                #[expect(unsafe_code, reason = "frees into the reserve")]
                 unsafe {
                     heap.free(piece);
                 }
@@ -111,7 +111,7 @@ impl Reserve {
     }
 }
 
-/// Puts the reserve aside, once. Without it, the process does without.
+/// Sets the reserve aside, once. If that fails, the process runs without one.
 pub fn prepare() {
     let mut heap = Heap::<false>::in_pools_of(RESERVE_BYTES);
     if START.load(Ordering::Relaxed) == usize::MAX / 2
@@ -126,7 +126,7 @@ pub fn prepare() {
     }
 }
 
-/// An error while memory is short.
+/// Fails while memory is short.
 ///
 /// # Errors
 /// [`Error::OutOfMemory`].
@@ -138,7 +138,7 @@ pub fn check(what: Need) -> Result<(), Error> {
 #[cold]
 fn check_again(what: Need) -> Result<(), Error> {
     let mut room = Vec::<u8>::new();
-    // Through the system's allocator: it is longer than what the reserve would give.
+    // This tests the system allocator, because the size is above what the reserve serves.
     if room.try_reserve_exact(PIECE_BYTES_MAX + ROOM_BYTES).is_err() {
         return Err(Error::OutOfMemory { what, bytes: (PIECE_BYTES_MAX + ROOM_BYTES) as u64 });
     }
@@ -146,7 +146,7 @@ fn check_again(what: Need) -> Result<(), Error> {
     Ok(())
 }
 
-/// An empty vector with room for this many.
+/// An empty vector with capacity for `len` elements.
 ///
 /// # Errors
 /// [`Error::OutOfMemory`].
@@ -156,16 +156,16 @@ pub fn vector<T>(what: Need, len: usize) -> Result<Vec<T>, Error> {
     Ok(vector)
 }
 
-/// Room in a vector for this many more.
+/// Reserves capacity for `more` further elements.
 ///
 /// # Errors
-/// [`Error::OutOfMemory`], and the vector is as it was.
+/// [`Error::OutOfMemory`]; the vector is unchanged.
 pub fn reserve<T>(what: Need, vector: &mut Vec<T>, more: usize) -> Result<(), Error> {
     let bytes = || (more as u64).saturating_mul(size_of::<T>() as u64);
     vector.try_reserve(more).map_err(|_| Error::OutOfMemory { what, bytes: bytes() })
 }
 
-/// These parts, one after the other.
+/// Concatenates `parts`.
 ///
 /// # Errors
 /// [`Error::OutOfMemory`].
@@ -177,7 +177,7 @@ pub fn joined(what: Need, parts: &[&[u8]]) -> Result<Vec<u8>, Error> {
     Ok(bytes)
 }
 
-/// The system's allocator, with the reserve behind it.
+/// The system allocator, with the reserve as its fallback.
 pub struct WithReserve;
 
 #[inline]
@@ -185,25 +185,24 @@ fn is_of_reserve(piece: *mut u8) -> bool {
     (piece as usize).wrapping_sub(START.load(Ordering::Relaxed)) < RESERVE_BYTES
 }
 
-// Safety: what the system's allocator gives goes back to it; what is in the reserve goes back to the reserve. Their addresses
-// tell which.
+// Safety: each allocation returns to its source, the system allocator or the reserve, which its address identifies.
 #[expect(unsafe_code, reason = "an allocator")]
 unsafe impl GlobalAlloc for WithReserve {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         let piece = unsafe { System.alloc(layout) };
         if piece.is_null() { RESERVE.allocate(layout) } else { piece }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         let mut piece = unsafe { System.alloc_zeroed(layout) };
         if piece.is_null() {
             piece = RESERVE.allocate(layout);
             if !piece.is_null() {
-                // Safety: it is so long.
+                // Safety: it has this length.
                 unsafe { piece.write_bytes(0, layout.size()) };
             }
         }
@@ -215,21 +214,21 @@ unsafe impl GlobalAlloc for WithReserve {
         if is_of_reserve(piece) {
             return RESERVE.free(piece, layout);
         }
-        // Safety: as it came, from the system's allocator.
+        // Safety: it came from the system allocator, and the arguments are forwarded unchanged.
         unsafe { System.dealloc(piece, layout) }
     }
 
     #[inline]
     unsafe fn realloc(&self, piece: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         if !is_of_reserve(piece) {
-            // Safety: as it came, from the system's allocator.
+            // Safety: it came from the system allocator, and the arguments are forwarded unchanged.
             let longer = unsafe { System.realloc(piece, layout, size) };
             if !longer.is_null() {
                 return longer;
             }
         }
-        // Safety: the caller gives a size that a layout may have; both pieces are as long as what is copied; the old one is given
-        // back only when there is a new one.
+        // Safety: the caller passes a valid size. Both allocations hold the copied bytes, and the old one is freed only
+        // if the new one exists.
         unsafe {
             let fresh = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
             if !fresh.is_null() {
@@ -241,13 +240,13 @@ unsafe impl GlobalAlloc for WithReserve {
     }
 }
 
-/// Gives back what the process has freed, where it is kept for the next or the C library keeps it: after much was freed at
-/// once.
+/// Returns freed memory to the operating system: the cached mappings, and what the C library retains. Call it after
+/// freeing a lot at once.
 pub fn give_back() {
     mapped::give_back();
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     // Safety: it may be called at any time, by any thread.
-    #[expect(unsafe_code, reason = "a call of the C library")]
+    #[expect(unsafe_code, reason = "a C library call")]
     unsafe {
         libc::malloc_trim(0);
     }

@@ -1,11 +1,12 @@
+//! Blocks signals in the cache's threads, so that only the host program's threads handle them.
 //! ```text
-//!   kill -TERM  ->  main thread: busy with another signal  ->  any thread that takes it
-//!                                                              not one of ours: what it runs is somebody else's
+//!   kill -TERM  ->  main thread: busy with another signal  ->  any thread that does not block it
+//!                                                              never one of ours: the handler is the program's
 //! ```
-//! Signals are for the threads of the program that a cache is in. A handler may end the process from the thread that it runs
-//! on: on one that Python did not make, that waits for ever, as in workers of uWSGI.
+//! A handler may exit the process from the thread that it runs on. On a thread that Python did not create, that hangs
+//! forever, as in uWSGI workers.
 //!
-//! Promise: threads that [`begin`] begins, or that are begun while [`held_back`] is in force, never run a handler of the program.
+//! Invariant: a thread started by [`begin`], or while [`held_back`] is in force, never runs a handler of the program.
 
 use std::io;
 use std::thread::{Builder, JoinHandle};
@@ -13,13 +14,13 @@ use std::thread::{Builder, JoinHandle};
 #[cfg(unix)]
 pub use of_unix::held_back;
 
-/// Begins a thread that takes no signals: every thread of a cache that is not one of a pool.
+/// Spawns a thread with signals blocked. Used for every cache thread outside a pool.
 pub fn begin(name: impl Into<String>, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     let _signals = held_back();
     Builder::new().name(name.into()).spawn(run)
 }
 
-/// There are none here.
+/// This platform has no signals.
 #[cfg(not(unix))]
 pub const fn held_back() -> impl Sized {}
 
@@ -27,21 +28,21 @@ pub const fn held_back() -> impl Sized {}
 mod of_unix {
     use std::marker::PhantomData;
 
-    /// Raised by what a thread does itself: it cannot wait, and whoever looks for faults wants to hear of it.
+    /// Signals that a thread raises itself. They cannot be deferred, and fault handlers need to receive them.
     const OF_THE_THREAD: [libc::c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP];
 
-    /// Until it is dropped this thread takes no signals, nor do those that it begins, ever.
-    #[must_use = "signals are held back until it is dropped"]
+    /// Blocks signals in this thread until it is dropped. Threads spawned meanwhile block them permanently.
+    #[must_use = "signals are blocked until it is dropped"]
     pub struct HeldBack {
         before: Option<libc::sigset_t>,
-        /// It is this thread's, and no other's to drop.
+        /// Not `Send`: only this thread may drop it.
         _of_thread: PhantomData<*const ()>,
     }
 
-    /// Holds signals back from this thread, and from those that it begins meanwhile. They are not lost.
-    #[expect(unsafe_code, reason = "which signals a thread takes is said in C")]
+    /// Blocks signals in this thread, and in those that it spawns meanwhile. The signals are not lost.
+    #[expect(unsafe_code, reason = "the signal mask is a C API")]
     pub fn held_back() -> HeldBack {
-        // Safety: sets of signals are plain numbers, all of which are filled in before they are read.
+        // Safety: signal sets are plain data, and are initialized before they are read.
         let before = unsafe {
             let (mut all, mut before) = (std::mem::zeroed(), std::mem::zeroed());
             libc::sigfillset(&raw mut all);
@@ -55,10 +56,10 @@ mod of_unix {
     }
 
     impl Drop for HeldBack {
-        #[expect(unsafe_code, reason = "which signals a thread takes is said in C")]
+        #[expect(unsafe_code, reason = "the signal mask is a C API")]
         fn drop(&mut self) {
             let Some(before) = &self.before else { return };
-            // Safety: the set is what this thread had, and it is read only.
+            // Safety: the set is this thread's earlier mask, and it is only read.
             unsafe {
                 libc::pthread_sigmask(libc::SIG_SETMASK, before, std::ptr::null_mut());
             }
@@ -70,8 +71,8 @@ mod of_unix {
         use crate::system::signals::begin;
 
         fn takes(signal: libc::c_int) -> bool {
-            #[expect(unsafe_code, reason = "which signals a thread takes is asked in C")]
-            // Safety: without a set to change to, the present one is written.
+            #[expect(unsafe_code, reason = "the signal mask is a C API")]
+            // Safety: without a new set, the call only writes out the current mask.
             unsafe {
                 let mut now = std::mem::zeroed();
                 libc::pthread_sigmask(libc::SIG_BLOCK, std::ptr::null(), &raw mut now);
@@ -80,15 +81,15 @@ mod of_unix {
         }
 
         #[test]
-        fn a_thread_of_a_cache_takes_none_and_who_begins_it_takes_them_again() {
+        fn spawned_thread_blocks_signals_and_the_callers_mask_is_restored() {
             let (tell, told) = std::sync::mpsc::channel();
             let ask = move || {
                 std::thread::sleep(std::time::Duration::from_millis(10));
                 let _ = tell.send([libc::SIGTERM, libc::SIGINT, libc::SIGSEGV].map(takes));
             };
-            begin("cache-test", ask).expect("a thread can be had");
+            begin("cache-test", ask).expect("a thread");
             assert!(takes(libc::SIGTERM));
-            assert_eq!(told.recv().expect("it tells"), [false, false, true]);
+            assert_eq!(told.recv().expect("a result"), [false, false, true]);
         }
     }
 }

@@ -1,13 +1,12 @@
+//! The thread pool for bulk work: bulk calls, sync and scans of all keys. A single get or put never uses it.
 //! ```text
-//!   bulk call -> divide -> [ worker ] [ worker ] .. -> collect          as many as there are cores
+//!   bulk call -> divide -> [ worker ] [ worker ] .. -> collect          one worker per core
 //! ```
-//! The threads that bulk work is divided among: bulk calls, sync, looking over all keys. Never a single get or put.
+//! There is one pool per process, created on first use. A forked child creates its own: threads do not survive a fork,
+//! so work given to the parent's pool would never run. If no thread can be spawned, the caller does the work.
 //!
-//! One pool for the process, made at its first use. A forked child makes its own: threads do not survive a fork, and work
-//! given to the parent's would never be done. When no thread can be had, the calling thread does it all.
-//!
-//! Whole simulations are not divided among the pool, but each runs on a thread that does alone what it would divide: a thread
-//! of a pool that waits for others begins more of its pool's work meanwhile, one simulation within another without an end.
+//! Simulations do not use the pool: each runs on one thread, which also does its parallel work. A pool thread that
+//! waits for others steals more work meanwhile, which would nest simulations without limit.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -22,10 +21,10 @@ use rayon::{ThreadPool, ThreadPoolBuilder};
 use crate::system::fork;
 use crate::system::signals::held_back;
 
-/// How often whoever waits for the workers is asked whether to go on.
+/// How often a caller that waits for the workers is asked whether to continue.
 const ASK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The pool, and the process it was made in.
+/// The pool, and the fork generation that created it.
 struct Workers {
     process: u32,
     pool: ThreadPool,
@@ -34,12 +33,11 @@ struct Workers {
 static WORKERS: ArcSwapOption<Workers> = ArcSwapOption::const_empty();
 
 thread_local! {
-    /// Whether this thread is to do alone what it would divide.
+    /// Whether this thread does its parallel work itself.
     static IS_ALONE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs something in which rayon's parallel iterators are divided among the workers. When no thread can be had, the calling
-/// thread does it.
+/// Runs `run` with rayon's parallel iterators on the pool, or on the calling thread if no thread can be spawned.
 pub fn divide<T: Send>(run: impl FnOnce() -> T + Send) -> T {
     match workers() {
         Some(workers) => workers.pool.install(run),
@@ -47,7 +45,7 @@ pub fn divide<T: Send>(run: impl FnOnce() -> T + Send) -> T {
     }
 }
 
-/// Has a worker do something, and does not wait for it. When no thread can be had, the calling thread does it.
+/// Runs `run` on a worker in the background, or on the calling thread if no thread can be spawned.
 pub fn beside(run: impl FnOnce() + Send + 'static) {
     match workers() {
         Some(workers) => workers.pool.spawn(run),
@@ -55,8 +53,8 @@ pub fn beside(run: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// The same as `divide` for what takes long: the calling thread waits, and is asked now and then whether to go on. Once it says no,
-/// `run` is told so by what it was given, and is to end soon.
+/// Like `divide`, but cancellable. The calling thread polls `go_on` while it waits. Once that returns false, the flag
+/// passed to `run` is set, and `run` should return soon.
 pub fn divide_while<T: Send>(go_on: &mut (dyn FnMut() -> bool + Send), run: impl FnOnce(&AtomicBool) -> T + Send) -> T {
     let is_over = AtomicBool::new(false);
     let Some(workers) = workers() else { return alone(|| run(&is_over)) };
@@ -69,24 +67,24 @@ pub fn divide_while<T: Send>(go_on: &mut (dyn FnMut() -> bool + Send), run: impl
                 Ok(done) => return Some(done),
                 Err(RecvTimeoutError::Timeout) if go_on() => {}
                 Err(RecvTimeoutError::Timeout) => is_over.store(true, Ordering::Relaxed),
-                // It panicked, and the scope goes on with that.
+                // The task panicked, and the scope propagates the panic.
                 Err(RecvTimeoutError::Disconnected) => return None,
             }
         }
     });
     match done {
         Some(done) => done,
-        None => unreachable!("a scope that goes on with a panic does not return"),
+        None => unreachable!("the scope propagates the panic"),
     }
 }
 
-/// Does one thing for each number, on as many threads as there are cores, each of which does alone what it would divide. The
-/// calling thread hears each result as it comes, in no order, and nothing now and then. Once it says no, nothing more is
-/// begun, what was is told by what it was given, and is waited for. When no thread can be had, the calling thread does it.
+/// Calls `run` for each number, on one thread per core; each thread does its own parallel work. The calling thread
+/// passes each result to `on_result`, in any order, and `None` periodically. Once that returns false, no new run
+/// starts, and running ones get their flag set and are awaited. If no thread can be spawned, the caller runs them.
 pub fn each_alone<T: Send>(
     numbers: Range<u64>,
     run: impl Fn(u64, &Arc<AtomicBool>) -> T + Sync,
-    mut hear: impl FnMut(Option<T>) -> bool,
+    mut on_result: impl FnMut(Option<T>) -> bool,
 ) {
     let (next, is_over) = (AtomicU64::new(numbers.start), Arc::new(AtomicBool::new(false)));
     let take = || {
@@ -117,24 +115,24 @@ pub fn each_alone<T: Send>(
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => break,
             };
-            if !hear(result) {
+            if !on_result(result) {
                 is_over.store(true, Ordering::Relaxed);
                 break;
             }
         }
     });
     while let Some(number) = take() {
-        if !hear(Some(run(number, &is_over))) {
+        if !on_result(Some(run(number, &is_over))) {
             return;
         }
     }
 }
 
-/// Runs something in which rayon's parallel iterators are worked off by this thread: one that belongs to no pool would ask
-/// for rayon's own, which panics when no thread can be had.
+/// Runs `run` with rayon's parallel iterators on this thread. A thread outside any pool would use rayon's global pool,
+/// which panics if no thread can be spawned.
 #[cold]
 fn alone<T>(run: impl FnOnce() -> T) -> T {
-    // A pool of this thread alone, for as long as the thread lives. An error says that it is in one already.
+    // A pool of only this thread, for the thread's lifetime. An error means that it is already in one.
     if let Ok(pool) = ThreadPoolBuilder::new().num_threads(1).use_current_thread().build() {
         std::mem::forget(pool);
     }
@@ -156,10 +154,10 @@ fn workers() -> Option<Arc<Workers>> {
     let workers = Arc::new(Workers { process, pool });
     let before = WORKERS.compare_and_swap(&present, Some(Arc::clone(&workers)));
     if before.as_ref().map(Arc::as_ptr) != present.as_ref().map(Arc::as_ptr) {
-        // Another thread was quicker.
+        // Another thread won the race.
         return before.as_ref().map(Arc::clone);
     }
-    // A parent's pool is not ended: its threads are not in this process to be told.
+    // Leak a parent's pool: its threads do not exist in this process, so they cannot be stopped.
     std::mem::forget(present);
     Some(workers)
 }
@@ -178,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_the_workers_is_asked_whether_to_go_on() {
+    fn divide_while_polls_the_caller_and_can_be_cancelled() {
         let mut asked = 0;
         let mut go_on = || {
             asked += 1;
@@ -197,31 +195,31 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_alone_is_done_once_each_and_divides_nothing() {
+    fn each_alone_runs_every_number_once_on_a_single_thread() {
         let run = |number, _: &_| {
             let here = std::thread::current().id();
             let is_here = |_| std::thread::current().id() == here;
             (number, divide(|| (0..100).into_par_iter().all(is_here)))
         };
         let mut done = Vec::new();
-        let hear = |result| {
+        let on_result = |result| {
             done.extend(result);
             true
         };
-        each_alone(5..500, run, hear);
+        each_alone(5..500, run, on_result);
         done.sort_unstable();
         assert!(done.into_iter().eq((5..500).map(|number| (number, true))));
         let mut heard = 0;
-        let hear = |result: Option<_>| {
+        let on_result = |result: Option<_>| {
             heard += usize::from(result.is_some());
             heard < 3
         };
-        each_alone(0..u64::MAX, run, hear);
+        each_alone(0..u64::MAX, run, on_result);
         assert_eq!(heard, 3);
     }
 
     #[test]
-    fn without_workers_the_calling_thread_does_it_again_and_again() {
+    fn calling_thread_does_the_work_repeatedly_without_a_pool() {
         let here = std::thread::current().id();
         for _ in 0..3 {
             let sum = alone(|| {
@@ -235,7 +233,7 @@ mod tests {
             });
             assert_eq!(sum, 499_500);
         }
-        // And with workers, from a thread that once had none.
+        // The pool still works from a thread that once ran without it.
         assert_eq!(divide(|| (0..1000_u64).into_par_iter().sum::<u64>()), 499_500);
     }
 }

@@ -1,8 +1,8 @@
+//! The heap's segregated free lists, indexed by block length in two levels (TLSF).
 //! ```text
 //!   a length  ->  its row (powers of two)  ->  its column (eighths between them)  ->  a list of free blocks
-//!                 a bit for each row and column that has any: the next longer block is found in two steps
+//!                 bitmaps mark the non-empty rows and columns, so the next longer block is found in two steps
 //! ```
-//! Free blocks by their lengths, in two levels.
 
 use super::{Block, COLUMNS, FREE_BEFORE, HEADER_BYTES, Heap, LOOKED_AT, PURGED, ROWS, UNIT};
 
@@ -18,10 +18,10 @@ impl Lists {
         let mut list = Vec::new();
         list.try_reserve_exact(1).ok()?;
         list.push(Self { heads: [[std::ptr::null_mut(); COLUMNS]; ROWS], rows: 0, columns: [0; ROWS] });
-        // A slice of one is a box of one.
+        // Convert the one-element slice to a box of its element.
         let list: Box<[Self; 1]> = list.into_boxed_slice().try_into().ok()?;
         // Safety: an array of one has the layout of its only element.
-        #[expect(unsafe_code, reason = "a box that is made where memory may be short")]
+        #[expect(unsafe_code, reason = "a fallible allocation of a box")]
         unsafe {
             Some(Box::from_raw(Box::into_raw(list).cast()))
         }
@@ -29,17 +29,17 @@ impl Lists {
 }
 
 impl<const MOVES: bool> Heap<MOVES> {
-    /// A free block of this many bytes or more.
+    /// Finds a free block of at least `need` bytes.
     #[inline]
     pub(super) fn find(&mut self, need: usize) -> Option<Block> {
         let lists = self.lists.as_deref()?;
         let (row, column) = place(need);
-        // Those of the same row and column may be long enough.
+        // Blocks in the same row and column may be long enough.
         let mut block = lists.heads[row][column];
         let is_last = row == ROWS - 1 && column == COLUMNS - 1;
         let mut left = if is_last { usize::MAX } else { LOOKED_AT };
-        // Safety: what is in a list is a free block, with links.
-        #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+        // Safety: every block in a list is free and has links.
+        #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
             while !block.is_null() && left > 0 {
                 if Self::length(block) >= need {
@@ -61,11 +61,11 @@ impl<const MOVES: bool> Heap<MOVES> {
         Some(lists.heads[row][lists.columns[row].trailing_zeros() as usize])
     }
 
-    /// Puts a free block into its list, writes its length at its end, and says so to the one after it.
+    /// Inserts a free block into its list, writes its length at its end, and sets `FREE_BEFORE` in the next block.
     ///
     /// # Safety
-    /// Its header says how long it is, and that it is free.
-    #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+    /// The block's header has its length and the `FREE` flag.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
     pub(super) unsafe fn list(&mut self, block: Block, length: usize) {
         let (row, column) = place(length);
         // Safety: a free block has room for its links and its length.
@@ -92,13 +92,13 @@ impl<const MOVES: bool> Heap<MOVES> {
         }
     }
 
-    /// Takes a free block out of its list.
+    /// Removes a free block from its list.
     ///
     /// # Safety
-    /// It is in one.
-    #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+    /// The block is in a list.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
     pub(super) unsafe fn unlist(&mut self, block: Block) {
-        // Safety: its links lead to free blocks, or nowhere.
+        // Safety: its links are null or point to free blocks.
         unsafe {
             let length = Self::length(block);
             let resident = if *block & PURGED == 0 { length } else { 0 };
@@ -129,7 +129,8 @@ impl<const MOVES: bool> Heap<MOVES> {
     }
 }
 
-/// The list of a length: lengths of one list differ by an eighth at most, but for the last, which has all that are longer.
+/// The row and column for a length. Lengths in one list differ by at most an eighth, except in the last, which holds
+/// all longer ones.
 #[inline]
 const fn place(length: usize) -> (usize, usize) {
     let units = length / UNIT;

@@ -1,18 +1,16 @@
+//! A private memory allocator for one node. It takes pools from the operating system, and returns pools and pages to
+//! it. Free blocks are coalesced, and indexed by length in two levels (TLSF; Masmano et al., 2004).
 //! ```text
 //!   heap:   pool 0  [ block | free | block | block | free        ]      from the operating system, by mmap
 //!           pool 1  [ block | block | free                       ]
 //!
-//!   block:  [ header 8 | bytes .. ]          free:  [ header 8 | next | before | .. | its length 8 ]
-//!           its length, its pool, its owner's number
+//!   block:  [ header 8 | bytes .. ]          free:  [ header 8 | next | previous | .. | its length 8 ]
+//!           its length, its pool, its owner's id
 //! ```
-//! Memory that one node has for itself: taken from the operating system in pools, given back to it in pools and pages.
-//! Free blocks are found by two levels of lengths (TLSF, Masmano and others, 2004), and join with their neighbours.
+//! Invariants: any allocation can fail, and then changes nothing. A block's only overhead is its header. Free memory is
+//! counted exactly, so the owner can bound it: with `slide` if blocks may move, and otherwise by releasing pages.
 //!
-//! Promise: every allocation can fail and then changes nothing; a block's header is all that is kept of it; and what is free
-//! is known to the byte, so that its owner can keep it within bounds: by `slide`, where blocks may move, else by giving
-//! back pages.
-//!
-//! It knows no threads: whoever owns it uses it alone.
+//! A heap is not thread-safe: only its owner uses it.
 
 mod lists;
 mod pages;
@@ -22,29 +20,29 @@ use std::ptr::NonNull;
 
 use lists::Lists;
 
-/// Lengths of blocks are multiples of this, and so are their places.
+/// The granularity of block lengths and offsets.
 const UNIT: usize = 16;
-/// What is kept of a block, in front of it.
+/// The size of a block's header.
 pub const HEADER_BYTES: usize = 8;
 /// A free block has room for its header, two links and its length.
 const BLOCK_BYTES_MIN: usize = 32;
-/// A pool begins with 8 bytes that nobody uses and ends with the header of a block that is never free.
+/// A pool starts with 8 bytes of padding, and ends with the header of a sentinel block that is never free.
 const POOL_EXTRA_BYTES: usize = 16;
-/// Pools of fewer bytes come from the allocator of the process: a mapping has whole pages.
+/// Smaller pools come from the process allocator, because a mapping takes whole pages.
 const MAPPED_FROM_BYTES: usize = 32 * 1024;
-/// What the operating system takes back at once.
+/// The unit in which the operating system takes memory back.
 const PAGE_BYTES: usize = 4096;
-/// Blocks that are looked at where not every one is long enough.
+/// How many blocks are tried in a list whose blocks may be too short.
 const LOOKED_AT: usize = 4;
 
 const FREE: u64 = 1;
 const FREE_BEFORE: u64 = 2;
-/// Its pages were given back.
+/// The block's pages were released.
 const PURGED: u64 = 4;
 const POOL_SHIFT: u32 = 3;
 const POOL_BITS: u32 = 18;
 const LENGTH_SHIFT: u32 = POOL_SHIFT + POOL_BITS;
-/// Where blocks have an owner's number, the length of one in use has so many bits.
+/// The width of a used block's length field, in heaps whose blocks carry an owner id.
 const SHORT_BITS: u32 = 11;
 const OWNER_SHIFT: u32 = LENGTH_SHIFT + SHORT_BITS;
 
@@ -54,45 +52,45 @@ pub const MOVING_BYTES_MAX: usize = ((1 << SHORT_BITS) - 1) * UNIT - HEADER_BYTE
 const ROWS: usize = 16;
 const COLUMNS: usize = 8;
 
-/// Where a block begins: its header.
+/// A pointer to a block's header.
 type Block = *mut u64;
 
 struct Pool {
     start: *mut u8,
     bytes: usize,
-    /// In free blocks.
+    /// The bytes in free blocks.
     free_bytes: usize,
-    /// In those whose pages were not given back.
+    /// The bytes in free blocks whose pages were not released.
     resident_bytes: usize,
-    /// All that is free is in one block at the end.
+    /// All free memory is in one block at the end.
     is_dense: bool,
 }
 
-/// The heap. With `MOVES`, each block has its owner's number, and `slide` moves blocks.
+/// The heap. With `MOVES`, each block carries its owner's id, and `slide` compacts the blocks.
 pub struct Heap<const MOVES: bool> {
     pools: Vec<Option<Pool>>,
     lists: Option<Box<Lists>>,
     pool_bytes: usize,
-    /// Bytes of all pools.
+    /// The total size of all pools.
     bytes: usize,
     free_bytes: usize,
     resident_bytes: usize,
 }
 
-// Safety: a heap owns its pools, and nobody else has them.
+// Safety: a heap owns its pools exclusively.
 #[expect(unsafe_code, reason = "the pools are owned")]
 unsafe impl<const MOVES: bool> Send for Heap<MOVES> {}
 
 impl<const MOVES: bool> Heap<MOVES> {
-    /// An empty one, for an owner of this many bytes: a pool is a 64th of them, from 32 KiB to 1 MiB, but an eighth at
-    /// most; and more where there would be too many.
+    /// An empty heap for an owner of `bytes_max` bytes. A pool is 1/64 of that, clamped to 32 KiB..1 MiB and to at most
+    /// an eighth. Pools are larger if there would otherwise be too many.
     pub fn new(bytes_max: usize) -> Self {
         let pool_bytes = (bytes_max / 64).clamp(MAPPED_FROM_BYTES, 1 << 20).min(bytes_max / 8).max(PAGE_BYTES);
         let pool_bytes = pool_bytes.max(bytes_max >> (POOL_BITS - 1)).next_power_of_two();
         Self::in_pools_of(pool_bytes)
     }
 
-    /// An empty one, with pools of this many bytes.
+    /// An empty heap with pools of `pool_bytes` bytes.
     pub fn in_pools_of(pool_bytes: usize) -> Self {
         Self { pools: Vec::new(), lists: None, pool_bytes, bytes: 0, free_bytes: 0, resident_bytes: 0 }
     }
@@ -102,48 +100,48 @@ impl<const MOVES: bool> Heap<MOVES> {
         self.pools.first()?.as_ref().map(|pool| pool.start as usize)
     }
 
-    /// What it takes from the operating system: all pools, but for pages that were given back.
+    /// The memory held from the operating system: all pools, minus released pages.
     pub fn bytes_held(&self) -> usize {
         self.bytes - (self.free_bytes - self.resident_bytes)
     }
 
-    /// How much may be free in it: an eighth of what is in use, and a pool. Half as much where blocks do not move:
-    /// their pages are given back without copying anything.
+    /// The limit on free memory: an eighth of the used memory, plus one pool. A sixteenth if blocks do not move,
+    /// because releasing their pages copies nothing.
     #[inline]
     fn free_bytes_max(&self) -> usize {
         (self.bytes - self.free_bytes) / if MOVES { 8 } else { 16 } + self.pool_bytes
     }
 
-    /// More is free than should be, and not given back.
+    /// Whether the resident free memory exceeds the limit.
     #[inline]
     pub fn is_loose(&self) -> bool {
         self.resident_bytes > self.free_bytes_max()
     }
 
-    /// Free, and not given back.
+    /// The free bytes whose pages were not released.
     pub const fn resident_free_bytes(&self) -> usize {
         self.resident_bytes
     }
 
-    /// A new pool is to be avoided, if there is another way.
+    /// Whether the heap is so fragmented that a new pool should be the last resort.
     pub fn is_full_of_holes(&self) -> bool {
         self.free_bytes > self.free_bytes_max()
     }
 
-    /// What an allocation of this many bytes takes.
+    /// The block size for an allocation of `len` bytes.
     #[inline]
     const fn block_bytes(len: usize) -> usize {
         let bytes = (len + HEADER_BYTES + UNIT - 1) & !(UNIT - 1);
         if bytes < BLOCK_BYTES_MIN { BLOCK_BYTES_MIN } else { bytes }
     }
 
-    /// Memory for this many bytes, aligned to 16, if a free block has it.
+    /// Allocates `len` bytes, aligned to 16. Returns `None` if no free block is long enough.
     #[inline]
     pub fn allocate(&mut self, len: usize) -> Option<NonNull<u8>> {
         let need = Self::block_bytes(len);
         let block = self.find(need)?;
-        // Safety: a block that was found is free, in a list, and at least as long as needed.
-        #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+        // Safety: `find` returns a free, listed block that is long enough.
+        #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
             self.unlist(block);
             let length = Self::length(block);
@@ -162,15 +160,15 @@ impl<const MOVES: bool> Heap<MOVES> {
         }
     }
 
-    /// Gives memory back to the heap.
+    /// Frees an allocation.
     ///
     /// # Safety
-    /// It was allocated by this heap and is used no more.
-    #[expect(unsafe_code, reason = "whoever frees must know that nobody uses it")]
+    /// It was allocated by this heap and is no longer used.
+    #[expect(unsafe_code, reason = "the caller must know that it is unused")]
     #[inline]
     pub unsafe fn free(&mut self, bytes: NonNull<u8>) {
-        // Safety: an allocation has its header in front of it, neighbours have theirs where lengths say, and a block that is
-        // free before this one has its length in front of this one's header.
+        // Safety: an allocation is preceded by its header, and block lengths lead to the neighbours' headers. A free
+        // predecessor stores its length just before this block's header.
         unsafe {
             let mut block: Block = bytes.as_ptr().cast::<u64>().sub(1);
             let mut length = Self::length(block);
@@ -197,14 +195,14 @@ impl<const MOVES: bool> Heap<MOVES> {
         }
     }
 
-    /// Makes an allocation shorter where it is. What is cut off is free.
+    /// Shrinks an allocation in place, and frees the rest.
     ///
     /// # Safety
-    /// It was allocated by this heap, and is at least so long.
-    #[expect(unsafe_code, reason = "whoever shortens must know that nobody uses the rest")]
+    /// It was allocated by this heap, and has at least `len` bytes.
+    #[expect(unsafe_code, reason = "the caller must know that the rest is unused")]
     pub unsafe fn shorten(&mut self, bytes: NonNull<u8>, len: usize) {
         let need = Self::block_bytes(len);
-        // Safety: as in `free`; both parts are at least as long as a block must be.
+        // Safety: as in `free`; both parts have at least the minimum block size.
         unsafe {
             let block: Block = bytes.as_ptr().cast::<u64>().sub(1);
             let length = Self::length(block);
@@ -220,25 +218,25 @@ impl<const MOVES: bool> Heap<MOVES> {
         }
     }
 
-    /// How long an allocation may become where it is.
+    /// The size to which an allocation can grow in place.
     ///
     /// # Safety
     /// It was allocated by this heap.
-    #[expect(unsafe_code, reason = "the header lies in front")]
+    #[expect(unsafe_code, reason = "the header precedes the bytes")]
     #[inline]
     pub unsafe fn room_of(&self, bytes: NonNull<u8>) -> usize {
-        // Safety: an allocation has its header in front of it.
+        // Safety: an allocation is preceded by its header.
         unsafe { Self::length(bytes.as_ptr().cast::<u64>().sub(1)) - HEADER_BYTES }
     }
 
-    /// Says whose a block is.
+    /// Sets a block's owner id.
     ///
     /// # Safety
     /// It was allocated by this heap.
-    #[expect(unsafe_code, reason = "the header lies in front")]
+    #[expect(unsafe_code, reason = "the header precedes the bytes")]
     #[inline]
     pub unsafe fn set_owner(bytes: NonNull<u8>, owner: u32) {
-        // Safety: an allocation has its header in front of it.
+        // Safety: an allocation is preceded by its header.
         unsafe {
             let block: Block = bytes.as_ptr().cast::<u64>().sub(1);
             *block = *block & ((1 << OWNER_SHIFT) - 1) | u64::from(owner) << OWNER_SHIFT;
@@ -250,11 +248,11 @@ impl<const MOVES: bool> Heap<MOVES> {
     }
 
     /// # Safety
-    /// A header is there.
-    #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+    /// `block` points to a header.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
     #[inline]
     unsafe fn length(block: Block) -> usize {
-        // Safety: as the caller says.
+        // Safety: guaranteed by the caller.
         let header = unsafe { *block };
         let units = header >> LENGTH_SHIFT;
         let units = if MOVES && header & FREE == 0 { units & ((1 << SHORT_BITS) - 1) } else { units };
@@ -262,34 +260,34 @@ impl<const MOVES: bool> Heap<MOVES> {
     }
 
     /// # Safety
-    /// A header is there.
-    #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+    /// `block` points to a header.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
     #[inline]
     unsafe fn pool_of(block: Block) -> usize {
-        // Safety: as the caller says.
+        // Safety: guaranteed by the caller.
         unsafe { (*block >> POOL_SHIFT) as usize & ((1 << POOL_BITS) - 1) }
     }
 
-    /// Another length for a block in use; its owner stays.
+    /// Changes the length of a used block, and keeps its owner.
     ///
     /// # Safety
-    /// A header is there.
-    #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+    /// `block` points to a header.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
     #[inline]
     unsafe fn set_length(block: Block, length: usize) {
         let mask = if MOVES { ((1 << SHORT_BITS) - 1) << LENGTH_SHIFT } else { u64::MAX << LENGTH_SHIFT };
-        // Safety: as the caller says.
+        // Safety: guaranteed by the caller.
         unsafe { *block = *block & !mask | ((length / UNIT) as u64) << LENGTH_SHIFT };
     }
 
-    /// A free block comes into use, with this length and no owner yet. What is before it is in use: free neighbours join.
+    /// Marks a free block as used, with this length and no owner. Its predecessor is in use, as free blocks coalesce.
     ///
     /// # Safety
-    /// A header is there.
-    #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+    /// `block` points to a header.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
     #[inline]
     unsafe fn set_in_use(block: Block, length: usize) {
-        // Safety: as the caller says.
+        // Safety: guaranteed by the caller.
         unsafe {
             let pool = *block & (((1 << POOL_BITS) - 1) << POOL_SHIFT);
             *block = pool | ((length / UNIT) as u64) << LENGTH_SHIFT;
@@ -297,15 +295,15 @@ impl<const MOVES: bool> Heap<MOVES> {
     }
 
     /// # Safety
-    /// The block and what follows it are in one pool.
-    #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+    /// The block and its successor are in the same pool.
+    #[expect(unsafe_code, reason = "blocks are raw memory")]
     #[inline]
     const unsafe fn after(block: Block, length: usize) -> Block {
-        // Safety: as the caller says.
+        // Safety: guaranteed by the caller.
         unsafe { block.byte_add(length) }
     }
 
-    /// Fails unless headers, lists and counts agree. `each` is told the owner and the place of each block in use.
+    /// Panics unless headers, lists and counts agree. Calls `each` with the owner and address of each used block.
     pub fn check(&self, mut each: impl FnMut(u32, NonNull<u8>)) {
         let (mut free_bytes, mut listed, mut bytes) = (0, 0, 0);
         for (number, pool) in self.pools.iter().enumerate().filter_map(|(number, pool)| Some((number, pool.as_ref()?)))
@@ -313,7 +311,7 @@ impl<const MOVES: bool> Heap<MOVES> {
             bytes += pool.bytes;
             let mut free_of_pool = 0;
             // Safety: headers lead from the first block to the end of the pool.
-            #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+            #[expect(unsafe_code, reason = "blocks are raw memory")]
             unsafe {
                 let mut block: Block = pool.start.cast::<u64>().add(1);
                 let end: Block = pool.start.byte_add(pool.bytes - HEADER_BYTES).cast();
@@ -322,8 +320,8 @@ impl<const MOVES: bool> Heap<MOVES> {
                     let length = Self::length(block);
                     assert!(length >= BLOCK_BYTES_MIN, "a block is too short");
                     assert_eq!(Self::pool_of(block), number, "a block is in another pool");
-                    assert_eq!(*block & FREE_BEFORE != 0, was_free, "a block does not know what is before it");
-                    assert!(!(was_free && *block & FREE != 0), "two free blocks did not join");
+                    assert_eq!(*block & FREE_BEFORE != 0, was_free, "a block's FREE_BEFORE flag is wrong");
+                    assert!(!(was_free && *block & FREE != 0), "two free blocks were not coalesced");
                     was_free = *block & FREE != 0;
                     if was_free {
                         free_of_pool += length;
@@ -340,8 +338,8 @@ impl<const MOVES: bool> Heap<MOVES> {
         for list in self.lists.iter().flat_map(|lists| lists.heads.iter().flatten()) {
             let mut block = *list;
             while !block.is_null() {
-                // Safety: what is in a list is a free block, with links.
-                #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+                // Safety: every block in a list is free and has links.
+                #[expect(unsafe_code, reason = "blocks are raw memory")]
                 unsafe {
                     listed += Self::length(block);
                     block = *block.add(1) as Block;
@@ -364,13 +362,13 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::HashMap;
 
-    /// What each owner has, filled with a byte of its own.
+    /// Checks that each owner's block is at its known address, and filled with that owner's byte.
     fn check(heap: &Heap<true>, held: &HashMap<u32, (NonNull<u8>, usize)>) {
         let mut met = 0;
         heap.check(|owner, bytes| {
             let (known, len) = held[&owner];
-            assert_eq!(bytes, known, "a block is not where its owner thinks");
-            // Safety: the block is in use and so long.
+            assert_eq!(bytes, known, "a block is not at its owner's address");
+            // Safety: the block is in use and has `len` bytes.
             let bytes = unsafe { std::slice::from_raw_parts(bytes.as_ptr(), len) };
             assert!(bytes.iter().all(|&byte| byte == owner as u8), "a block was overwritten");
             met += 1;
@@ -380,7 +378,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn blocks_keep_their_bytes_while_others_come_go_and_move(
+        fn blocks_keep_their_contents_through_allocation_free_and_compaction(
             bytes_max in prop_oneof![Just(1_usize << 14), Just(1 << 22), Just(1 << 26)],
             steps in prop::collection::vec((0..8_u8, any::<u32>(), 0..14_u32), 1..400),
         ) {
@@ -392,9 +390,9 @@ mod tests {
                     (0..=3, _) | (_, None) => {
                         let len = pick as usize % (1 << bits).min(MOVING_BYTES_MAX);
                         let Some(bytes) = heap.allocate(len).or_else(|| heap.grow(len).then(|| heap.allocate(len))?) else {
-                            panic!("there is memory");
+                            panic!("out of memory");
                         };
-                        // Safety: the block is so long and nobody else's.
+                        // Safety: the block is new and has `len` bytes.
                         unsafe {
                             Heap::<true>::set_owner(bytes, number as u32);
                             assert!(heap.room_of(bytes) >= len);
@@ -409,7 +407,7 @@ mod tests {
                     }
                     (6, Some(owner)) => {
                         let (bytes, len) = held[&owner];
-                        // Safety: it was allocated here, and is so long.
+                        // Safety: it was allocated here, and has `len` bytes.
                         unsafe { heap.shorten(bytes, len / 2) };
                         held.insert(owner, (bytes, len / 2));
                     }

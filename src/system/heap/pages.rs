@@ -1,58 +1,58 @@
+//! The heap's interface to the operating system's memory.
 //! ```text
-//!   map    fresh memory: pages of one's own, or for small pools a piece of the process' allocator
-//!   purge  whole pages go back, and their addresses stay
-//!   unmap  all of it goes back
+//!   map    allocates fresh memory: a private mapping, or for small pools a block from the process allocator
+//!   purge  releases whole pages, and keeps their addresses
+//!   unmap  releases everything
 //! ```
-//! What a heap asks of the operating system.
 
 use std::alloc::{Layout, alloc, dealloc};
 
 #[cfg(unix)]
 use super::MAPPED_FROM_BYTES;
 
-/// Memory of this length, or `None`.
+/// Allocates `bytes` bytes, or returns `None`.
 pub(super) fn map(bytes: usize) -> Option<*mut u8> {
     #[cfg(unix)]
     if bytes >= MAPPED_FROM_BYTES {
         let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANON);
-        // Safety: it asks for fresh memory anywhere.
-        #[expect(unsafe_code, reason = "memory of one's own")]
+        // Safety: it requests fresh memory at any address.
+        #[expect(unsafe_code, reason = "raw memory management")]
         let start = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };
         return (start != libc::MAP_FAILED).then_some(start.cast());
     }
     let layout = Layout::from_size_align(bytes, 16).ok()?;
-    // Safety: no pool has no bytes.
-    #[expect(unsafe_code, reason = "memory that may not be had")]
+    // Safety: a pool's size is never zero.
+    #[expect(unsafe_code, reason = "a fallible allocation")]
     let start = unsafe { alloc(layout) };
     (!start.is_null()).then_some(start)
 }
 
-/// What `map` gave, as a whole.
+/// Releases a whole allocation of `map`.
 pub(super) fn unmap(start: *mut u8, bytes: usize) {
     #[cfg(unix)]
     if bytes >= MAPPED_FROM_BYTES {
-        // Safety: it was mapped with this length, and nobody uses it.
-        #[expect(unsafe_code, reason = "memory of one's own")]
+        // Safety: it was mapped with this length, and is no longer used.
+        #[expect(unsafe_code, reason = "raw memory management")]
         unsafe {
             libc::munmap(start.cast(), bytes);
         }
         return;
     }
     if let Ok(layout) = Layout::from_size_align(bytes, 16) {
-        // Safety: it was allocated with this layout, and nobody uses it.
-        #[expect(unsafe_code, reason = "memory of one's own")]
+        // Safety: it was allocated with this layout, and is no longer used.
+        #[expect(unsafe_code, reason = "raw memory management")]
         unsafe {
             dealloc(start, layout);
         }
     }
 }
 
-/// Has the operating system take whole pages back. False where it does not.
+/// Returns whole pages to the operating system. False if that fails or is not supported.
 pub(super) fn purge(start: *mut u8, bytes: usize) -> bool {
     #[cfg(unix)]
     {
-        // Safety: the pages are in a mapping of one's own, and what is in them is not needed.
-        #[expect(unsafe_code, reason = "memory of one's own")]
+        // Safety: the pages are in our own mapping, and their contents are not needed.
+        #[expect(unsafe_code, reason = "raw memory management")]
         unsafe {
             libc::madvise(start.cast(), bytes, libc::MADV_DONTNEED) == 0
         }

@@ -1,9 +1,9 @@
+//! Growing, compacting and releasing the pools of a heap.
 //! ```text
-//!   too little is free  ->  grow: one pool more
-//!   too much is free    ->  slide: the blocks of a pool move together, if they may
-//!                           purge: pools and pages that nobody uses go back to the operating system
+//!   too little is free  ->  grow: adds a pool
+//!   too much is free    ->  slide: compacts a pool, if its blocks may move
+//!                           purge: returns unused pools and pages to the operating system
 //! ```
-//! The pools of a heap: how they come, and how they go.
 
 use std::ptr::NonNull;
 
@@ -14,8 +14,7 @@ use super::{
 };
 
 impl<const MOVES: bool> Heap<MOVES> {
-    /// Another pool, with room for an allocation of this many bytes at least. False when there is no memory, and
-    /// nothing changed.
+    /// Adds a pool with room for at least `len` bytes. Returns false, and changes nothing, if there is no memory.
     #[cold]
     pub fn grow(&mut self, len: usize) -> bool {
         let need = Self::block_bytes(len) + POOL_EXTRA_BYTES;
@@ -37,8 +36,8 @@ impl<const MOVES: bool> Heap<MOVES> {
             self.pools[number] = Some(pool);
         }
         self.bytes += bytes;
-        // Safety: the memory is fresh, and holds a first block and the header of the last.
-        #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+        // Safety: the memory is fresh, and has room for the first block and the sentinel header.
+        #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
             let block: Block = start.cast::<u64>().add(1);
             // Fresh memory has no pages yet.
@@ -49,7 +48,7 @@ impl<const MOVES: bool> Heap<MOVES> {
         true
     }
 
-    /// Gives back the pages of free blocks that are long, and pools that are free, until not too much is free.
+    /// Releases free pools and the pages of long free blocks, until at most `free_bytes_max` free bytes are resident.
     #[cold]
     pub fn purge(&mut self, free_bytes_max: usize) {
         for number in 0..self.pools.len() {
@@ -62,13 +61,13 @@ impl<const MOVES: bool> Heap<MOVES> {
         }
     }
 
-    /// As `purge`, down to what may be free.
+    /// Purges down to the heap's own limit on free memory.
     pub fn tighten(&mut self) {
         self.purge(self.free_bytes_max());
     }
 
-    /// The pool with the most free memory that was not given back, of those where `slide` would join at least so much.
-    /// `None` when none is worth it.
+    /// The pool with the most resident free memory, among those in which `slide` would coalesce at least `bytes`.
+    /// `None` if none is worth compacting.
     pub fn loosest(&self, bytes: usize) -> Option<usize> {
         let loose = |(number, pool): (usize, &Option<Pool>)| {
             let pool = pool.as_ref().filter(|pool| !pool.is_dense && pool.free_bytes >= bytes)?;
@@ -77,15 +76,15 @@ impl<const MOVES: bool> Heap<MOVES> {
         self.pools.iter().enumerate().filter_map(loose).max().map(|(_, number)| number)
     }
 
-    /// Moves all blocks of a pool to its beginning, so that what is free is one block at its end, and gives that back if too
-    /// much is free. `moved` is told each owner's number and the new place.
+    /// Compacts a pool: moves its blocks to the start, leaving one free block at the end, which is purged if too much
+    /// is free. Calls `moved` with the owner id and new address of each moved block.
     pub fn slide(&mut self, number: usize, mut moved: impl FnMut(u32, NonNull<u8>)) {
-        assert!(MOVES, "blocks of this heap have no owners to be told");
+        assert!(MOVES, "this heap's blocks cannot move");
         let Some(pool) = self.pools.get(number).and_then(Option::as_ref) else { return };
         let (start, bytes) = (pool.start, pool.bytes);
-        // Safety: headers lead from the first block to the end of the pool; each block is moved towards the beginning, over
-        // free memory and memory that was moved before; who owns it is told before anybody else can look.
-        #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+        // Safety: headers lead from the first block to the end of the pool. Each block moves towards the start, over
+        // free or already moved memory, and its owner gets the new address before any other access.
+        #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
             let mut from: Block = start.cast::<u64>().add(1);
             let mut to = from;
@@ -133,8 +132,8 @@ impl<const MOVES: bool> Heap<MOVES> {
         if bytes < MAPPED_FROM_BYTES && pool.free_bytes + POOL_EXTRA_BYTES < bytes {
             return;
         }
-        // Safety: headers lead from the first block to the end; between a free block's links and its length nobody reads.
-        #[expect(unsafe_code, reason = "blocks lie in raw memory")]
+        // Safety: headers lead from the first block to the end. A free block's interior is never read.
+        #[expect(unsafe_code, reason = "blocks are raw memory")]
         unsafe {
             let mut block: Block = start.cast::<u64>().add(1);
             let end: Block = start.byte_add(bytes - HEADER_BYTES).cast();
