@@ -29,7 +29,7 @@ pub struct Commands {
 impl Commands {
     /// Starts a command. Exactly `arguments` arguments must follow.
     pub fn command(&mut self, name: &[u8], arguments: usize) -> &mut Self {
-        debug_assert_eq!(self.missing, 0, "the command before has all its arguments");
+        debug_assert_eq!(self.missing, 0, "the previous command lacks arguments");
         (self.longest_earlier, self.last_start) = (self.longest_command(), self.bytes.len());
         self.head(b'*', arguments + 1);
         self.len += 1;
@@ -44,7 +44,7 @@ impl Commands {
 
     /// The next argument, concatenated from `parts`.
     pub fn argument_of(&mut self, parts: &[&[u8]]) -> &mut Self {
-        debug_assert!(self.missing > 0, "the command has this argument");
+        debug_assert!(self.missing > 0, "the command has too many arguments");
         self.missing = self.missing.saturating_sub(1);
         let len = parts.iter().map(|part| part.len()).sum();
         self.longest_argument = self.longest_argument.max(len);
@@ -81,7 +81,7 @@ impl Commands {
         self.len
     }
 
-    /// Whether there is none.
+    /// Whether there are no commands.
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -98,7 +98,7 @@ impl Commands {
 
     /// The encoded commands.
     pub fn bytes(&self) -> &[u8] {
-        debug_assert_eq!(self.missing, 0, "the last command has all its arguments");
+        debug_assert_eq!(self.missing, 0, "the last command lacks arguments");
         &self.bytes
     }
 
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_as_they_are() {
+    fn numbers_are_encoded_in_decimal() {
         for number in [0, 7, -1, 10, 1 << 40, i64::MAX, i64::MIN] {
             let mut commands = Commands::default();
             commands.command(b"X", 1).number(number);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cleared_is_gone_and_its_room_is_there() {
+    fn clear_empties_the_buffer_and_keeps_a_bounded_capacity() {
         let mut commands = Commands::default();
         commands.command(b"PING", 0);
         let room = commands.bytes.capacity();

@@ -1,13 +1,13 @@
+//! Parses the header line of a RESP element: its type, and its value or length. Used by the scanner and the reader.
 //! ```text
 //!   $3\r\n        a string of 3 bytes follows
 //!   :42\r\n       a number, and nothing follows
 //!   %2\r\n        2 pairs follow: 4 elements
 //! ```
-//! The first line of an element of a reply: what it is, or what follows it. The scanner goes by it, and the reader again.
 
 use super::limits::{LINE_BYTES_MAX, Malformed};
 
-/// What follows a line is no part of it: `Blob` and `Many` say how much.
+/// A parsed header line. `Blob` and `Many` give the length of the content that follows it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Head<'a> {
     Text(&'a [u8]),
@@ -17,34 +17,34 @@ pub(super) enum Head<'a> {
     Double(f64),
     Null,
     Blob(Blob, usize),
-    /// So many elements.
+    /// An aggregate with this many elements.
     Many(Many, usize),
 }
 
-/// What a string is.
+/// The type of a length-prefixed string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Blob {
     Bytes,
     Error,
-    /// Three letters and a colon say how it is meant to be shown.
+    /// Starts with a three-letter format and a colon.
     Verbatim,
 }
 
-/// What elements are together.
+/// The type of an aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Many {
     List,
     Map,
     Push,
-    /// They say something of the element that follows them, and are none themselves.
+    /// Metadata about the next element. They do not count as an element themselves.
     Attributes,
 }
 
-/// The end of a line and of a string.
+/// Terminates a line or a string.
 pub(super) const END: &[u8] = b"\r\n";
 
-/// The first line, and how many bytes it has with its end. Nothing while its end is not there; `searched` bytes were looked
-/// through before.
+/// The first line, and its length including the terminator. `None` until the terminator has arrived. Earlier calls have
+/// already searched the first `searched` bytes.
 pub(super) fn line(bytes: &[u8], searched: usize) -> Result<Option<(&[u8], usize)>, Malformed> {
     let window = &bytes[..bytes.len().min(LINE_BYTES_MAX + END.len())];
     match window.iter().skip(searched).position(|&byte| byte == b'\n') {
@@ -55,7 +55,7 @@ pub(super) fn line(bytes: &[u8], searched: usize) -> Result<Option<(&[u8], usize
             };
             Ok(Some((line, end)))
         }
-        // What is no reply at all is known at once: it may never have an end.
+        // Reject another protocol at once: its line may never end.
         None => match no_reply(window) {
             Some(why) => Err(why),
             None if window.len() < LINE_BYTES_MAX + END.len() => Ok(None),
@@ -64,7 +64,7 @@ pub(super) fn line(bytes: &[u8], searched: usize) -> Result<Option<(&[u8], usize
     }
 }
 
-/// Whether the first byte says already that this is none.
+/// The error, if the first byte is not a RESP type.
 fn no_reply(bytes: &[u8]) -> Option<Malformed> {
     bytes.first().filter(|kind| !b"+-:$!=*~%>|_#,(".contains(kind)).map(|&kind| Malformed::Type(kind))
 }
@@ -94,7 +94,7 @@ impl<'a> Head<'a> {
     }
 }
 
-/// A length of -1 is how RESP2 says that there is nothing.
+/// RESP2 encodes null as the length -1.
 fn blob(blob: Blob, len: &[u8]) -> Result<Head<'_>, Malformed> {
     match number(len) {
         Some(-1) => Ok(Head::Null),
@@ -127,7 +127,7 @@ fn number(text: &[u8]) -> Option<i64> {
     let is_negative = text[0] == b'-';
     let digits = text.iter().filter(|byte| byte.is_ascii_digit()).map(|digit| i64::from(digit - b'0'));
     digits.into_iter().try_fold(0_i64, |number, digit| {
-        // Downwards for those below zero, of which there is one more.
+        // Accumulate a negative number downwards, because `i64::MIN` has no positive counterpart.
         let number = number.checked_mul(10)?;
         if is_negative { number.checked_sub(digit) } else { number.checked_add(digit) }
     })
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_the_one_that_is_written_or_none() {
+    fn number_parses_valid_integers_and_rejects_the_rest() {
         for text in ["0", "-0", "+7", "007", "9223372036854775807", "-9223372036854775808"] {
             assert_eq!(number(text.as_bytes()), text.parse().ok(), "{text}");
         }

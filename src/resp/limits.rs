@@ -1,32 +1,32 @@
-//! What a reply may be at most, and what is said of one that is more, or is none.
+//! Size limits for replies, and the errors for oversized or malformed ones.
 
 use std::fmt;
 
-/// The longest line: an error, a status, a number. Errors of scripts are the longest, and have some hundred bytes.
+/// The limit on a line: an error, a status or a number. Script errors are the longest, at a few hundred bytes.
 pub const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// Lists in lists. What servers say of themselves is 6 deep.
+/// The limit on nesting. A server's introspection replies are 6 levels deep.
 pub const DEPTH_MAX: usize = 16;
 
-/// The most bytes of one reply, if nobody says less: the longest string that a server holds (512 MiB), and what is around it.
+/// The default limit on one reply: the longest string that a server stores (512 MiB), plus framing.
 pub const REPLY_BYTES_MAX: usize = 512 * 1024 * 1024 + LINE_BYTES_MAX;
 
-/// Why bytes are no reply. What follows them cannot be understood either.
+/// Why bytes are not a valid reply. The rest of the stream cannot be parsed either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Malformed {
     /// No reply begins with this byte.
     Type(u8),
-    /// A line that does not say what its first byte announces.
+    /// A line that is invalid for its type byte.
     Line,
     /// A line of more than [`LINE_BYTES_MAX`] bytes.
     LineTooLong,
-    /// A reply of more bytes than it may have, or one that announces them.
+    /// A reply that exceeds the limit, or announces a length that does.
     ReplyTooLong {
-        /// The most that it may have.
+        /// The limit, in bytes.
         bytes_max: usize,
     },
-    /// Lists in lists, more than [`DEPTH_MAX`] deep.
+    /// Aggregates nested more than [`DEPTH_MAX`] levels deep.
     TooDeep,
 }
 

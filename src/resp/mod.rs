@@ -1,16 +1,13 @@
+//! A codec for RESP3, the protocol of Valkey and Redis, without I/O, clocks or locks. It also parses RESP2 replies.
 //! ```text
-//!   Commands   GET user:1      ->  *2\r\n$3\r\nGET\r\n$6\r\nuser:1\r\n     one buffer, cleared and used again
-//!   Scanner    $3\r\nAd | a\r\n  ->  not yet | 9 bytes are a whole reply
-//!   Reply      those 9 bytes   ->  Bytes(b"Ada")                          looked at where they lie
+//!   Commands   GET user:1      ->  *2\r\n$3\r\nGET\r\n$6\r\nuser:1\r\n     one reusable buffer
+//!   Scanner    $3\r\nAd | a\r\n  ->  incomplete | a reply of 9 bytes
+//!   Reply      those 9 bytes   ->  Bytes(b"Ada")                          parsed in place
 //! ```
-//! What Valkey and Redis speak, RESP3, as bytes: no socket, no clock, no lock. What servers of the older RESP2 say is
-//! understood as well.
+//! Invariants: the scanner skips the contents of strings, and reads no other byte twice while a reply arrives in
+//! pieces. Parsing neither copies nor allocates. An announced length is checked against the limits at once.
 //!
-//! Promise: no byte of a long string is looked at, and no other byte twice while a reply arrives in pieces. Nothing is copied.
-//! Nothing that a server sends takes memory here, and what it announces is held against the limits before any of it is waited
-//! for.
-//!
-//! Strings and lists of unknown length (`$?`, `*?`) are refused: the specification has them, and no server sends them.
+//! Streamed strings and aggregates (`$?`, `*?`) are rejected: the specification has them, but no server sends them.
 
 mod commands;
 mod head;

@@ -1,44 +1,44 @@
+//! A zero-copy view of a reply. The elements of an aggregate are parsed lazily, one at a time.
 //! ```text
 //!   %1\r\n $7\r\nversion\r\n $5\r\n9.1.2\r\n      Map[Bytes("version"), Bytes("9.1.2")]
-//!          ^ looked at when somebody asks for it
+//!          ^ parsed when the iterator reaches it
 //! ```
-//! A reply, read where its bytes lie. Lists are read element by element, and one that is passed over is not read.
 
 use std::fmt;
 
 use super::head::{Blob, END, Head, Many, line};
 use super::scanner::Scanner;
 
-/// What a server answers to one command, or says unasked. It is borrowed from the buffer it was read into.
+/// A reply to one command, or a push message. It borrows from the read buffer.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Reply<'a> {
     /// A status such as `OK`, or a number too large for 64 bits, in digits.
     Text(&'a [u8]),
-    /// Why the command was not done: a word in capitals that says the kind, and a sentence.
+    /// An error: an upper-case code, followed by a message.
     Error(&'a [u8]),
-    /// A whole number.
+    /// An integer.
     Number(i64),
-    /// A string: bytes of any kind.
+    /// A binary string.
     Bytes(&'a [u8]),
-    /// There is nothing.
+    /// Null.
     Null,
-    /// Yes or no.
+    /// A boolean.
     Bool(bool),
-    /// A number with a fraction.
+    /// A floating-point number.
     Double(f64),
-    /// Replies in an order, or a set of them.
+    /// An array or a set.
     List(List<'a>),
-    /// Keys and values, by turns.
+    /// Alternating keys and values.
     Map(List<'a>),
-    /// What was not asked for: it answers no command.
+    /// A push message, which answers no command.
     Push(List<'a>),
 }
 
-/// What stands for bytes that no [`Scanner`] found whole. Not `Null`: that would be an answer.
+/// The result for bytes that are not a complete reply. Not `Null`, which would be a valid answer.
 const BROKEN: Reply<'_> = Reply::Error(b"BROKEN the bytes are no whole reply");
 
 impl<'a> Reply<'a> {
-    /// The reply that these bytes are, which a [`Scanner`] found whole. Of others it is an error, or some reply.
+    /// Parses a reply that a [`Scanner`] found complete. Other bytes give an error or an arbitrary reply.
     pub fn of(whole: &'a [u8]) -> Self {
         next(whole).map_or(BROKEN, |(reply, _)| reply)
     }
@@ -52,7 +52,7 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// The first reply of some, and what follows it.
+/// The first reply in `bytes`, and the bytes after it.
 fn next(mut bytes: &[u8]) -> Option<(Reply<'_>, &[u8])> {
     loop {
         let (first, len) = line(bytes, 0).ok()??;
@@ -72,7 +72,7 @@ fn next(mut bytes: &[u8]) -> Option<(Reply<'_>, &[u8])> {
                     Many::List => return Some((Reply::List(elements), after)),
                     Many::Map => return Some((Reply::Map(elements), after)),
                     Many::Push => return Some((Reply::Push(elements), after)),
-                    // They are about what follows, and nobody here asks for them.
+                    // Attributes describe the next element, and no caller needs them.
                     Many::Attributes => bytes = after,
                 }
                 continue;
@@ -92,7 +92,7 @@ impl Blob {
     }
 }
 
-/// Replies in a reply.
+/// The elements of an aggregate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct List<'a> {
     rest: &'a [u8],

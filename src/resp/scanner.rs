@@ -1,18 +1,18 @@
+//! An incremental scanner that finds the end of a reply while it arrives in pieces.
 //! ```text
 //!   *2\r\n $5000\r\n .......          ..............\r\n $1\r\n1\r\n
-//!         ^ seen  ^ a long string: `at` lies behind it, whether it has arrived or not
+//!         ^ seen  ^ a long string: `at` points past it, whether or not it has arrived
 //! ```
-//! Where a reply ends, while it arrives in pieces.
 //!
-//! Promise: with the same reply and more of its bytes, it goes on where it was. No call recurses, whatever is nested.
+//! Invariant: given more bytes of the same reply, it resumes where it stopped. It never recurses.
 
 use super::head::{END, Head, Many, line};
 use super::limits::{DEPTH_MAX, Malformed, REPLY_BYTES_MAX};
 
-/// The shortest element: a type and the end of a line.
+/// The shortest element: a type byte and a line terminator.
 const ELEMENT_BYTES_MIN: usize = 3;
 
-/// How far a reply was understood.
+/// The progress of scanning one reply.
 ///
 /// ```
 /// # use distributed_consistent_cache::resp::{Reply, Scanner};
@@ -24,13 +24,13 @@ const ELEMENT_BYTES_MIN: usize = 3;
 #[derive(Clone, Debug)]
 pub struct Scanner {
     bytes_max: usize,
-    /// The next element begins here.
+    /// The offset of the next element.
     at: usize,
-    /// So many bytes from there on hold no end of a line.
+    /// The number of bytes after `at` that are known to contain no line end.
     searched: usize,
-    /// What lies before `at` is a string, whose end is to be looked at.
+    /// A string ends at `at`, and its terminator is still to be checked.
     is_after_blob: bool,
-    /// How many elements are to come: of the reply itself, which is one, and of each list that is open in it.
+    /// The number of elements still expected at each depth. Depth 0 is the reply itself, which counts as one.
     missing: [usize; DEPTH_MAX + 1],
     depth: usize,
 }
@@ -42,25 +42,25 @@ impl Default for Scanner {
 }
 
 impl Scanner {
-    /// For replies of so many bytes at most.
+    /// A scanner for replies of at most `bytes_max` bytes.
     pub const fn new(bytes_max: usize) -> Self {
         let mut missing = [0; DEPTH_MAX + 1];
         missing[0] = 1;
         Self { bytes_max, at: 0, searched: 0, is_after_blob: false, missing, depth: 0 }
     }
 
-    /// For so many elements of a reply that was found whole.
+    /// A scanner for `count` elements of a reply that is known to be complete.
     pub(super) const fn elements(count: usize) -> Self {
         let mut scanner = Self::new(usize::MAX);
         scanner.missing[0] = count;
         scanner
     }
 
-    /// How many bytes the reply has with which these begin; nothing while it is not whole, and then the next call is to be
-    /// given the same bytes and more. After a whole reply it is ready for the next.
+    /// The length of the reply at the start of `bytes`, or `None` if it is incomplete. After `None`, call again with
+    /// the same bytes and more. After a complete reply, the scanner is ready for the next.
     ///
     /// # Errors
-    /// When this is no reply, or one that is larger than it may be: also when it only says that it will be.
+    /// If the reply is malformed, or exceeds the limit, or announces a length that does.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
         loop {
             if self.is_after_blob {
@@ -88,7 +88,7 @@ impl Scanner {
         }
     }
 
-    /// So many bytes are missing at least. Room for them may be made as they arrive, not because they are announced.
+    /// A lower bound on the missing bytes. Grow the buffer as they arrive, not because they are announced.
     pub fn missing(&self, arrived: usize) -> usize {
         (self.at + usize::from(!self.is_after_blob)).saturating_sub(arrived).max(1)
     }
@@ -118,7 +118,7 @@ impl Scanner {
         Ok(())
     }
 
-    /// Whether there may be so many bytes more.
+    /// Checks that `more` further bytes stay within the limit.
     fn within(&self, more: usize) -> Result<(), Malformed> {
         let is_within = self.at.saturating_add(more) <= self.bytes_max;
         if is_within { Ok(()) } else { Err(Malformed::ReplyTooLong { bytes_max: self.bytes_max }) }
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_announced_is_held_against_the_limits() {
+    fn announced_lengths_are_checked_against_the_limits() {
         let too_long = Err(Malformed::ReplyTooLong { bytes_max: 100 });
         for (bytes, found) in [
             (&b"$2147483648\r\n"[..], too_long),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn it_knows_what_is_missing_at_least() {
+    fn missing_is_a_lower_bound_on_the_bytes_still_needed() {
         let mut scanner = Scanner::default();
         for (bytes, missing) in [(&b""[..], 1), (b"$10", 1), (b"$10\r\n", 12), (b"$10\r\n0123456789", 2)] {
             assert_eq!((scanner.scan(bytes), scanner.missing(bytes.len())), (Ok(None), missing));

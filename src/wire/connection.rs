@@ -124,8 +124,8 @@ impl Connection {
         let Some(reading) = self.traffic.lock().reading.take() else { return };
         let mut turn = Turn { connection: self, reading: Some(reading) };
         let Some(reading) = &mut turn.reading else { return };
-        let nobody = Arc::new(Pending::new(0, 0));
-        let mut own = Own { message: &nobody, lent: 0, each: &mut |_, _| {} };
+        let no_request = Arc::new(Pending::new(0, 0));
+        let mut own = Own { message: &no_request, lent: 0, each: &mut |_, _| {} };
         let read = self.fill(reading, now).and_then(|_| self.hand_out(reading, &mut own));
         if let Err(why @ ConnectionError::Lost(_)) = read {
             self.end(why);
@@ -137,8 +137,8 @@ impl Connection {
         let Some(reading) = self.traffic.lock().reading.take() else { return Ok(()) };
         let mut turn = Turn { connection: self, reading: Some(reading) };
         let Some(reading) = &mut turn.reading else { return Ok(()) };
-        let nobody = Arc::new(Pending::new(0, 0));
-        let mut own = Own { message: &nobody, lent: 0, each: &mut |_, _| {} };
+        let no_request = Arc::new(Pending::new(0, 0));
+        let mut own = Own { message: &no_request, lent: 0, each: &mut |_, _| {} };
         loop {
             // Push messages may never pause, so the time is checked after each batch.
             let go_on =

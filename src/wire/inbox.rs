@@ -1,10 +1,10 @@
+//! A connection's read buffer. Replies are parsed in place.
 //! ```text
-//!   [ read | a whole reply | half of one .. | room ]
-//!          ^ from          ^ after next()   ^ to
+//!   [ consumed | a complete reply | a partial one .. | free ]
+//!               ^ from             ^ after next()     ^ to
 //! ```
-//! What has arrived on a connection. Replies are looked at where they lie.
 //!
-//! Promise: it grows with what arrives, to twice of it at most, never because a reply says how long it will be.
+//! Invariant: it grows with the bytes that arrive, to at most twice their size, never because of an announced length.
 
 use std::io;
 use std::ops::Range;
@@ -13,10 +13,10 @@ use std::time::Instant;
 use super::stream::Stream;
 use crate::resp::{Malformed, Scanner};
 
-/// As much as is read at once.
+/// The initial size, which is the most that one read takes.
 const BYTES: usize = 64 * 1024;
 
-/// A buffer that became larger than this for a large reply is given back after it.
+/// A buffer that grew beyond this for a large reply is released afterwards.
 const KEPT_BYTES_MAX: usize = 1024 * 1024;
 
 pub(super) struct Inbox {
@@ -31,7 +31,7 @@ impl Inbox {
         Self { buffer: vec![0; BYTES], from: 0, to: 0, scanner: Scanner::new(reply_bytes_max) }
     }
 
-    /// Where the next whole reply lies, if there is one. It stays there until the next [`Inbox::fill`].
+    /// The range of the next complete reply, if any. It stays valid until the next [`Inbox::fill`].
     pub(super) fn next(&mut self) -> Result<Option<Range<usize>>, Malformed> {
         let Some(len) = self.scanner.scan(&self.buffer[self.from..self.to])? else { return Ok(None) };
         let reply = self.from..self.from + len;
@@ -43,12 +43,12 @@ impl Inbox {
         &self.buffer[reply]
     }
 
-    /// What has arrived and is no whole reply.
+    /// The bytes after the last complete reply.
     pub(super) fn rest(&self) -> &[u8] {
         &self.buffer[self.from..self.to]
     }
 
-    /// Reads more, after what is there; how much. None at the end of the connection.
+    /// Reads more bytes, and returns their number: 0 at the end of the connection.
     pub(super) fn fill(&mut self, stream: &Stream, deadline: Instant) -> io::Result<usize> {
         self.make_room();
         let read = stream.read(&mut self.buffer[self.to..], deadline)?;
@@ -71,7 +71,7 @@ impl Inbox {
         }
         if self.buffer.len() - self.to < missing {
             let len = (arrived + missing).min(self.buffer.len() * 2);
-            // Exactly so much: the last step of a large reply is not another doubling.
+            // Reserve exactly, so that the last step of a large reply is not another doubling.
             self.buffer.reserve_exact(len - self.buffer.len());
             self.buffer.resize(len, 0);
         }

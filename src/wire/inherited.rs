@@ -1,11 +1,11 @@
+//! Disconnects the sockets that a forked child inherits. The child must not write to them, and holding them would keep
+//! the connections open after the parent exits. Each descriptor stays allocated until its owner closes it.
 //! ```text
 //!   parent:  7 -> connection to a server
-//!   child:   7 -> connection to the same server    ->    7 -> a socket that leads nowhere
+//!   child:   7 -> connection to the same server    ->    7 -> an unconnected socket
 //! ```
-//! What a forked child inherits of connections. It must not say a word over them, and while it holds them they do not end when
-//! the parent is gone. Their numbers stay taken until whoever knows them gives them back, as in the parent.
 //!
-//! Promise: nothing is sent by this, no end of a TLS session either.
+//! Invariant: this sends nothing, not even a TLS `close_notify`.
 
 #[cfg(unix)]
 pub(super) use of_unix::{Entry, watch};
@@ -33,7 +33,7 @@ mod of_unix {
     use crate::system::fork::{Forked, register};
     use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
 
-    /// The numbers of the sockets of this process.
+    /// The descriptors of this process's sockets.
     struct Sockets(Mutex<Vec<RawFd>>);
 
     impl Forked for Sockets {
@@ -51,8 +51,8 @@ mod of_unix {
             }
             let Ok(nowhere) = Socket::new(Domain::UNIX, Type::STREAM, None) else { return };
             for socket in inherited {
-                // Safety: both numbers are open, and nobody in this process uses the second.
-                #[expect(unsafe_code, reason = "threads that are not in this process may still own it")]
+                // Safety: both descriptors are open, and no thread of this process uses the second.
+                #[expect(unsafe_code, reason = "a thread of the parent may still own it")]
                 unsafe {
                     libc::dup2(nowhere.as_raw_fd(), socket);
                 }
@@ -70,12 +70,12 @@ mod of_unix {
         })
     }
 
-    /// Has forks noticed from now on, also before there is a socket.
+    /// Registers the fork handler, even before there is a socket.
     pub(in crate::wire) fn watch() {
         sockets();
     }
 
-    /// A place among them. To be given up before the socket is closed: its number may be another file's right after.
+    /// A socket's registration. Drop it before closing the socket, because the descriptor may be reused at once.
     pub(in crate::wire) struct Entry(RawFd);
 
     impl Entry {

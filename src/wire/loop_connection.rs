@@ -213,10 +213,10 @@ impl LoopConnection {
         let (Some(mut reading), Some((stream, _))) = (state.reading.take(), &state.open) else { return };
         let stream = Arc::clone(stream);
         drop(state);
-        let nobody = Arc::new(Pending::new(0, 0));
+        let no_request = Arc::new(Pending::new(0, 0));
         let (mut replies, mut arrived) = (0, 0);
         let mut read = || loop {
-            let mut own = Own { message: &nobody, lent: 0, each: &mut |_, _| {} };
+            let mut own = Own { message: &no_request, lent: 0, each: &mut |_, _| {} };
             let on_push = self.server.about().settings.on_push.as_ref();
             replies += reading.hand_out(&mut own, on_push, || std::mem::take(&mut self.state.lock().sent))?;
             match reading.inbox.fill(&stream, now) {

@@ -1,8 +1,8 @@
+//! A request in flight, from sending to its last reply. A thread or an event-loop task may wait for it.
 //! ```text
-//!   whoever reads:  a reply for somebody else  ->  kept with his message; it was the last: he is woken
-//!   who waits:      is it there? ; if not: sleep     one look, so that no wake-up is lost
+//!   the reader:  a reply for another caller  ->  stored with its request; after the last one, the caller is woken
+//!   a waiter:    complete? if not, sleep         one atomic check, so that no wake-up is lost
 //! ```
-//! A message that was sent, from its sending to its last reply. A thread may wait for it, or a task of an event loop.
 
 use std::sync::Arc;
 use std::task::{Wake, Waker};
@@ -11,21 +11,21 @@ use std::thread::Thread;
 use crate::resp::{Reply, Scanner};
 use crate::system::lock::Mutex;
 
-/// Is lent each reply, and told the how many-th it is.
+/// A callback that borrows each reply, with its index.
 pub(super) type Each<'a> = &'a mut dyn FnMut(usize, Reply<'_>);
 
-/// A message whose replies are to come.
+/// A request whose replies are due.
 pub(super) struct Pending {
-    /// The how many-th message of its connection this is.
+    /// Its sequence number on its connection.
     pub(super) number: u64,
-    /// So many commands are in it.
+    /// The number of commands in it, and so of replies.
     pub(super) replies: usize,
     kept: Mutex<Kept>,
 }
 
 #[derive(Default)]
 struct Kept {
-    /// Replies that another thread has read, one after the other.
+    /// The replies that another thread has read, concatenated.
     bytes: Vec<u8>,
     is_whole: bool,
     waiting: Option<Waker>,
@@ -40,18 +40,18 @@ impl Wake for Unpark {
     }
 }
 
-/// Wakes this thread, which is about to sleep.
+/// A waker for the calling thread, which is about to park.
 pub(super) fn waker_of_thread() -> Waker {
     Waker::from(Arc::new(Unpark(std::thread::current())))
 }
 
 impl Pending {
     pub(super) fn new(number: u64, replies: usize) -> Self {
-        // A message without commands has all its replies.
+        // A request without commands is complete at once.
         Self { number, replies, kept: Mutex::new(Kept { is_whole: replies == 0, ..Kept::default() }) }
     }
 
-    /// Keeps a reply for whoever sent this, and wakes it after the last one.
+    /// Stores a reply for the sender, and wakes the sender after the last one.
     pub(super) fn keep(&self, reply: &[u8], is_last: bool) {
         let mut kept = self.kept.lock();
         kept.bytes.extend_from_slice(reply);
@@ -67,7 +67,7 @@ impl Pending {
         self.kept.lock().is_whole
     }
 
-    /// Whoever this wakes is about to sleep; false if all replies are there.
+    /// Registers the waker of a caller that is about to sleep. Returns false if all replies have arrived.
     pub(super) fn begin_to_wait(&self, waker: impl FnOnce() -> Waker) -> bool {
         let mut kept = self.kept.lock();
         if !kept.is_whole {
@@ -76,12 +76,12 @@ impl Pending {
         !kept.is_whole
     }
 
-    /// Who sleeps, for somebody to wake.
+    /// Takes the waker of the sleeping caller, if any.
     pub(super) fn sleeper(&self) -> Option<Waker> {
         self.kept.lock().waiting.take()
     }
 
-    /// Lends the replies that were kept; how many they were.
+    /// Lends the stored replies, and returns their number.
     pub(super) fn lend(&self, each: Each<'_>) -> usize {
         let bytes = std::mem::take(&mut self.kept.lock().bytes);
         if bytes.is_empty() {

@@ -18,8 +18,8 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Begins to knock, at once or after a first pause. `knock` says how long a pause may be after it; nothing once it is
-    /// opened to.
+    /// Starts probing, at once or after a first pause. `probe` returns the limit on the next pause, or `None` once it
+    /// has connected.
     pub(super) fn start(
         at_once: bool,
         mut probe: impl FnMut() -> Option<Duration> + Send + 'static,
@@ -39,7 +39,7 @@ impl Probe {
     }
 }
 
-/// Between half of it and all: many processes that lost a server together do not come back together.
+/// Between half and all of `pause`, so that processes that lost a server together do not reconnect together.
 fn jittered(pause: Duration) -> Duration {
     let chance = RandomState::new().hash_one(0) % 1024;
     pause / 2 + pause / 2 * u32::try_from(chance).unwrap_or(0) / 1024

@@ -1,8 +1,8 @@
+//! The read side of a connection, which matches replies with requests. One thread at a time reads for all.
 //! ```text
 //!   sent:      [A: 1 reply] [B: 2 replies] [C: 1 reply]        in this order
-//!   arrived:   a b1                                             a is lent to A, who reads; b1 is kept for B
+//!   arrived:   a b1                                             a is lent to the reader A; b1 is stored for B
 //! ```
-//! The part of a connection that one thread has at a time: who reads the socket for everyone.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use super::pending::{Each, Pending};
 use super::settings::OnPush;
 use crate::resp::Reply;
 
-/// What has arrived, and who is to have it.
+/// The received bytes, and the requests that wait for replies.
 pub(super) struct Reading {
     pub(super) inbox: Inbox,
     sent: VecDeque<Arc<Pending>>,
-    /// So many replies has the first of them had.
+    /// The number of replies that the first request has received.
     had: usize,
 }
 
-/// Whoever reads, and how many of its own replies it was lent.
+/// The reader's own request, and how many of its replies were lent.
 pub(super) struct Own<'a> {
     pub(super) message: &'a Arc<Pending>,
     pub(super) lent: usize,
@@ -33,13 +33,13 @@ impl Reading {
         Self { inbox, sent: VecDeque::new(), had: 0 }
     }
 
-    /// The messages that have no replies yet, or not all.
+    /// The requests that still lack replies.
     pub(super) fn sent(&self) -> impl Iterator<Item = &Arc<Pending>> {
         self.sent.iter()
     }
 
-    /// Gives each whole reply that has arrived to whom it belongs; how many they were. `sent_since` says what was sent since it was
-    /// asked last.
+    /// Delivers each complete reply to its request, and returns their number. `sent_since` returns the requests that
+    /// were sent since its last call.
     pub(super) fn hand_out(
         &mut self,
         own: &mut Own<'_>,
@@ -49,7 +49,7 @@ impl Reading {
         let mut replies = 0;
         while let Some(reply) = self.inbox.next().map_err(|why| ConnectionError::Lost(why.to_string().into()))? {
             let bytes = self.inbox.bytes(reply);
-            // Only a push begins so.
+            // Only a push message starts with `>`.
             if bytes.starts_with(b">") {
                 if let (Some(on_push), Reply::Push(said)) = (on_push, Reply::of(bytes)) {
                     on_push(said);
@@ -65,7 +65,7 @@ impl Reading {
             let index = self.had;
             let is_last = index + 1 == message.replies;
             let is_own = Arc::ptr_eq(message, own.message);
-            // Nobody else knows of it: whoever sent it did not wait.
+            // Without another reference, the sender has stopped waiting, so the reply is discarded.
             if !is_own && Arc::strong_count(message) > 1 {
                 message.keep(bytes, is_last);
             }

@@ -139,7 +139,7 @@ impl Socket {
         use std::os::windows::io::AsRawSocket;
         let left = deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN);
         let mut asked = WSAPOLLFD { fd: self.raw.as_raw_socket() as SOCKET, events, revents: 0 };
-        // Safety: it reads and writes one `WSAPOLLFD`, which `asked` is, of a socket that is open.
+        // Safety: the call reads and writes one `WSAPOLLFD`, `asked`, whose socket is open.
         #[expect(unsafe_code, reason = "the standard library has no poll")]
         let ready = unsafe { WSAPoll(&raw mut asked, 1, i32::try_from(left.as_millis()).unwrap_or(i32::MAX)) };
         if ready < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

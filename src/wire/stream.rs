@@ -1,4 +1,4 @@
-//! A connection's bytes, with TLS or without.
+//! A connection's byte stream, with or without TLS.
 
 use std::io;
 use std::time::Instant;
@@ -6,14 +6,14 @@ use std::time::Instant;
 use super::socket::{Cut, Socket};
 use super::tls::Session;
 
-/// One may read while another writes; two may not do the same.
+/// One thread may read while another writes, but two may not do the same at once.
 pub(super) struct Stream {
     pub(super) socket: Socket,
     pub(super) session: Option<Session>,
 }
 
 impl Stream {
-    /// Reads what there is, and waits for it if there is nothing. None at the end of the connection.
+    /// Reads available bytes, or waits for some. Returns 0 at the end of the connection.
     pub(super) fn read(&self, into: &mut [u8], deadline: Instant) -> io::Result<usize> {
         match &self.session {
             Some(session) => session.read(&self.socket, into, deadline),
@@ -28,7 +28,7 @@ impl Stream {
         }
     }
 
-    /// What is to be given to the socket for these bytes to leave.
+    /// The bytes to write to the socket for this plaintext: encrypted if there is a TLS session.
     pub(super) fn seal(&self, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
         match &self.session {
             Some(session) => session.seal(&bytes),

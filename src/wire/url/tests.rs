@@ -14,7 +14,7 @@ fn login(endpoint: &Endpoint) -> Option<(&str, &str)> {
 }
 
 #[test]
-fn a_url_gives_address_database_and_credentials() {
+fn url_gives_address_database_and_credentials() {
     for (url, shown, expected) in [
         ("valkey://cache", "valkey://cache:6379", None),
         (" redis://10.0.0.1:7000/\n", "valkey://10.0.0.1:7000", None),
@@ -72,7 +72,7 @@ fn lists_are_split_only_before_a_scheme() {
 }
 
 #[test]
-fn a_sentinel_url_keeps_the_two_logins_apart() {
+fn sentinel_url_keeps_the_two_logins_apart() {
     let url = "rediss+sentinel://app:p/w@one,[::1]:5000/my%20service/3?sentinel_password=other&socket_timeout=0.5";
     let target = parse_urls(url).expect(url).remove(0);
     assert_eq!((target.timeout(), target.connect_timeout()), (Some(Duration::from_millis(500)), None));
@@ -101,7 +101,7 @@ fn tls_options_choose_what_is_verified() {
 }
 
 #[test]
-fn an_invalid_url_is_refused_without_showing_it() {
+fn invalid_url_is_refused_without_showing_it() {
     for (url, why) in [
         ("", "must start with"),
         ("sesame", "must start with"),
@@ -158,7 +158,7 @@ fn masking_hides_passwords_in_any_text() {
 }
 
 #[test]
-fn a_stored_address_borrows_credentials_and_never_loses_tls() {
+fn stored_address_borrows_credentials_and_never_loses_tls() {
     let named = endpoint("valkeys://app:secret@a/1?cacert=/ca.pem");
     for stored in ["valkeys://10.0.0.2:7000/2", "valkey://10.0.0.2:7000/2"] {
         let member = endpoint(stored).let_in_as(&named);
