@@ -1,9 +1,9 @@
+//! Deterministic simulation: runs the real code under seeded fault injection. The same seed always gives the same run.
 //! ```text
-//!   seed  ->  swarm: sizes, faults, calls  ->  world: real nodes, bad network, virtual time  ->  oracle: every promise kept?
-//!                     ^                                                                          |
-//!                     +------------------- shrink: fewer faults that still break it  <-----------+
+//!   seed  ->  swarm: sizes, faults, calls  ->  world: real nodes, faulty network, virtual time  ->  oracle: checks invariants
+//!                     ^                                                                             |
+//!                     +------------------- shrink: fewer faults that still fail  <------------------+
 //! ```
-//! The cluster in a bad world that can be replayed. One seed is one execution; the same seed is the same execution.
 
 #[cfg(feature = "fleet")]
 mod client;

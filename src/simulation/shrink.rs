@@ -1,8 +1,7 @@
+//! Shrinks a failing trial to the faults that its violation needs (delta debugging; Zeller and Hildebrandt, 2002).
 //! ```text
-//!   a trial that breaks a promise  ->  leave out half of the faults, a quarter, .. one  ->  still broken?  keep it so
+//!   a failing trial  ->  drop half of the faults, a quarter, .. one  ->  still failing?  keep the smaller trial
 //! ```
-//! From a bad day with many faults to one with few: what is left is needed to break the promise. (Delta debugging, Zeller
-//! and Hildebrandt, 2002.)
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::oracle::Violation;
 use super::swarm::{Options, Trial, run_with, trial};
 
-/// The trial of a seed with as few faults as still break a promise, and which; `None` when it breaks none, or when it
-/// is over before that is known.
+/// The seed's trial with the fewest faults that still fail, and its violation. `None` if the seed passes, or if
+/// `is_over` cancels the search.
 pub fn shrink(seed: u64, options: Options, is_over: &Arc<AtomicBool>) -> Option<(Trial, Violation)> {
     let mut trial = trial(seed, options).ok()?;
     trial.is_over = Arc::clone(is_over);
@@ -28,7 +27,7 @@ pub fn shrink(seed: u64, options: Options, is_over: &Arc<AtomicBool>) -> Option<
     (!is_over.load(Ordering::Relaxed)).then_some((trial, violation))
 }
 
-/// A part of the list that still breaks something, and does not when a part of it is left out.
+/// Drops ever smaller chunks of `list`, as long as `breaks` still holds for the rest.
 fn fewest<T: Clone>(mut list: Vec<T>, mut breaks: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut part = list.len().div_ceil(2);
     while part > 0 {
@@ -52,14 +51,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_needed_is_left() {
+    fn fewest_keeps_only_the_needed_items() {
         let breaks = |list: &[u32]| list.contains(&7) && list.contains(&31);
         assert_eq!(fewest((0..50).collect(), breaks), [7, 31]);
         assert_eq!(fewest((0..50).collect(), |_| true), [0_u32; 0]);
     }
 
     #[test]
-    fn a_seed_that_keeps_every_promise_has_nothing_to_shrink() {
+    fn passing_seed_has_nothing_to_shrink() {
         assert!(shrink(1, Options::default(), &Arc::default()).is_none());
     }
 }

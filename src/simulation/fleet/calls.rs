@@ -1,8 +1,8 @@
+//! Runs a simulated client's calls, and reports their results to the oracle.
 //! ```text
-//!   a client reads: what is near, and the servers for the rest  ->  the oracle: may that be the answer?
-//!   a client writes                                             ->  the oracle: from now on it is to be found
+//!   a read: the near cache, then the servers  ->  the oracle checks that the result is allowed
+//!   a write                                   ->  the oracle records that reads must now find it
 //! ```
-//! What the clients' calls come to.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,7 +1,8 @@
+//! Generates a fleet's fault-injection run from a seed. Each seed picks only a few kinds of faults (swarm testing), so
+//! that rare combinations occur and no kind masks the others.
 //! ```text
-//!   seed  ->  how many servers and clients, which keys and timestamps, which few kinds of faults, and when
+//!   seed  ->  the number of servers and clients, the keys and timestamps, the kinds of faults and their times
 //! ```
-//! What a seed decides. Each picks few kinds of faults, so that rare combinations come up, and none drowns the others.
 
 use super::happening::{Comeback, Fault, Happening, Operation};
 use super::world::World;
@@ -9,18 +10,18 @@ use crate::embedded::runtime::simulated::Chance;
 use crate::simulation::oracle::Violation;
 use crate::simulation::world::Counts;
 
-/// Kinds of faults, as bits: a seed has some of them.
+/// The number of fault kinds. A seed enables some of them, one bit each.
 const KINDS: u64 = 12;
 
-/// Runs the day of a seed.
+/// Runs one seed.
 ///
 /// # Errors
-/// The first promise that was broken.
+/// The first violated invariant.
 pub fn run(seed: u64) -> Result<Counts, Violation> {
     Violation::or_panic(|| live(&mut begin(seed)?)).and_then(|result| result)
 }
 
-/// The same, and what happened, line by line.
+/// Like [`run`], and also returns the event log.
 pub fn tell(seed: u64) -> (Result<Counts, Violation>, Vec<String>) {
     match begin(seed) {
         Ok(mut world) => {
@@ -36,7 +37,7 @@ fn live((world, ends_us): &mut (World, u64)) -> Result<Counts, Violation> {
     world.settle()
 }
 
-/// A world, with all that is to happen in it, and when its faults end.
+/// The seed's world with all its events planned, and the time at which its faults end.
 fn begin(seed: u64) -> Result<(World, u64), Violation> {
     let mut chance = Chance::new(seed ^ 0xF1EE7);
     let servers = 2 + chance.below(4) as usize;
@@ -52,7 +53,7 @@ fn begin(seed: u64) -> Result<(World, u64), Violation> {
     let lost_permille = if chance.permille(100) { 1 + chance.below(30) } else { 0 };
     world.lose_messages(lost_permille, chance.below(3) * 300);
     let ends_us = 5_000_000 + chance.below(20_000_000);
-    // Where keys are seldom written, what was missed is not made good by the next write.
+    // With many, rarely written keys, the next write does not hide a missed one.
     let (keys, quiet) = if chance.permille(400) { (20 + chance.below(40), 5) } else { (1 + chance.below(12), 1) };
     let (by_clock, ends) = (chance.below(3) * 500, chance.permille(300));
     let pause_us = (5_000 + chance.below(100_000)) * quiet;
@@ -72,7 +73,7 @@ fn begin(seed: u64) -> Result<(World, u64), Violation> {
         };
         world.plan(at_us, Happening::Call(client, operation));
     }
-    // They have a chance of their own, so that a seed is the same day but for them.
+    // Clears have their own random stream, so that they do not change the rest of a seed's run.
     let mut clears = Chance::new(seed ^ 0xC1EA5);
     for _ in 0..if clears.permille(200) { 1 + clears.below(4) } else { 0 } {
         let client = clears.below(clients as u64) as usize;
@@ -128,7 +129,7 @@ fn skew(chance: &mut Chance) -> i64 {
     chance.below(2 * most as u64).cast_signed() - most
 }
 
-/// A fault of this kind, and when it is over.
+/// Plans a fault of this kind, and its end.
 fn plan(
     world: &mut World,
     chance: &mut Chance,
@@ -138,7 +139,7 @@ fn plan(
 ) {
     let server = chance.below(servers as u64) as usize;
     let client = chance.below(clients as u64) as usize;
-    // Some faults are over before anybody's next beat.
+    // Some faults end before any client's next heartbeat.
     let longest_us = if chance.permille(300) { 300_000 } else { 5_000_000 };
     let until_us = from_us + chance.below(longest_us);
     let comeback = [Comeback::Whole, Comeback::Old, Comeback::Empty][chance.below(3) as usize];
@@ -167,7 +168,7 @@ fn plan(
             fault(from_us, Fault::Cut(client, server, true));
             fault(until_us, Fault::Cut(client, server, false));
         }
-        // Clocks differ from the beginning on.
+        // Clock skew is set at the start.
         8 => {}
         9 => fault(from_us, Fault::Die(client)),
         10 => fault(from_us, Fault::Freeze(client, until_us.min(ends_us) - from_us)),

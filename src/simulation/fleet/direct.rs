@@ -1,7 +1,7 @@
+//! A transport to modelled servers with no network, in which time passes only on request. For step-by-step tests.
 //! ```text
-//!   Fleet  --exchange-->  modelled servers, at once  -->  answers
+//!   Fleet  --execute-->  modelled servers, immediately  -->  responses
 //! ```
-//! Modelled servers without a network and without virtual time passing by itself: for tests that say what happens step by step.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,23 +20,23 @@ use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, Tra
 pub struct Direct {
     /// The servers.
     pub servers: Rc<RefCell<Vec<Server>>>,
-    /// The time, in microseconds since the beginning.
+    /// The time, in microseconds since the start.
     pub now_us: Rc<Cell<u64>>,
     last: Rc<Cell<u64>>,
-    /// Who goes, after how many more messages.
+    /// The server that will go down, and after how many more messages.
     leaving: Rc<Cell<Option<(usize, u64)>>>,
     members: Rc<RefCell<BTreeMap<NodeId, usize>>>,
 }
 
 impl Direct {
-    /// So many servers.
+    /// Starts `servers` servers.
     pub fn new(servers: usize) -> Self {
         let direct = Self::default();
         (0..servers).for_each(|_| direct.add());
         direct
     }
 
-    /// One more server.
+    /// Adds a server.
     pub fn add(&self) {
         let run = self.ticket();
         self.servers.borrow_mut().push(Server { run, is_up: true, hints_max: 100, ..Server::default() });
@@ -53,7 +53,7 @@ impl Direct {
         (0..self.servers.borrow().len()).map(|server| format!("sim:{server}")).collect()
     }
 
-    /// A server restarts: it has another run, and its connections are lost.
+    /// Restarts a server: it gets a new run id, and its connections are lost.
     pub fn restart(&self, server: usize, with: impl FnOnce(&mut Server)) {
         let run = self.ticket();
         let server = &mut self.servers.borrow_mut()[server];
@@ -61,7 +61,7 @@ impl Direct {
         with(server);
     }
 
-    /// A server answers so many more messages, and then none.
+    /// Makes a server go down after it has answered `messages` more messages.
     pub fn leave_after(&self, server: usize, messages: u64) {
         self.leaving.set(Some((server, messages)));
     }
@@ -90,7 +90,7 @@ impl Transport for Direct {
     }
 
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
-        // Nobody wants to know what comes of it.
+        // The responses are discarded.
         batches.iter().for_each(|batch| drop(self.answer(batch)));
     }
 

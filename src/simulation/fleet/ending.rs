@@ -1,7 +1,7 @@
+//! The end of a fleet's fault-injection run: checks that the servers converge.
 //! ```text
-//!   all is well again  ->  one repair  ->  does every server have what it should, and is every client sure of it?
+//!   faults end  ->  one repair  ->  does every server hold what it should, and is every server seen as in sync?
 //! ```
-//! How a bad day ends.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,22 +16,22 @@ use crate::remote::protocol::member::{Part, State};
 use crate::simulation::oracle::Violation;
 use crate::simulation::world::Counts;
 
-/// After the last fault all servers are live by themselves after so long: whoever repaired may have gone, and the next waits
-/// for its turn; it may be in the middle of handing over keys; and it needs a moment for each message.
-const MENDED_US: u64 = 30_000_000;
+/// All servers are in sync this long after the last fault, without a manual repair. The repairing client may have died,
+/// so that the next waits for its lease; a rebalance may be in progress; and each message takes time.
+const REPAIRED_US: u64 = 30_000_000;
 
 impl World {
-    /// All is well again: one client repairs once, and the oracle looks at everything.
+    /// Ends the faults, lets one client repair once, and has the oracle check the final state.
     pub fn settle(&mut self) -> Result<Counts, Violation> {
         self.end_faults();
-        // Calls end, everybody hears of everybody, and what can be repaired in the background is.
+        // Let calls finish, heartbeats spread, and background repair run.
         let now_us = self.network.borrow().events.now_us();
         self.run_until(now_us + 4_000_000);
         let Some(fleet) = self.clients.borrow().values().next().cloned() else {
             self.oracle.borrow_mut().fail("F6", now_us, "nobody could connect".to_owned());
             return self.result();
         };
-        // Half of all days see whether nobody needs to ask for a repair.
+        // Half of all runs check that background repair is enough.
         if now_us.is_multiple_of(2) {
             self.wait_for_repair(&fleet, now_us);
         }
@@ -41,7 +41,7 @@ impl World {
         let (fleet_, repaired_) = (Rc::clone(&fleet), Rc::clone(&repaired));
         self.spawn(usize::MAX, async move { *repaired_.borrow_mut() = Some(fleet_.sync().await) });
         let now_us = self.network.borrow().events.now_us();
-        // The slowest that a repair can be: keys are handed over, once all have heard of it.
+        // Allow for the slowest repair: a rebalance, which starts only once all clients know of it.
         let mut until_us = now_us;
         while repaired.borrow().is_none() && until_us < now_us + 60_000_000 && self.oracle.borrow().violation.is_none()
         {
@@ -49,7 +49,7 @@ impl World {
             self.run_until(until_us);
         }
 
-        // Another client may have been in the middle of a repair, and then has the last word.
+        // Another client may be in the middle of a repair, so let it finish.
         self.run_until(until_us + 3_000_000);
         let (view, mut network) = (fleet.backend.view(), self.network.borrow_mut());
         let now_us = network.now_us();
@@ -77,7 +77,7 @@ impl World {
         self.result().map(|counts| Counts { rounds: 1, ..counts })
     }
 
-    /// Every server is up, has room, and can be reached by everybody at once.
+    /// Ends all faults: every server is up, has room, and is reachable without delay.
     fn end_faults(&mut self) {
         let mut network = self.network.borrow_mut();
         (network.lost_permille, network.late_permille) = (0, 0);
@@ -95,7 +95,7 @@ impl World {
     }
 
     fn wait_for_repair(&mut self, fleet: &Client, now_us: u64) {
-        self.run_until(now_us + MENDED_US);
+        self.run_until(now_us + REPAIRED_US);
         let view = fleet.backend.view();
         for of in view.members().iter().filter(|of| of.state != State::Live) {
             let what = format!("server {} is {:?} still, and nobody repairs it", of.member_id, of.state);

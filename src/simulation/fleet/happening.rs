@@ -1,123 +1,123 @@
+//! The events of a simulated fleet, other than messages.
 //! ```text
-//!   a client puts, reads ..  |  a server stops, comes back old, evicts ..  |  a client dies, or is cut off
+//!   a client puts, reads ..  |  a server stops, restarts with old data, evicts ..  |  a client dies, or is partitioned
 //! ```
-//! What can happen in a world of servers and their clients, beside messages.
 
 use super::hearing::{Pair, Said};
 
-/// What happens, beside messages.
+/// An event other than a message.
 #[derive(Clone, Debug)]
 pub enum Happening {
-    /// Somebody has rested.
+    /// A task's sleep ends.
     Wake {
-        /// Which task.
+        /// The task.
         task: usize,
     },
-    /// A client does something.
+    /// A client starts an operation.
     Call(usize, Operation),
-    /// Something goes wrong, or well again.
+    /// A fault begins or ends.
     Fault(Fault),
-    /// A client asks whether it still hears what others change.
+    /// A client pings its invalidation connections.
     Listen(usize),
-    /// Something comes to a client over the connection with this number, by which it hears that.
+    /// A message arrives on the invalidation connection with this number.
     Hear(Pair, u64, Said),
 }
 
-/// What a client does.
+/// An operation of a client.
 #[derive(Clone, Debug)]
 pub enum Operation {
     /// A put, with this timestamp or the clock's.
     Put {
-        /// Of which key.
+        /// The key.
         key: Vec<u8>,
-        /// What; nothing for one that nobody else puts.
+        /// The value; `None` for a unique one.
         value: Option<Vec<u8>>,
-        /// The user's time; nothing for the clock's.
+        /// The user's timestamp; `None` for the clock's.
         timestamp: Option<u64>,
-        /// How long it lives.
+        /// The TTL.
         ttl_ms: Option<u64>,
         /// Only if the key has no value.
         if_absent: bool,
     },
     /// A remove.
     Remove {
-        /// Of which key.
+        /// The key.
         key: Vec<u8>,
-        /// The user's time; nothing for the clock's.
+        /// The user's timestamp; `None` for the clock's.
         timestamp: Option<u64>,
     },
-    /// Reads of some keys at once.
+    /// A bulk read.
     Get {
-        /// Which.
+        /// The keys.
         keys: Vec<Vec<u8>>,
     },
-    /// Another lifetime.
+    /// Sets a new TTL.
     Touch {
-        /// Of which key.
+        /// The key.
         key: Vec<u8>,
-        /// How long it lives from now on.
+        /// The TTL, from now.
         ttl_ms: Option<u64>,
     },
     /// A guarded fill.
     Fill {
-        /// Of which key.
+        /// The key.
         key: Vec<u8>,
         /// How long its computation takes.
         compute_ms: u64,
     },
-    /// Everything is cleared.
+    /// Clears the cache.
     Clear,
     /// A new server joins.
     Add,
-    /// A server leaves, up or down.
+    /// A server leaves, whether it is up or down.
     Leave {
-        /// The place of it among the members.
+        /// Its index among the members.
         place: u8,
     },
-    /// The same of a certain server, if it is a member.
+    /// The server with this index in the network leaves, if it is a member.
     Dismiss(usize),
 }
 
-/// What goes wrong, or well again.
+/// The start or end of a fault.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// A server is down.
+    /// A server goes down.
     Stop(usize),
-    /// It is back, with what it had, what it last saved, or nothing.
+    /// A server restarts with its data, its last snapshot, or no data.
     Start(usize, Comeback),
-    /// It saves what it has.
+    /// A server saves a snapshot.
     Save(usize),
-    /// It evicts something, so many times.
+    /// A server evicts this many random keys.
     Evict(usize, u8),
-    /// Everything in it is deleted while it runs.
+    /// A running server is flushed.
     Flush(usize),
-    /// It has no room, or has room again.
+    /// A server rejects writes because it is full, or has room again.
     Full(usize, bool),
-    /// It is full and evicts, or has room again.
+    /// A server is full and evicts, or has room again.
     Evicting(usize, bool),
-    /// It takes so much longer to answer.
+    /// A server's messages take this many extra microseconds.
     Slow(usize, u64),
-    /// A client and a server do not hear each other, or do again.
+    /// A network partition between a client and a server begins or ends.
     Cut(usize, usize, bool),
-    /// A client dies in the middle of what it does, and another begins.
+    /// A client dies in the middle of its calls, and a new one starts.
     Die(usize),
-    /// A client does nothing for so many microseconds, and does not know it.
+    /// A client is suspended for this many microseconds, without noticing.
     Freeze(usize, u64),
 }
 
-/// With what a server comes back.
+/// The data with which a server restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comeback {
-    /// All that it had.
+    /// All of its data.
     Whole,
-    /// What it saved some time ago.
+    /// Its last snapshot.
     Old,
-    /// Nothing.
+    /// No data.
     Empty,
 }
 
 impl Fault {
-    /// The server that it is about.
+    /// The affected server, if any.
     pub const fn server(&self) -> Option<usize> {
         match *self {
             Self::Stop(server)

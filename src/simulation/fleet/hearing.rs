@@ -1,44 +1,44 @@
-//! The connections by which clients hear what others change: what is known of each, and what comes over it.
+//! The simulated invalidation connections of clients: their state and their messages.
 
 use std::collections::BTreeMap;
 
-/// A client, a server.
+/// A client and a server.
 pub type Pair = (usize, usize);
 
-/// Between two questions whether a server is still heard.
+/// The interval between pings on an invalidation connection.
 pub const PAUSE_US: u64 = 250_000;
 
-/// One that says nothing for so long is not heard any more.
+/// A connection that is silent for this long counts as lost.
 pub(super) const PATIENCE_US: u64 = 1_000_000;
 
-/// What comes over such a connection.
+/// A message on an invalidation connection.
 #[derive(Clone, Debug)]
 pub enum Said {
-    /// Changes are told of from now on.
+    /// Tracking has started.
     Tracked,
-    /// These keys were changed; nothing stands for all of them.
+    /// These keys changed; `None` means all keys.
     Changed(Option<Vec<Vec<u8>>>),
-    /// The answer to what was asked at this time, by the client's clock.
+    /// The reply to the ping sent at this time, by the client's clock.
     Pong(u64),
 }
 
-/// A connection by which a client hears of changes.
+/// One invalidation connection.
 #[derive(Clone, Debug)]
 pub(super) struct Hearing {
-    /// Which connection, and to which run of the server.
+    /// The connection's number, and the run id of its server.
     pub(super) number: u64,
     pub(super) run: u64,
-    /// Nothing arrives before what was sent earlier.
+    /// The arrival time of the last message, which keeps messages in order.
     pub(super) last_us: u64,
-    /// It was cut: nothing comes any more.
+    /// A network partition broke it, so nothing more arrives.
     pub(super) is_silent: bool,
-    /// All changes before this time, by the client's clock, were heard of; 0 before the first answer.
+    /// All invalidations before this time, by the client's clock, have arrived; 0 before the first pong.
     pub(super) heard_us: u64,
-    /// When something came last.
+    /// When the last message arrived.
     pub(super) came_us: u64,
 }
 
-/// All of them.
+/// All invalidation connections.
 #[derive(Debug, Default)]
 pub struct Hearings {
     pub(super) of: BTreeMap<Pair, Hearing>,

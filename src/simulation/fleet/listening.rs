@@ -1,10 +1,10 @@
+//! Delivers invalidations to the clients' near caches, in virtual time. A partitioned connection stays silent, until
+//! the client notices that and reconnects.
 //! ```text
-//!   every quarter of a second:  client  --PING-->  server          both ways in order, as on one connection
-//!                                       <--a, b were changed--
-//!                                       <--PONG--                  so all that was changed before the PING has been heard of
+//!   every 250 ms:  client  --PING-->  server          in order both ways, as on one connection
+//!                          <--a, b changed--
+//!                          <--PONG--                  so every invalidation from before the PING has arrived
 //! ```
-//! How clients hear what others change, for their near caches, in virtual time. What is cut off stays silent: the client finds
-//! that nothing comes, and connects anew.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +17,11 @@ use crate::model::key::Key;
 use crate::remote::backend::Backend;
 
 impl Network {
-    /// Says something to a client, if it still hears this server.
+    /// Sends a message to a client, if its invalidation connection to this server still works.
     fn say(&mut self, pair: Pair, said: Said) {
         let (now_us, is_cut) = (self.events.now_us(), self.cut.contains(&pair));
         let slow_us = self.slow_us.get(&pair.1).copied().unwrap_or(0);
-        // Chance is for what happens, and is not asked here: a seed stays the same day.
+        // The delay does not use the random stream, so that it does not change the rest of a seed's run.
         self.hearings.last += 1;
         let delay_us = 50 + self.hearings.last.wrapping_mul(0x9E37_79B9_7F4A_7C15) % 2_000 + slow_us;
         let Some(hearing) = self.hearings.of.get_mut(&pair) else { return };
@@ -34,7 +34,7 @@ impl Network {
         self.events.after(after_us, Event::Happen(Happening::Hear(pair, number, said)));
     }
 
-    /// Tells clients what servers have changed since this was called last.
+    /// Sends invalidations for the changes on all servers since the last call.
     pub fn tell_changes(&mut self) {
         for place in 0..self.servers.len() {
             if !self.servers[place].changed.0 && self.servers[place].changed.1.is_empty() {
@@ -50,7 +50,7 @@ impl Network {
         }
     }
 
-    /// A client asks whether it still hears a server, and connects if it does not.
+    /// Pings a client's invalidation connection to a server, or reconnects if it is lost.
     fn ask_for_changes(&mut self, pair: Pair, client_us: u64) {
         let (now_us, server) = (self.events.now_us(), &self.servers[pair.1]);
         let (run, is_up) = (server.run, server.is_up);
@@ -71,14 +71,14 @@ impl Network {
         self.say(pair, Said::Tracked);
     }
 
-    /// A client begins anew: nothing of what was said to the former is for it.
+    /// Drops the connections of a client that died, so that its successor gets none of their messages.
     pub fn forget_client(&mut self, client: usize) {
         self.hearings.of.retain(|pair, _| pair.0 != client);
     }
 }
 
 impl World {
-    /// A client asks all its servers, and looks whether what is near is to be trusted.
+    /// Pings all servers of a client, and updates how long its near cache may serve hits.
     pub(super) fn listen(&mut self, client: usize) {
         self.network.borrow_mut().events.after(PAUSE_US, Event::Happen(Happening::Listen(client)));
         let fleet = self.clients.borrow().get(&client).filter(|fleet| fleet.near().is_some()).cloned();
@@ -90,7 +90,7 @@ impl World {
         self.trust(client, &fleet);
     }
 
-    /// Something came over the connection with this number.
+    /// Handles a message from the invalidation connection with this number.
     pub(super) fn hear(&mut self, pair: Pair, number: u64, said: &Said) {
         let Some(fleet) = self.clients.borrow().get(&pair.0).cloned() else { return };
         let Some(near) = fleet.near() else { return };

@@ -1,7 +1,7 @@
+//! The fleet simulator: real clients and modelled servers under deterministic, seeded fault injection.
 //! ```text
-//!   seed  ->  a bad day: servers, clients, faults  ->  world: real Fleets, modelled servers  ->  oracle: every promise kept?
+//!   seed  ->  a plan: servers, clients, faults  ->  world: real Fleets, modelled servers  ->  oracle: checks invariants
 //! ```
-//! Many servers as one cache in a bad world that can be replayed. One seed is one execution.
 
 mod calls;
 pub mod day;

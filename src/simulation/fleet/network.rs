@@ -1,9 +1,8 @@
+//! The simulated network between clients and servers, in virtual time: the transport of the real fleet code.
 //! ```text
-//!   Fleet of a client  --exchange-->  messages, each with its own delay, or lost  -->  servers
-//!                      <--all answers, or the timeout--
+//!   a client's Fleet  --execute-->  messages, each delayed or lost independently  -->  servers
+//!                     <--all responses, or the timeout--
 //! ```
-//! The servers, and the network between them and the clients, in virtual time: what carries the messages of the real fleet
-//! code here.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,71 +23,71 @@ use crate::remote::protocol::member::Member;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 
-/// A client gives up on a message after so long.
+/// A client's timeout for a message.
 pub const TIMEOUT_US: u64 = 250_000;
 
-/// What the clocks say at the beginning, in microseconds since 1970.
+/// The time at the start of a run, in microseconds since 1970.
 pub const EPOCH_US: u64 = 1_800_000_000_000_000;
 
-/// What travels.
+/// An event in the queue.
 pub enum Event {
-    /// A message comes to a server.
+    /// A message arrives at a server.
     Arrive(Message),
-    /// Its answers come back, to a place of a call.
+    /// A reply arrives, for this call and this batch index.
     Response(u64, usize, BatchReply),
-    /// Nobody waits any more for what is missing in this call.
+    /// This call's missing replies time out.
     Timeout(u64),
-    /// Anything else.
+    /// Any other event.
     Happen(Happening),
 }
 
-/// A message on its way to a server.
+/// A message in flight to a server.
 pub struct Message {
     pair: Pair,
-    /// The run of the server to which its connection leads.
+    /// The run id of the server process that its connection leads to.
     run: u64,
     link: u64,
     sent_us: u64,
-    /// Who waits for the answers, if anybody does.
+    /// The call and batch index that wait for the reply, if any.
     call: Option<(u64, usize)>,
     requests: Vec<Request<'static>>,
 }
 
-/// Somebody waits for answers.
+/// A task that waits for replies.
 struct Call {
     task: usize,
     pairs: Vec<Pair>,
     responses: Vec<Option<Result<BatchReply, TransportError>>>,
 }
 
-/// Servers and what is between them and the clients.
+/// The servers, and the network between them and the clients.
 pub struct Network {
     /// Events in virtual time.
     pub events: Simulated<Event>,
-    /// All servers that there ever were.
+    /// Every server of the run, including former members.
     pub servers: Vec<Server>,
-    /// What gets lost between a client and a server.
+    /// The partitioned pairs of client and server.
     pub cut: BTreeSet<Pair>,
-    /// So much longer do messages to a server take.
+    /// The extra delay of each slow server's messages.
     pub slow_us: BTreeMap<usize, u64>,
-    /// So many messages of a thousand are lost.
+    /// The share of messages that are lost, per thousand.
     pub lost_permille: u64,
-    /// So many of them arrive long after their senders gave up.
+    /// The share of those that arrive after all, long after their timeout.
     pub late_permille: u64,
-    /// The links between clients and servers: a number, and the run of the server that it leads to.
+    /// The connection of each pair: its number, and the run id of its server.
     links: BTreeMap<Pair, (u64, u64)>,
-    /// How clients hear of changes.
+    /// The invalidation connections.
     pub(super) hearings: Hearings,
     calls: BTreeMap<u64, Call>,
     last: u64,
-    /// The task that runs now, and those that can go on.
+    /// The running task.
     pub running: usize,
-    /// Tasks that can go on.
+    /// The tasks that are ready to run.
     pub woken: Vec<usize>,
 }
 
 impl Network {
-    /// No server yet.
+    /// A network without servers.
     pub fn new(seed: u64) -> Self {
         Self {
             events: Simulated::new(seed, Weather::FINE),
@@ -106,7 +105,7 @@ impl Network {
         }
     }
 
-    /// The time that every clock should show.
+    /// The true time.
     pub fn now_us(&self) -> u64 {
         EPOCH_US + self.events.now_us()
     }
@@ -115,7 +114,7 @@ impl Network {
         50 + self.events.chance.below(2_000) + self.slow_us.get(&server).copied().unwrap_or(0)
     }
 
-    /// Sends a message, if it can be sent. Else why there will be no answer, at once.
+    /// Sends a message. Returns an error if it fails immediately.
     fn send(
         &mut self,
         pair: Pair,
@@ -130,7 +129,7 @@ impl Network {
         let last = self.last + 1;
         let (link, to) = self.links.entry(pair).or_insert((last, run));
         if *to != run {
-            // It restarted: another connection is made.
+            // The server restarted, so this is a new connection.
             (*link, *to) = (last, run);
         }
         self.last = last;
@@ -147,7 +146,7 @@ impl Network {
         None
     }
 
-    /// Sends all these, each to its server, and remembers who waits for them.
+    /// Sends each message to its server, and records the waiting task.
     fn call(&mut self, client: usize, messages: Vec<(usize, Vec<Request<'static>>)>, waits: bool) -> u64 {
         let call = self.last + 1;
         self.last = call;
@@ -163,7 +162,7 @@ impl Network {
         call
     }
 
-    /// Something arrives.
+    /// Handles a network event.
     pub fn arrive(&mut self, event: Event) {
         match event {
             Event::Arrive(Message { pair, run, link, sent_us, call, requests }) => {
@@ -191,7 +190,7 @@ impl Network {
                 for (answer, pair) in call.responses.iter_mut().zip(&call.pairs) {
                     if answer.is_none() {
                         *answer = Some(Err(TransportError::Silent));
-                        // The connection is closed: what still comes by it is for nobody.
+                        // Close the connection: its late replies are discarded.
                         self.links.remove(pair);
                     }
                 }
@@ -209,27 +208,27 @@ impl Network {
     }
 }
 
-/// What carries the messages of one client.
+/// The transport of one client.
 pub struct Line {
-    /// Which client.
+    /// The client's index.
     pub client: usize,
-    /// The network it is in.
+    /// The shared network.
     pub network: Rc<RefCell<Network>>,
     /// How far its clock is ahead, in microseconds.
     pub ahead_us: i64,
-    /// Where the servers are that it knows by number.
+    /// The index in the network of each member id that the client knows.
     members: RefCell<BTreeMap<u8, usize>>,
 }
 
 impl Line {
-    /// The line of a client whose clock is so far ahead.
+    /// The transport of a client whose clock is `ahead_us` ahead.
     pub fn new(client: usize, network: &Rc<RefCell<Network>>, ahead_us: i64) -> Self {
         Self { client, network: Rc::clone(network), ahead_us, members: RefCell::default() }
     }
 }
 
 impl Line {
-    /// What is sent, and to which of all servers that there ever were.
+    /// The requests of each batch, with the index of its server in the network.
     fn messages(&self, batches: &[ServerBatch<'_>]) -> Vec<(usize, Vec<Request<'static>>)> {
         let members = self.members.borrow();
         let to = |batch: &ServerBatch<'_>| members.get(&batch.server).copied().unwrap_or(usize::MAX);
@@ -287,7 +286,7 @@ impl Transport for Line {
 /// One client.
 pub(super) type Client = Rc<client::Client<Fleet<Line>>>;
 
-/// The servers of a document, and which of all that there ever were they are.
+/// The members in a membership record, each with the index of its server in the network.
 pub(super) fn members(topology: &Topology) -> Vec<(NodeId, usize)> {
     let place = |address: &str| address.strip_prefix("sim:").and_then(|place| place.parse().ok()).unwrap_or(0);
     topology.members.iter().map(|member| (member.member_id.id, place(&member.address))).collect()

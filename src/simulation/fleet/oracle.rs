@@ -1,10 +1,10 @@
+//! The fleet's oracle: it sees inside every server, and checks the invariants of `docs/fleet-rules.md`.
 //! ```text
-//!   writes that were acknowledged, and who had them then      what servers lost, and when
+//!   acknowledged writes, and the servers that held them      the servers' data losses, and their times
 //!                 \                                              /
-//!                  a read: is it older than what a server knows that the reader hears?
-//!                  the end: do all owners hold the newest that any server had? is what was acknowledged there?
+//!                  a read: is it older than a write on a server that the reader can reach?
+//!                  the end: do all owners hold the newest version of any server? did acknowledged writes survive?
 //! ```
-//! It sees into every server, as no client can, and says when a promise of `docs/fleet-rules.md` is broken.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +14,18 @@ use crate::model::version::Version;
 use crate::remote::protocol::record::{Header, Record};
 use crate::simulation::oracle::Violation;
 
-/// No answer is staler than this, in microseconds.
+/// The staleness bound, in microseconds.
 const STALE_US: u64 = 2_000_000;
 
 /// A write that was acknowledged.
 struct Acknowledged {
     version: Version,
-    /// When it counts as written.
+    /// Its write time, as stored on the servers.
     written_ms: u64,
     /// When its call began. `None` for a fill, and if an owner missed it.
     began_us: Option<u64>,
     at_us: u64,
-    /// Servers that had it, or something newer, at that moment.
+    /// The servers that held it, or a newer version, when it was acknowledged.
     takers: Vec<usize>,
 }
 
@@ -33,11 +33,11 @@ struct Acknowledged {
 struct Cleared {
     began_us: u64,
     at_us: u64,
-    /// Servers that had heard of it by then.
+    /// The servers that had received it by then.
     takers: Vec<usize>,
 }
 
-/// All that happened.
+/// The history of a run.
 #[derive(Default)]
 pub struct Oracle {
     cleared: Vec<Cleared>,
@@ -46,42 +46,42 @@ pub struct Oracle {
     acknowledged: BTreeMap<Vec<u8>, Vec<Acknowledged>>,
     /// The newest write of each key that failed. Its retry removes older values.
     failed: BTreeMap<Vec<u8>, Option<Version>>,
-    /// Every value that was ever put, and under which keys.
+    /// Every value that was ever put, with its keys.
     put: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
-    /// When a server last lost anything of what it had before.
+    /// When each server last lost data.
     lost_us: BTreeMap<usize, u64>,
-    /// When something was last wrong between a client and a server.
+    /// When each pair of client and server last had a fault.
     wrong_us: BTreeMap<Pair, u64>,
     /// The values of late fills, each with the time of the write that it was late for, and the key's owners.
     late: BTreeMap<Vec<u8>, (u64, Vec<usize>)>,
     /// Until when a server was full and evicted.
     pub evicting_us: BTreeMap<usize, u64>,
-    /// When the ring document last changed.
+    /// When the membership record last changed.
     pub changed_us: u64,
-    /// When a server was last emptied while it ran.
+    /// When a running server was last flushed.
     pub emptied_us: Option<u64>,
-    /// Messages get lost, so nobody can say who hears whom.
+    /// Messages are lost at random, so it is unknown which servers a client can reach.
     pub is_lossy: bool,
-    /// The first promise that was broken.
+    /// The first violated invariant.
     pub violation: Option<Violation>,
-    /// What happened, line by line, if somebody wants to read it.
+    /// The event log, if it was requested.
     pub story: Option<Vec<String>>,
 }
 
 impl Oracle {
-    /// A promise is broken, unless one was before.
+    /// Records a violation, unless there is an earlier one.
     pub fn fail(&mut self, invariant: &'static str, at_us: u64, what: String) {
         self.violation.get_or_insert(Violation { invariant, at_us, what });
     }
 
-    /// Adds a line to the story.
+    /// Adds a line to the event log.
     pub fn tell(&mut self, at_us: u64, line: impl FnOnce() -> String) {
         if let Some(story) = &mut self.story {
             story.push(format!("{:>9.3} ms  {}", at_us as f64 / 1e3, line()));
         }
     }
 
-    /// This value is about to be put under this key.
+    /// Records that this value is about to be put under this key.
     pub fn begin(&mut self, key: &[u8], value: &[u8]) {
         self.put.entry(value.to_vec()).or_default().insert(key.to_vec());
     }
@@ -97,8 +97,9 @@ impl Oracle {
         (0..network.servers.len()).filter_map(|server| held(network, server, key)).map(|held| held.header.version).max()
     }
 
-    /// A fill is about to store its value. It is late if all these owners took a write that began during its computation.
-    /// A write below `before`, the key's newest version at the beginning, is outdated itself: a repair may bring that version back.
+    /// A fill is about to store its value. It is late if all these owners accepted a write that began during its
+    /// computation. A write below `before`, the key's newest version at the start, is outdated itself: a repair may
+    /// restore that version.
     pub fn end_computation(
         &mut self,
         (key, value): (&[u8], &[u8]),
@@ -137,7 +138,7 @@ impl Oracle {
         let written = |server: &super::server::Server| {
             server.held(key, now_us).filter(|held| held.header.version == version).map(|held| held.header.written_ms)
         };
-        // What nobody holds any more is held to nothing.
+        // If no server holds it any more, its write time is 0, which exempts it from the checks.
         let written_ms = network.servers.iter().filter_map(written).max().unwrap_or(0);
         let has = |server: &usize| held(network, *server, key).is_some_and(|held| held.header.version >= version);
         let takers: Vec<usize> = (0..network.servers.len()).filter(has).collect();
@@ -156,12 +157,12 @@ impl Oracle {
         *newest = Some(version).max(*newest);
     }
 
-    /// A server lost something of what it had before this time.
+    /// Records that a server lost data from before this time.
     pub fn lose(&mut self, server: usize, at_us: u64) {
         self.lost_us.insert(server, at_us);
     }
 
-    /// Something is wrong between a client and a server, or was until now.
+    /// Records that a fault between a client and a server lasted until this time.
     pub fn disturb(&mut self, pair: Pair, at_us: u64) {
         self.wrong_us.insert(pair, at_us);
     }
@@ -179,7 +180,7 @@ impl Oracle {
             .any(|(server, &until_us)| until_us.saturating_add(STALE_US) >= write.at_us && may_lack(server))
     }
 
-    /// A client read a key of these owners, from then on, and found this.
+    /// Checks the result of a read that began at `began_us`, of a key with these owners.
     pub fn read(
         &mut self,
         network: &Network,
@@ -201,13 +202,13 @@ impl Oracle {
             let what = format!("client {client} reads a fill of {} that was late for a write at {at_us}", name(key));
             return self.fail("F7", now_us, what);
         }
-        // What is below something that was forgotten, or never had room, is as good as a new write.
+        // Below a version that was evicted or never had room, a value counts as a new write.
         let refused = network.servers.iter().filter_map(|server| server.refused.get(key)).max().copied();
         let forgotten = forgotten(network, key).max(refused);
         let Some(stale_us) = began_us.checked_sub(STALE_US).filter(|_| forgotten <= Some(version)) else {
             return;
         };
-        // One that is emptied while it runs is known to be within a beat, and takes old writes for new ones until then.
+        // Clients detect a flushed server within one heartbeat. Until then it accepts old writes as new.
         if self.is_lossy || self.emptied_us.is_some_and(|emptied_us| emptied_us >= stale_us) {
             return;
         }
@@ -264,12 +265,12 @@ impl Oracle {
         newest
     }
 
-    /// All is quiet and was repaired once: these own the key, and this was the newest that any server had before.
+    /// Checks a key after the final repair. `newest` is the newest version that any server held before it.
     pub fn end(&mut self, network: &Network, key: &[u8], owners: &[usize], newest: Option<Version>) {
         let (now_us, at_us) = (network.now_us(), network.events.now_us());
         let held = |server: &usize| held(network, *server, key).map(|held| held.header.version);
         let newest_held = owners.iter().map(held).max().flatten();
-        // What has ended is no value anywhere, and may be forgotten sooner in one place than in another.
+        // An expired value counts as absent, and servers may delete it at different times.
         let latest_us = network.servers.iter().map(|server| server.clock_us(now_us)).max().unwrap_or(now_us);
         let has_not_ended = |version: &Version| !version.lifetime.is_expired(latest_us / 1000);
         let all: Vec<_> = owners.iter().map(|server| held(server).filter(has_not_ended)).collect();
@@ -280,14 +281,14 @@ impl Oracle {
         if newest_held < newest.filter(has_not_ended) && !is_forgotten {
             self.fail("F4", at_us, format!("owners of {} have {all:?}, and a server had {newest:?}", name(key)));
         }
-        // What came before a write that is lost is not promised to come back: it would be an old answer.
+        // A write older than a lost one need not survive: it would be a stale result.
         let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
         let stays = |known: &&Acknowledged| known.written_ms > last_clear_ms;
         let last = self.acknowledged.get(key).into_iter().flatten().filter(stays).max_by_key(|known| known.version);
         let survives = |known: &&Acknowledged| {
             known.takers.iter().any(|&taker| owners.contains(&taker) && self.has_kept(taker, known.at_us))
         };
-        // Who had not heard of the clear may have written over it what then counts as cleared.
+        // A client that did not know of the clear may have overwritten it with a write that then counts as cleared.
         let is_there = |last: &&Acknowledged| {
             let all = self.acknowledged.get(key).into_iter().flatten();
             !all.filter(|known| !stays(known)).any(|known| known.version > last.version && known.at_us > last.at_us)
@@ -301,18 +302,18 @@ impl Oracle {
         }
     }
 
-    /// All keys that anything is known of.
+    /// All keys that were ever put.
     pub fn keys(&self) -> BTreeSet<Vec<u8>> {
         self.put.values().flatten().cloned().collect()
     }
 }
 
-/// The last clear that any server ever heard of.
+/// The last clear that any server ever received.
 fn last_clear(network: &Network) -> Option<Header> {
     network.servers.iter().filter_map(|server| server.cleared).max_by_key(|clear| clear.written_ms)
 }
 
-/// What a server has of a key that was not cleared.
+/// A server's record for a key, unless it is a placeholder or was cleared.
 fn held<'n>(network: &'n Network, server: usize, key: &[u8]) -> Option<&'n Record<'static>> {
     let held = network.servers[server].held(key, network.now_us());
     held.filter(|held| {
@@ -320,7 +321,7 @@ fn held<'n>(network: &'n Network, server: usize, key: &[u8]) -> Option<&'n Recor
     })
 }
 
-/// The newest of a key that any server forgot by itself.
+/// The newest version of a key that any server evicted or expired.
 fn forgotten(network: &Network, key: &[u8]) -> Option<Version> {
     network.servers.iter().filter_map(|server| server.forgotten.get(key)).max().copied()
 }

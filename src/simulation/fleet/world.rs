@@ -1,9 +1,9 @@
+//! A simulated fleet: clients and servers under fault injection, on one thread and in virtual time. A client dies by
+//! having its tasks dropped, so it can stop between any two messages.
 //! ```text
-//!   clients: real Fleets, each with its tasks     beat | tend | put, get, remove, touch, add | add or remove a server
-//!   faults:  servers crash, forget, evict, are slow, full, cut off from some      clients die, stop, have wrong clocks
+//!   clients: real Fleets, each with its tasks     heartbeat | repair | put, get, remove, touch, add | change members
+//!   faults:  servers crash, lose data, evict, are slow, full or partitioned      clients die, freeze, have wrong clocks
 //! ```
-//! Some clients and servers in a bad world, in one thread and in virtual time. A client that dies is a task that is not gone on
-//! with: it may end between any two messages.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,10 +46,10 @@ fn address(server: usize) -> String {
 }
 
 impl World {
-    /// So many servers, of which nobody has heard yet, and clients that begin with all of them.
+    /// A world with `servers` new servers, and clients that list all of them. `clients` has each client's clock skew.
     pub fn new(seed: u64, servers: usize, copies: u8, clients: &[i64], hints_max: u64) -> Result<Self, crate::Error> {
         let addresses: Vec<String> = (0..servers).map(address).collect();
-        // Few partitions: rings are quickly made.
+        // Few partitions, so that rings are quick to build.
         let list = Topology { partitions: 8, ..Topology::first(&addresses, copies, 3_600_000)? };
         let mut network = Network::new(seed);
         for _ in 0..servers {
@@ -71,31 +71,31 @@ impl World {
         Ok(world)
     }
 
-    /// From now on it is written down what happens.
+    /// Starts the event log.
     pub fn tell_a_story(&self) {
         self.oracle.borrow_mut().story = Some(Vec::new());
     }
 
-    /// What happened.
+    /// Takes the event log.
     pub fn story(&self) -> Vec<String> {
         self.oracle.borrow_mut().story.take().unwrap_or_default()
     }
 
-    /// So many messages of a thousand are lost, and so many of those arrive when nobody waits for them any more.
+    /// Loses `permille` of the messages. Of those, `late_permille` arrive after all, after their timeout.
     pub fn lose_messages(&self, permille: u64, late_permille: u64) {
         self.oracle.borrow_mut().is_lossy = permille > 0;
         let mut network = self.network.borrow_mut();
         (network.lost_permille, network.late_permille) = (permille, late_permille);
     }
 
-    /// This will happen at this virtual time.
+    /// Schedules an event at this virtual time.
     pub fn plan(&self, at_us: u64, happening: Happening) {
         let mut network = self.network.borrow_mut();
         let after_us = at_us.saturating_sub(network.events.now_us());
         network.events.after(after_us, Event::Happen(happening));
     }
 
-    /// Lets virtual time pass, until then or until a promise is broken.
+    /// Runs until `until_us`, or until an invariant is violated.
     pub fn run_until(&mut self, until_us: u64) {
         while self.oracle.borrow().violation.is_none() {
             let mut network = self.network.borrow_mut();
@@ -126,7 +126,7 @@ impl World {
                         self.network.borrow_mut().events.after(left_us, Event::Happen(Happening::Listen(client)))
                     }
                 },
-                // What comes to a client that is stopped waits for it.
+                // Messages for a frozen client wait until it resumes.
                 Some(Happening::Hear(pair, number, said)) => match self.frozen_for_us(pair.0) {
                     0 => self.hear(pair, number, &said),
                     left_us => {
@@ -142,12 +142,12 @@ impl World {
         }
     }
 
-    /// Virtual time, in microseconds since the beginning.
+    /// Virtual time, in microseconds since the start.
     pub fn now_us(&self) -> u64 {
         self.network.borrow().events.now_us()
     }
 
-    /// What a client finds now under each of these keys that has a value, and the timestamp of it.
+    /// Reads these keys through a client, and returns the value and timestamp of each hit.
     pub fn values(&mut self, keys: &BTreeSet<String>) -> BTreeMap<String, (Vec<u8>, u64)> {
         let found = Rc::new(RefCell::new(BTreeMap::new()));
         let fleet = self.clients.borrow().values().next().cloned();
@@ -187,11 +187,11 @@ impl World {
         self.tasks.poll(place);
     }
 
-    /// A client begins: it meets the servers, and then beats and tends as long as it lives.
+    /// Starts a client: it connects, and then runs heartbeats and repair until it dies.
     fn connect(&mut self, client: usize, ahead_us: i64) {
         let line = Line::new(client, &self.network, ahead_us);
         let (list, clients) = (self.list.clone(), Rc::clone(&self.clients));
-        // Every other client has a near cache.
+        // Every second client has a near cache.
         let near = near::Settings { bytes: 64 << 10, ..near::Settings::default() };
         let settings = Settings { near: Some(near).filter(|_| client.is_multiple_of(2)), ..Settings::default() };
         self.spawn(client, async move {
@@ -245,7 +245,7 @@ impl World {
                 Operation::Touch { key, ttl_ms } => {
                     let lifetime = Lifetime::new(fleet.backend.now_ms(), ttl_ms.map(Duration::from_millis));
                     if let Ok(key) = Key::new(&key) {
-                        // What comes of it shows in what is read.
+                        // Later reads check its effect.
                         let _ = fleet.touch(key, lifetime).await;
                     }
                     return;
@@ -298,7 +298,7 @@ impl World {
 
     fn apply(&mut self, fault: &Fault) {
         let mut network = self.network.borrow_mut();
-        // One that has yet to join.
+        // The server has not joined yet.
         if fault.server().is_some_and(|server| server >= network.servers.len()) {
             return;
         }
@@ -378,7 +378,7 @@ impl World {
         }
     }
 
-    /// What happened so far, or the promise that was broken.
+    /// The counts so far, or the violation.
     pub(super) fn result(&self) -> Result<Counts, Violation> {
         match &self.oracle.borrow().violation {
             Some(violation) => Err(violation.clone()),

@@ -1,11 +1,10 @@
+//! The oracle for in-process nodes: it knows the whole history, and checks the invariants of `docs/reliability.md`.
 //! ```text
-//!   every write that was ever accepted          what each incarnation of each node ever had in memory
+//!   every write that was ever accepted          everything that each incarnation of each node ever held
 //!                  \                                   /
 //!                   after every event: did a version go back?  was anything invented?  did repair evict?
-//!                   after the last fault: same version vectors, same values, the newest that any living node knew
+//!                   after the last fault: same version vectors, same values, the newest that any running node knew
 //! ```
-//! It knows everything that happened, as no node can, and says when a promise is broken. The invariants are those of
-//! `docs/reliability.md`, by their numbers there.
 
 mod verdict;
 mod watch;
@@ -25,19 +24,19 @@ use crate::model::ids::PartitionId;
 use crate::model::known::{Known, Read};
 use crate::model::version::{Kind, Timestamp, Version};
 
-/// A broken promise.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which: `I1` to `I21`, or `F1` to `F6` of a fleet.
+    /// Its name: `I1` to `I21` for in-process nodes, or one such as `F1` for a fleet.
     pub invariant: &'static str,
     /// When, in virtual microseconds.
     pub at_us: u64,
-    /// What was seen.
+    /// What the oracle observed.
     pub what: String,
 }
 
 impl Violation {
-    /// What a run says. An assertion that fails in it is a broken promise like any other.
+    /// Runs `run`, and turns a panic, such as a failed assertion, into a violation.
     ///
     /// # Errors
     /// The panic.
@@ -56,18 +55,18 @@ impl std::fmt::Display for Violation {
     }
 }
 
-/// The number of a key in one simulation.
+/// A key's index in one simulation.
 pub type KeyNumber = usize;
 
-/// What one incarnation of a node has known of each key.
+/// The versions of each key that one incarnation of a node has known.
 #[derive(Clone, Debug, Default)]
 struct Life {
     known: Vec<Option<Version>>,
-    /// All that it ever held.
+    /// Every version that it ever held.
     ever: Vec<Vec<Version>>,
     live: Vec<Option<Version>>,
     marked: Vec<Option<Version>>,
-    /// What was live and marked when it was looked at before.
+    /// The values of `live` and `marked` at the previous observation.
     was_live: Vec<Option<Version>>,
     was_marked: Vec<Option<Version>>,
     /// The dot under which it last held each key.
@@ -77,47 +76,47 @@ struct Life {
     evictions: u64,
     all_evictions: u64,
     expired: u64,
-    /// What fell out of it, or was refused, by whatever rule.
+    /// The count of entries that it evicted or refused, and of markers that it lost.
     fallen: u64,
     is_over: bool,
 }
 
-/// A write that was acknowledged, and the incarnations that had it then.
+/// An acknowledged write, and the incarnations that held it then.
 struct Acknowledged {
     key: KeyNumber,
     version: Version,
     witnesses: Vec<Incarnation>,
 }
 
-/// What a message to a node was, as far as the oracle cares.
+/// The kind of event that a node handled, which decides whether it may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// A user's write, which may evict.
     Write,
-    /// Many users' writes at once: what came and went between them was not seen.
+    /// Many writes at once, whose intermediate states were not observed.
     Writes,
-    /// Other owners, which may make a node evict for the version vectors it keeps.
+    /// An ownership change, which may make a node evict to make room for version vectors.
     Change,
-    /// Anything else, which may not evict.
+    /// Anything else, which must not evict.
     Repair,
 }
 
-/// How much of a node is looked at.
+/// How much of a node to inspect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Where {
     /// All of it.
     All,
-    /// These partitions, which are all that can have changed; all of it when something fell out of the node or had ended.
+    /// Only these partitions can have changed. The whole node is still inspected after an eviction or an expiry.
     Condition(Vec<PartitionId>),
 }
 
-/// Clocks count milliseconds, and a lifetime is rounded up to one.
+/// The tolerance for rounding: clocks count milliseconds, and a TTL is rounded up to one.
 const CLOCK_US: u64 = 2_000;
 
-/// All that ever happened.
+/// The history of a run.
 #[derive(Default)]
 pub struct Oracle {
-    /// Once it is true, nobody wants to know the result any more.
+    /// Set to cancel the run.
     is_over: Arc<AtomicBool>,
     names: HashTable<(u64, KeyNumber)>,
     keys: Vec<Vec<u8>>,
@@ -126,22 +125,22 @@ pub struct Oracle {
     keys_of: Vec<Vec<KeyNumber>>,
     /// Versions of each key that were ever written, with their dots.
     issued: Vec<Vec<(Version, Option<Dot>)>>,
-    /// When those of them end that do, in virtual microseconds.
+    /// The expiry times of the versions that have one, in virtual microseconds.
     ends: Vec<Vec<(Version, u64)>>,
-    /// Clocks are off by so much at most.
+    /// The maximum clock skew.
     skew_us: u64,
-    /// Keys of which a write was accepted below a version that all who could be reached had forgotten: a new write.
+    /// Keys with a write accepted below a version that all reachable nodes had evicted. Such a write counts as new.
     late: Vec<bool>,
-    /// Keys of which a value was evicted somewhere, or found no room.
+    /// Keys with a value that was evicted on some node, or did not fit.
     evicted: Vec<bool>,
     lives: Vec<Life>,
     acknowledged: Vec<Acknowledged>,
-    /// The newest of each key that was acknowledged.
+    /// The newest acknowledged version of each key.
     promised: Vec<Option<Version>>,
-    /// Nothing fails, nodes only come and go as planned, and each write waits for every owner.
+    /// No failures: nodes join and leave only as planned, and each write waits for every owner.
     is_planned: bool,
     now_us: u64,
-    /// Some node, now or in an incarnation before, had no room for something.
+    /// Some incarnation of some node ran out of room.
     something_fell_out: bool,
     violation: Option<Violation>,
 }
@@ -153,17 +152,17 @@ fn tail(key: &[u8]) -> u64 {
 }
 
 impl Oracle {
-    /// It is to watch nodes that have this many partitions in all.
+    /// An oracle for a cluster with this many partitions.
     pub fn new(partitions: u16) -> Self {
         Self { keys_of: vec![Vec::new(); usize::from(partitions)], ..Self::default() }
     }
 
-    /// Once this is true nothing more is looked at, and what is said then means nothing.
+    /// Sets the cancellation flag. Once it is true, checking stops and the result is meaningless.
     pub fn end_when(&mut self, is_over: &Arc<AtomicBool>) {
         self.is_over = Arc::clone(is_over);
     }
 
-    /// Whether nobody wants to know any more. Then it says that something is broken, so that all ends.
+    /// Whether the run was cancelled. If so, it records a violation, which stops the run.
     pub fn is_over(&mut self) -> bool {
         let is_over = self.is_over.load(atomic::Ordering::Relaxed);
         if is_over {
@@ -172,7 +171,7 @@ impl Oracle {
         is_over
     }
 
-    /// The number of a key, given at first sight.
+    /// A key's index, assigned on first use.
     pub fn number(&mut self, key: &[u8]) -> KeyNumber {
         let tail = tail(key);
         let is_it = |known: &[u8]| known.len() == key.len() && (key.len() <= 8 || known == key);
@@ -194,30 +193,30 @@ impl Oracle {
         number
     }
 
-    /// The time at which what follows happens.
+    /// Sets the current virtual time.
     pub const fn set_now(&mut self, now_us: u64) {
         self.now_us = now_us;
     }
 
-    /// Clocks are off by so much at most.
+    /// Sets the maximum clock skew.
     pub const fn set_skew_ms(&mut self, skew_ms: u64) {
         self.skew_us = skew_ms * 1000;
     }
 
-    /// Nothing fails, nodes only come and go as planned, and each write waits for every owner.
+    /// Declares that nothing fails: nodes join and leave only as planned, and each write waits for every owner.
     pub const fn expect_no_failure(&mut self) {
         self.is_planned = true;
     }
 
-    /// The newest of a key that was acknowledged so far: a call that begins now is not to fall behind it.
+    /// The newest acknowledged version of a key. A call that begins now must not return an older one.
     pub fn promised(&self, key: KeyNumber) -> Option<Version> {
         self.promised[key]
     }
 
-    /// A read or write ended that began when this was promised: `found` is what it read, or what was acknowledged.
+    /// Checks a finished call against `promised`, from when it began. `found` is the version read or acknowledged.
     pub fn keeps_promise(&mut self, key: KeyNumber, promised: Option<Version>, found: Option<Version>, is_read: bool) {
         let Some(promised) = promised.filter(|_| self.is_planned && !self.something_fell_out) else { return };
-        // What ended may be forgotten, and then an older version is a new write.
+        // An expired version may be dropped, and then an older version counts as a new write.
         let issued = || self.issued[key].iter().map(|(version, _)| *version);
         let may_be_gone = |version: Version| version.kind() == Kind::Remove || self.may_have_ended(key, version);
         if self.late[key] && is_read || self.evicted[key] || issued().any(|version| self.may_have_ended(key, version)) {
@@ -234,41 +233,41 @@ impl Oracle {
         }
     }
 
-    /// When a version ends, in virtual microseconds; by a clock, a little earlier or later.
+    /// A version's expiry time, in virtual microseconds. By a node's clock it may be a little earlier or later.
     fn ends_us(&self, key: KeyNumber, version: Version) -> Option<u64> {
         self.ends[key].iter().find(|(known, _)| *known == version).map(|(_, ends_us)| *ends_us)
     }
 
-    /// Whether a version may have ended by some clock.
+    /// Whether a version may have expired by some node's clock.
     fn may_have_ended(&self, key: KeyNumber, version: Version) -> bool {
         self.ends_us(key, version).is_some_and(|ends_us| ends_us <= self.now_us + self.skew_us + CLOCK_US)
     }
 
-    /// The first promise that was broken.
+    /// The first violated invariant.
     pub const fn violation(&self) -> Option<&Violation> {
         self.violation.as_ref()
     }
 
-    /// Keys so far.
+    /// The keys seen so far.
     pub fn keys(&self) -> &[Vec<u8>] {
         &self.keys
     }
 
-    /// Whether a write of this key was accepted below what everybody had forgotten.
+    /// Whether a write of this key was accepted below a version that all nodes had evicted.
     pub fn is_late(&self, key: KeyNumber) -> bool {
         self.late[key]
     }
 
-    /// Notes a broken promise; the first is kept.
+    /// Records a violation, unless there is an earlier one.
     pub fn fail(&mut self, invariant: &'static str, what: impl FnOnce() -> String) {
         if self.violation.is_none() {
             self.violation = Some(Violation { invariant, at_us: self.now_us, what: what() });
         }
     }
 
-    /// A write begins, of a value that ends at this virtual time.
+    /// Records the start of a write that expires at `ends_us`, in virtual time.
     pub fn issue(&mut self, key: KeyNumber, version: Version, ends_us: Option<u64>) {
-        // The order of versions, said once more: nodes and oracle ask the same code, and would be wrong together.
+        // An independent copy of the version order: with shared code, the nodes and the oracle would be wrong together.
         let rank = |version: Version| {
             let lifetime = version.lifetime;
             let decided = (lifetime.shortened(), lifetime.expires_at_ms());
@@ -289,7 +288,7 @@ impl Oracle {
         self.issued[key].iter().any(|(issued, _)| *issued == version)
     }
 
-    /// A write begins again with a lifetime that counts as decided later, and ends when it did.
+    /// Records that a write restarted with the same expiry time, marked as set later.
     pub fn issue_again(&mut self, key: KeyNumber, before: Version, version: Version) {
         if !version.is_same_value(before) || version.lifetime.expires_at_ms() != before.lifetime.expires_at_ms() {
             self.fail("I3", || format!("a write of {before:?} of key {key} became one of {version:?}"));
@@ -297,8 +296,8 @@ impl Oracle {
         self.issue(key, version, self.ends_us(key, before));
     }
 
-    /// A coordinator accepted a write under a dot. It is late when the coordinator's version vector has the dot of
-    /// something newer, which it must have forgotten, or when it is not synced, and so cannot know.
+    /// Records that a coordinator accepted a write under a dot. The write is late if the coordinator has seen the dot
+    /// of a newer one, which it must have evicted, or if it is not synced and so cannot know.
     pub fn accepted(&mut self, key: KeyNumber, version: Version, dot: Dot, by: &Node) {
         let newer = |&&(known, _): &&(Version, Option<Dot>)| known > version;
         let partition = self.hashes[key].partition(by.partitions_in_all());
@@ -308,7 +307,7 @@ impl Oracle {
         };
         let life = self.life(by.peer().incarnation);
         let known = life.known.get(key).copied().flatten();
-        // As it was looked at last, before this write.
+        // The state at the last observation, before this write.
         let held = [&life.live, &life.marked].map(|held| held.get(key).copied().flatten()).into_iter().max().flatten();
         if held > Some(version) {
             let peer = by.peer();
@@ -320,8 +319,8 @@ impl Oracle {
         self.issued[key].push((version, Some(dot)));
     }
 
-    /// A node refused a write because of what it knows. What ends before the write does is no reason, at the same time: it
-    /// may have ended already, and then nobody can read either.
+    /// Checks a write that a node rejected as superseded by `by`. At equal timestamps, a version that expires earlier
+    /// is no valid reason: it may have expired already, and then neither would be readable.
     pub fn superseded(&mut self, key: KeyNumber, version: Version, by: Option<Version>) {
         let is_reason = by.is_some_and(|by| match by.timestamp.cmp(&version.timestamp) {
             Ordering::Less => false,
@@ -350,7 +349,7 @@ impl Oracle {
         vector.is_some() && (known >= Some(version) || self.issued[key].iter().any(seen))
     }
 
-    /// A write was acknowledged.
+    /// Records that a write was acknowledged.
     pub fn acknowledge(&mut self, key: KeyNumber, version: Version, holders: impl Iterator<Item = Peer>) {
         let has = |peer: &Peer| self.life(peer.incarnation).known.get(key).copied().flatten() >= Some(version);
         let witnesses = holders.filter(has).map(|peer| peer.incarnation).collect();
@@ -358,7 +357,7 @@ impl Oracle {
         self.acknowledged.push(Acknowledged { key, version, witnesses });
     }
 
-    /// A read gave this value. `heard` is what the owners answered that were asked.
+    /// Checks a read's version against `heard`, the replies of the owners that it asked.
     pub fn read_heard(&mut self, key: KeyNumber, version: Version, heard: &[Read]) {
         let has_authority = heard.iter().any(|read| read.synced);
         let newer = heard.iter().find(|read| match read.known {
@@ -376,7 +375,7 @@ impl Oracle {
         }
     }
 
-    /// A read gave this value, which it had heard at this time.
+    /// Checks a read's version, which it received at `heard_us`.
     pub fn read(&mut self, key: KeyNumber, version: Version, value_is_right: bool, heard_us: u64) {
         let ends_us = self.ends_us(key, version).map(|ends_us| ends_us + self.skew_us + CLOCK_US);
         if let Some(ends_us) = ends_us.filter(|&ends_us| ends_us <= heard_us) {
@@ -408,7 +407,7 @@ impl Oracle {
         self.lives.get(incarnation.number() as usize).unwrap_or(&NEW)
     }
 
-    /// A record was found in a snapshot whose save began at this time. `digest` is that of its value.
+    /// Checks a record of a snapshot whose save began at `began_us`. `digest` is its value's digest.
     pub fn saved(&mut self, key: KeyNumber, version: Version, digest: Option<u64>, began_us: u64) {
         let is_right = match digest {
             Some(digest) => version.is_same_value(Version::put(version.timestamp, digest)),
@@ -424,7 +423,7 @@ impl Oracle {
         }
     }
 
-    /// Whether a value that some node has is to be there still, or something newer, if no node fails.
+    /// Whether a value on some node must survive, as it is or in a newer version, if no node fails.
     pub fn is_to_be_kept(&self, key: KeyNumber, version: Version) -> bool {
         let mut issued = self.issued[key].iter().map(|(version, _)| *version);
         !self.late[key]
@@ -432,12 +431,12 @@ impl Oracle {
             && !issued.any(|issued| issued >= version && self.may_have_ended(key, issued))
     }
 
-    /// A write of this version may be accepted though something newer was written, which all may have forgotten.
+    /// Allows a write of this version to be accepted below a newer one, which all nodes may have evicted.
     pub fn is_late_from_now_on(&mut self, key: KeyNumber, version: Version) {
         self.late[key] |= self.issued[key].iter().any(|(issued, _)| *issued > version);
     }
 
-    /// An incarnation is over.
+    /// Records the end of an incarnation.
     pub fn end(&mut self, life: Incarnation) {
         if let Some(life) = self.lives.get_mut(life.number() as usize) {
             life.is_over = true;

@@ -1,7 +1,7 @@
+//! The oracle's final check, of every key.
 //! ```text
-//!   the faults are over, and all is quiet  ->  all owners of each key say the same?  ->  is that the newest that anybody knew?
+//!   faults and traffic have ended  ->  do the owners of each key agree?  ->  on the newest version that any node knew?
 //! ```
-//! The last look, at everything.
 
 use super::{Acknowledged, Oracle};
 use crate::embedded::protocol::Peer;
@@ -10,7 +10,7 @@ use crate::model::known::Known;
 use crate::model::version::{Kind, Version};
 
 impl Oracle {
-    /// After all is quiet: `owners_of` gives the live owners of a key, `everything_fits` that no node ever ran out of room.
+    /// Checks the converged state. `present` lists the running incarnations, and `owners_of` gives a key's live owners.
     pub fn conclude(
         &mut self,
         present: &[Incarnation],
@@ -20,7 +20,7 @@ impl Oracle {
         let everything_fits = !self.something_fell_out;
         for key in 0..self.keys.len() {
             let owners = owners_of(&self.keys[key]);
-            // What ends about now may be gone on one node and not on another.
+            // A value that expires about now may be gone on one node but not on another.
             let goes_on = |version: &Version| !self.may_have_ended(key, *version);
             let live = owners.iter().map(|(_, known)| live_of(*known).filter(goes_on));
             let live: Vec<Option<Version>> = live.collect();
@@ -49,7 +49,7 @@ impl Oracle {
                 self.fail("I9", || format!("{peer:?} lacks {top:?} of key {key}: {owners:?}"));
             }
         }
-        // What a node handed over to one that is broken now is out of reach.
+        // Data that was rebalanced to a node that is now down is unreachable.
         if everything_fits && !any_broken {
             self.check_acknowledged(present, &owners_of);
         }
@@ -59,9 +59,9 @@ impl Oracle {
         let lost = self.acknowledged.iter().find(|acknowledged| {
             let key = acknowledged.key;
             let top = present.iter().filter_map(|life| self.life(*life).known.get(key).copied().flatten()).max();
-            // A removal's marker may be dropped once all have seen it, and then nothing tells.
+            // A stable tombstone may be dropped, which leaves no trace of the write.
             let is_removed = top.is_some_and(|top| top.kind() == Kind::Remove);
-            // So may that of what has ended.
+            // So may the marker of an expired value.
             let is_expired = top.is_some_and(|top| self.may_have_ended(key, top));
             !self.late[key]
                 && !is_removed

@@ -1,7 +1,7 @@
+//! The oracle's check of a node after each event.
 //! ```text
-//!   something happened to a node  ->  how full is it?  what does it know of each key?  ->  may that follow what was before?
+//!   an event on a node  ->  its memory use, and its version of each key  ->  is that a legal step from the last state?
 //! ```
-//! The look at a node after each event.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use crate::model::known::Known;
 use crate::model::version::{Kind, Version};
 
 impl Oracle {
-    /// Everything was cleared: whatever is still held from now on was never written, as far as anybody is to know.
+    /// Records a clear. From now on, any older entry that a node holds counts as never written.
     pub fn clear(&mut self) {
         self.issued.iter_mut().for_each(Vec::clear);
         self.late.fill(false);
@@ -27,7 +27,7 @@ impl Oracle {
         self.issued[key].iter().any(|&(version, dot)| dot.is_some() && is_it(version))
     }
 
-    /// Looks at a node after something happened to it.
+    /// Checks a node after an event.
     pub fn observe(&mut self, node: &Node, cause: Cause, place: &Where) {
         let peer = node.peer();
         let number = peer.incarnation.number() as usize;
@@ -49,7 +49,7 @@ impl Oracle {
         // Evictions for version vectors count with the others here.
         let (has_evicted, given_back) = (stats.evictions > life.all_evictions, stats.expired - life.expired);
         (life.evictions, life.all_evictions, life.expired) = (evictions, stats.evictions, stats.expired);
-        // What one node had no room for, another that pulls from it hears to be seen.
+        // A write that did not fit on one node counts as seen by every node that pulls from it.
         let fallen = stats.evictions + stats.refused + stats.markers_lost;
         self.something_fell_out |= fallen > 0;
         let has_lost = std::mem::replace(&mut life.fallen, fallen) != fallen || given_back > 0;
@@ -78,7 +78,7 @@ impl Oracle {
         self.lives[number] = life;
     }
 
-    /// Looks at all partitions. How many entries that are gone may have ended.
+    /// Inspects all partitions. Returns how many of the vanished entries may have expired.
     fn look_at_all(&mut self, life: &mut Life, node: &Node) -> u64 {
         let mut ended = 0;
         for partition in 0..node.partitions_in_all() {
@@ -89,7 +89,7 @@ impl Oracle {
                 ended += self.look_at(life, node, partition);
                 continue;
             }
-            // What a node has handed over it knows no more.
+            // A node keeps nothing of a partition that it has released.
             for at in 0..self.keys_of[usize::from(partition)].len() {
                 let key = self.keys_of[usize::from(partition)][at];
                 if life.known[key].take().is_some() {
@@ -103,7 +103,7 @@ impl Oracle {
         ended
     }
 
-    /// Looks at one partition that the node holds. How many of its entries that are gone may have ended.
+    /// Inspects one held partition. Returns how many of its vanished entries may have expired.
     fn look_at(&mut self, life: &mut Life, node: &Node, partition: PartitionId) -> u64 {
         let of_partition = usize::from(partition);
         for &key in &self.keys_of[of_partition] {
@@ -121,12 +121,12 @@ impl Oracle {
             as u64
     }
 
-    /// Notes an entry that was live before and is not now. Whether it may have ended.
+    /// Records an entry that is no longer live. Returns whether it may have expired.
     fn is_gone(&mut self, life: &Life, key: KeyNumber) -> bool {
         let at = |versions: &[Option<Version>]| versions.get(key).copied().flatten();
         let Some(was) = at(&life.was_live).filter(|&was| at(&life.live) != Some(was)) else { return false };
         let may_have_ended = self.may_have_ended(key, was);
-        // It is gone, or a marker at the same version: it was evicted, dropped as maybe stale, or handed over.
+        // It is gone, or a marker at the same version: it was evicted, dropped as possibly stale, or rebalanced.
         self.evicted[key] |= !may_have_ended && at(&life.live).is_none() && at(&life.known) == Some(was);
         may_have_ended
     }
@@ -143,7 +143,7 @@ impl Oracle {
             Known::Marker(version) => (version, false),
             Known::Nothing => return,
         };
-        // A node that had to drop markers knows that it did, and lets nothing live in that may be older.
+        // A node that had to drop markers knows it, and stores no possibly older version as live.
         let is_old = !is_live && life.was_marked.get(key).copied().flatten() == Some(version);
         let is_lost = is_old
             || !is_live && life.known[key].map(|known| known.timestamp) <= life.lost_watermarks[usize::from(partition)];
@@ -160,12 +160,12 @@ impl Oracle {
             let seen = |&(newer, dot): &(Version, Option<Dot>)| {
                 newer > version && dot.is_some_and(|dot| vector.is_some_and(|vector| vector.has(dot)))
             };
-            // What only ended incarnations knew is gone; a version vector may count it as seen all the same.
+            // A write known only to ended incarnations is lost, although a version vector may still count it as seen.
             let is_known = |newer: &Version| {
                 let lives = [&*life].into_iter().chain(&self.lives).filter(|life| !life.is_over);
                 lives.filter_map(|life| life.ever.get(key)).any(|ever| ever.contains(newer))
             };
-            // A version may have been accepted more than once, and only one of its dots be lost.
+            // A version may have been accepted more than once, with only one of its dots lost.
             let all_seen =
                 |newer: &Version| self.issued[key].iter().all(|one| one.0 != *newer || one.1.is_none() || seen(one));
             let all_newer = self.issued[key].iter().copied().filter(seen);
@@ -180,7 +180,7 @@ impl Oracle {
             let name = String::from_utf8_lossy(&self.keys[key]).into_owned();
             self.fail("I3", || format!("{peer:?} holds {version:?} of {name}, which nobody wrote"));
         }
-        // An evicted value whose marker is all that is left.
+        // Only the marker of an evicted value is left.
         if !is_live && version.kind() == Kind::Put && !self.may_have_ended(key, version) {
             self.evicted[key] = true;
         }
@@ -195,13 +195,13 @@ impl Oracle {
         held[key] = Some(version);
     }
 
-    /// A node holds a version under this dot: another than it was accepted under if it was re-dotted.
+    /// Records the dot under which a node holds a version. After re-dotting, it differs from the accepted one.
     fn named(&mut self, life: &mut Life, key: KeyNumber, known: Known, dot: Dot) {
         let (Known::Live(version) | Known::Marker(version)) = known else { return };
         if key >= life.dots.len() {
             life.dots.resize(key + 1, None);
         }
-        // What nobody wrote gets no dot here: that it is there is told when it is looked at.
+        // A version that was never written gets no dot here: `look` reports it.
         if life.dots[key].replace(dot) != Some(dot)
             && !self.issued[key].contains(&(version, Some(dot)))
             && self.is_issued(key, version)

@@ -1,8 +1,8 @@
+//! Draws a trial from a seed. Features that were added later have their own random streams, with constants chosen so
+//! that every seed that once found a bug keeps its run.
 //! ```text
-//!   seed  ->  nodes, copies, bytes  ->  weather  ->  clients  ->  faults      each from chances of its own
+//!   seed  ->  nodes, replicas, bytes  ->  network faults  ->  clients  ->  node faults
 //! ```
-//! What a seed decides. Chances that were added later have constants of their own, which leave every seed that once found
-//! something as it was.
 
 use super::kinds::{
     CLEARS, CROWDS, FILES, LARGE_EVERY, PLANS, SHARED, add_snapshots, faults, jumps, make_crowded, make_haunted,
@@ -16,20 +16,20 @@ use crate::model::error::Error;
 use crate::simulation::world::Fault;
 use std::sync::Arc;
 
-/// What a seed decides, within what the caller fixed.
+/// The trial of a seed, within the caller's options.
 ///
 /// # Errors
 /// [`Error::Invalid`] when nodes or replicas are out of range.
 pub fn trial(seed: u64, options: Options) -> Result<Trial, Error> {
     let mut trial = usual(seed, options)?;
     make_special(&mut trial, options)?;
-    // There may be fewer nodes than at first.
+    // A special trial may have fewer nodes than were first drawn.
     let nodes = trial.config.nodes();
     trial.jumps.retain(|jump| jump.node < nodes);
     Ok(trial)
 }
 
-/// The sizes, the weather and the faults of a seed.
+/// The sizes, network behaviour and faults of an ordinary seed.
 fn usual(seed: u64, options: Options) -> Result<Trial, Error> {
     let mut chance = Chance::new(seed ^ 0x5EED);
     let nodes = options.nodes.unwrap_or_else(|| 2 + chance.below(5) as u8).max(options.replicas.unwrap_or(1));
@@ -88,20 +88,20 @@ fn usual(seed: u64, options: Options) -> Result<Trial, Error> {
     Ok(trial)
 }
 
-/// What only some seeds have.
+/// Adds the features that only some seeds have.
 fn make_special(trial: &mut Trial, options: Options) -> Result<(), Error> {
-    // Where no node ever comes or goes, what the network does has to be made good without that occasion. (The constant
-    // leaves every seed that once found something as it was.)
+    // Without membership changes, gossip alone must repair network faults. (The constant is chosen so that every seed
+    // that once found a bug keeps its run.)
     if Chance::new(trial.seed ^ 0x256F).permille(125) {
         trial.faults.retain(|(_, fault)| fault.is_of_network());
         trial.broken = 0;
     }
-    // (This constant does so, too.)
+    // (This constant is chosen in the same way.)
     let mut clocks = Chance::new(trial.seed ^ 0x259A);
     if clocks.permille(125) {
         trial.jumps = jumps(&mut clocks, trial.config.nodes(), trial.ends_us);
     }
-    // A chance of its own, too, and a constant that leaves those seeds as they were.
+    // Likewise a separate stream, with a constant that preserves those seeds.
     let mut plan = Chance::new(trial.seed ^ PLANS);
     if plan.permille(125) {
         make_planned(trial, &mut plan, options)?;
@@ -111,14 +111,14 @@ fn make_special(trial: &mut Trial, options: Options) -> Result<(), Error> {
         add_snapshots(trial, &mut files);
     }
     trial.keys_share_hashes = Chance::new(trial.seed ^ SHARED).permille(60);
-    // What was saved may be restored after a clear, which is no mistake: such seeds have one or the other.
+    // A restore may rightly bring back cleared entries, so a seed has either restores or clears.
     let mut clears = Chance::new(trial.seed ^ CLEARS);
     if clears.permille(80) && !trial.faults.iter().any(|(_, fault)| matches!(fault, Fault::Restore { .. })) {
         for _ in 0..1 + clears.below(4) {
             trial.faults.push((clears.below(trial.ends_us), Fault::Clear));
         }
     }
-    // And these have more to know than fits, or nearly.
+    // In these seeds, the metadata outgrows a node, or nearly does.
     let mut crowd = Chance::new(trial.seed ^ CROWDS);
     if trial.seed % LARGE_EVERY == LARGE_EVERY - 1 {
         make_large(trial, options)?;

@@ -1,7 +1,7 @@
+//! The kinds of fault-injection run.
 //! ```text
-//!   usual faults   planned: nothing fails   haunted: one node crashes and crashes   crowded: up to 100 nodes   large: many keys
+//!   usual faults   planned: nothing fails   haunted: one node crashes repeatedly   crowded: up to 100 nodes   large: many keys
 //! ```
-//! Kinds of bad days.
 
 use super::trial::{Jump, Options, Times, Trial};
 use crate::embedded::runtime::simulated::{Chance, Weather};
@@ -10,21 +10,21 @@ use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::simulation::world::Fault;
 
-/// Which seeds save and restore, and in which keys share hashes: these, too, leave what once found something as it was.
+/// The streams that pick seeds with snapshots and with colliding keys. They too preserve the seeds that found bugs.
 pub(super) const FILES: u64 = 0x1091;
 
 pub(super) const SHARED: u64 = 0x10CB;
 
-/// And in which everything is cleared now and then.
+/// The stream that picks seeds with clears.
 pub(super) const CLEARS: u64 = 0xC1EA;
 
-/// One seed of this many is large.
+/// One in this many seeds is large.
 pub(super) const LARGE_EVERY: u64 = 20_000;
 
 /// How many keys a large node holds.
 pub(super) const LARGE_KEYS: u64 = 100_000;
 
-/// Snapshots are saved, and each is restored a while later.
+/// Plans some saves, each followed by a restore.
 pub(super) fn add_snapshots(trial: &mut Trial, chance: &mut Chance) {
     for _ in 0..1 + chance.below(3) {
         let at_us = chance.below(trial.ends_us);
@@ -34,7 +34,7 @@ pub(super) fn add_snapshots(trial: &mut Trial, chance: &mut Chance) {
     }
 }
 
-/// Few nodes that hold very many keys, with room for all, and a short day.
+/// A short run with few nodes, very many keys, and room for all of them.
 pub(super) fn make_large(trial: &mut Trial, options: Options) -> Result<(), Error> {
     let mut chance = Chance::new(trial.seed ^ 0x1A46E);
     let nodes = options.nodes.unwrap_or_else(|| 2 + chance.below(2) as u8).max(options.replicas.unwrap_or(1));
@@ -50,10 +50,10 @@ pub(super) fn make_large(trial: &mut Trial, options: Options) -> Result<(), Erro
     Ok(())
 }
 
-/// Which seeds are of crowds.
+/// The stream that picks crowded and haunted seeds.
 pub(super) const CROWDS: u64 = 0x4A68;
 
-/// Up to 100 small nodes with up to as many copies, and a few timestamps; nodes crash, and are cut off.
+/// Up to 100 small nodes with up to as many replicas, and few timestamps. Nodes crash and are partitioned.
 pub(super) fn make_crowded(trial: &mut Trial, chance: &mut Chance) -> Result<(), Error> {
     let nodes = 10 + chance.below(91);
     let replicas = 1 + if chance.permille(300) { nodes - 1 } else { chance.below(nodes) };
@@ -79,12 +79,12 @@ pub(super) fn make_crowded(trial: &mut Trial, chance: &mut Chance) -> Result<(),
     }
 }
 
-/// A few small nodes: one is away for long, noticed or not, and another crashes and comes back again and again.
+/// A few small nodes: one is unreachable for a long time, detected or not, and another crashes and recovers repeatedly.
 pub(super) fn make_haunted(trial: &mut Trial, chance: &mut Chance) -> Result<(), Error> {
     let nodes = 3 + chance.below(2);
     let replicas = if chance.permille(850) { nodes } else { 2 + chance.below(nodes - 1) };
     make_small(trial, chance, nodes, replicas)?;
-    // Each incarnation is to name something in each partition.
+    // Each incarnation should issue a dot in each partition.
     (trial.ends_us, trial.gossip_us) = (8_000_000 + chance.below(4_000_000), 4_000 + chance.below(8_000));
     (trial.call_us_max, trial.reads_permille) = (1_000 + chance.below(2_000), 100);
     trial.weather.delay_us_max = 100 + chance.below(3_000);
@@ -108,7 +108,7 @@ pub(super) fn make_haunted(trial: &mut Trial, chance: &mut Chance) -> Result<(),
     Ok(())
 }
 
-/// Nodes of 16 KiB, small values and few timestamps, in a network that loses little. Faults are for the caller to plan.
+/// Nodes of 16 KiB, small values and few timestamps, on a network with little loss. The caller plans the faults.
 pub(super) fn make_small(trial: &mut Trial, chance: &mut Chance, nodes: u64, replicas: u64) -> Result<(), Error> {
     let config = Config::new(nodes as usize, Some(replicas as usize))?.node_bytes(16 * 1024)?;
     trial.config = config.write_quorum(if chance.permille(500) { Quorum::One } else { Quorum::All })?;
@@ -122,7 +122,7 @@ pub(super) fn make_small(trial: &mut Trial, chance: &mut Chance, nodes: u64, rep
     Ok(())
 }
 
-/// Clocks are set about once a second, in the order of time.
+/// Clock jumps, about one a second, in time order.
 pub(super) fn jumps(chance: &mut Chance, nodes: u8, ends_us: u64) -> Vec<Jump> {
     let mut at_us = 0;
     let next = || {
@@ -133,10 +133,10 @@ pub(super) fn jumps(chance: &mut Chance, nodes: u8, ends_us: u64) -> Vec<Jump> {
     std::iter::from_fn(next).collect()
 }
 
-/// Which seeds are of plans.
+/// The stream that picks planned seeds.
 pub(super) const PLANS: u64 = 0x329C;
 
-/// Nothing fails in this trial: nodes join and leave, several at a time, with room for everything, and mostly with one copy.
+/// A run without failures: nodes join and leave, several at a time, with room for everything and mostly one replica.
 pub(super) fn make_planned(trial: &mut Trial, chance: &mut Chance, options: Options) -> Result<(), Error> {
     let nodes = trial.config.nodes();
     let replicas = match options.replicas {
@@ -183,7 +183,7 @@ pub(super) fn faults(chance: &mut Chance, nodes: u8, replicas: u8, node_bytes: u
         let sides = u128::from(chance.bits());
         let noticed_us = chance.below(600_000);
         let back_us = chance.below(2_000_000);
-        // As large as the others or twice that: alone it must hold the version vectors of all that they held.
+        // As large as the others, or twice that: it may have to hold all their version vectors alone.
         let bytes = node_bytes << chance.below(2);
         if kinds >> kind & 1 == 0 {
             continue;

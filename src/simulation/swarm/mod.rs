@@ -1,8 +1,8 @@
+//! Swarm testing (Groce et al., 2012): each seed picks its own sizes and only a few kinds of faults, so that rare
+//! combinations occur and no kind masks the others.
 //! ```text
-//!   seed  ->  a trial: how many nodes, how small, which clocks, which weather, which faults when
+//!   seed  ->  a trial: the number and size of nodes, their clocks, the network's behaviour, the faults and their times
 //! ```
-//! Swarm testing (Groce et al., 2012): each seed picks its own sizes and its own few kinds of faults, so that rare
-//! combinations come up, and no kind drowns the others.
 
 mod draw;
 mod kinds;
@@ -26,15 +26,15 @@ use words::{key_of, value_of};
 /// Runs one seed.
 ///
 /// # Errors
-/// The first promise that was broken.
+/// The first violated invariant.
 pub fn run(seed: u64, options: Options) -> Result<Counts, Violation> {
     run_until_over(seed, options, &Arc::default())
 }
 
-/// The same, unless it is over before: then what comes of it means nothing.
+/// Like [`run`], but `is_over` cancels the run, and then its result is meaningless.
 ///
 /// # Errors
-/// The first promise that was broken.
+/// The first violated invariant.
 pub fn run_until_over(seed: u64, options: Options, is_over: &Arc<AtomicBool>) -> Result<Counts, Violation> {
     match trial(seed, options) {
         Ok(trial) => run_with(&Trial { is_over: Arc::clone(is_over), ..trial }),
@@ -42,17 +42,17 @@ pub fn run_until_over(seed: u64, options: Options, is_over: &Arc<AtomicBool>) ->
     }
 }
 
-/// Runs a trial as it is: that of a seed, or one with fewer faults.
+/// Runs a given trial: a seed's own, or a shrunk one.
 ///
 /// # Errors
-/// The first promise that was broken.
+/// The first violated invariant.
 pub fn run_with(trial: &Trial) -> Result<Counts, Violation> {
     Violation::or_panic(|| play(trial)).and_then(|result| result)
 }
 
 /// The keys of a trial.
 struct Keys {
-    /// Those of a large one.
+    /// The keys of a large trial; otherwise empty.
     names: Vec<Vec<u8>>,
     share_hashes: bool,
     bytes: usize,
@@ -130,7 +130,7 @@ fn play(trial: &Trial) -> Result<Counts, Violation> {
         };
         let bytes = 8 + chance.below(trial.value_bytes_max as u64) as usize;
         let what = chance.below(1000);
-        // They have a chance of their own, so that a seed is the same execution but for them.
+        // TTLs have their own random stream, so that they do not change the rest of a seed's run.
         let is_touch = trial.ttls.as_ref().is_some_and(|ttls| endings.permille(ttls.touches_permille));
         let ends = trial.ttls.as_ref().is_some_and(|ttls| endings.permille(ttls.puts_permille));
         let ttl = trial.ttls.as_ref().and_then(|ttls| ttls.ttl(&mut endings));
@@ -158,8 +158,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clocks_are_set_beside_nodes_that_are_there() {
-        // Large seeds have other nodes than they had at first.
+    fn clock_jumps_name_only_existing_nodes() {
+        // Large seeds replace the nodes that were first drawn.
         let large = (LARGE_EVERY - 1..100 * LARGE_EVERY).step_by(LARGE_EVERY as usize);
         for seed in large.chain(0..2000).chain([12_039_999]) {
             let trial = trial(seed, Options::default()).expect("valid");

@@ -1,7 +1,7 @@
+//! A trial: one run of the simulator, as data.
 //! ```text
-//!   Options  what a caller fixes  ->  Trial  all that a seed decides: cluster, weather, clients, clocks, faults
+//!   Options  fixed by the caller  ->  Trial  everything that a seed decides: cluster, network, clients, clocks, faults
 //! ```
-//! A trial: one execution of the simulator, as data.
 
 use crate::embedded::runtime::simulated::{Chance, Weather};
 use crate::model::config::Config;
@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-/// What a caller fixes; the seed picks the rest.
+/// The settings that a caller fixes; the seed picks the rest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     /// Nodes, 1 to 16.
     pub nodes: Option<u8>,
-    /// Copies of each entry, 1 to the nodes.
+    /// Replicas of each entry, from 1 to the number of nodes.
     pub replicas: Option<u8>,
 }
 
-/// All that a seed decides.
+/// Everything that a seed decides.
 #[derive(Clone, Debug)]
 pub struct Trial {
     /// The seed itself.
@@ -29,65 +29,65 @@ pub struct Trial {
     pub config: Config,
     /// The network.
     pub weather: Weather,
-    /// Between two rounds of a node, in microseconds.
+    /// A node's gossip interval, in microseconds.
     pub gossip_us: u64,
-    /// Between two calls of clients, in microseconds, at most.
+    /// The longest pause between two client calls, in microseconds.
     pub call_us_max: u64,
     /// When calls and faults end.
     pub ends_us: u64,
-    /// How many keys there are, and how long they are.
+    /// The number of keys.
     pub keys: u64,
     pub(super) key_bytes: usize,
     pub(super) value_bytes_max: usize,
     pub(super) reads_permille: u64,
     pub(super) removes_permille: u64,
     pub(super) times: Times,
-    /// Bytes in one answer to a pull, when they are fewer than usual.
+    /// The chunk size of pull replies, if it is smaller than the default.
     pub chunk_bytes: Option<usize>,
-    /// How values end, if they do.
+    /// The TTL settings, if values expire.
     pub ttls: Option<Ttls>,
-    /// When the clocks beside nodes are set, and to what.
+    /// The jumps of the nodes' clocks.
     pub jumps: Vec<Jump>,
-    /// What happens when.
+    /// The faults, each with its time.
     pub faults: Vec<(u64, Fault)>,
-    /// These nodes stay broken to the end.
+    /// A bitmask of the nodes that stay down until the end.
     pub broken: u128,
-    /// Nothing fails: nodes come and go as planned, many at a time.
+    /// Nothing fails: nodes join and leave as planned, many at a time.
     pub is_planned: bool,
-    /// How many keys are there from the beginning; 0 but for a few seeds.
+    /// The number of preloaded keys; 0 except in a few seeds.
     pub filled: u64,
-    /// Keys share hashes, two and two.
+    /// Keys collide in pairs.
     pub keys_share_hashes: bool,
-    /// Once it is true the execution ends soon, and its result is no more than that it ended.
+    /// Set to cancel the run, whose result is then meaningless.
     pub is_over: Arc<AtomicBool>,
 }
 
-/// The clock beside a node is set, back or forth: nodes beside it measure ends by it, and clients take timestamps from it.
+/// A node's clock jumps forwards or backwards. The node uses it for expiry, and its clients for timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Jump {
-    /// When.
+    /// The virtual time of the jump.
     pub(super) at_us: u64,
-    /// Which node's.
+    /// The node.
     pub(super) node: NodeId,
-    /// How far ahead of the slowest clock it is from then on: this many thousandths of what clocks differ by at most.
+    /// Its new lead over the slowest clock, in thousandths of the maximum skew.
     pub(super) ahead_permille: u64,
 }
 
-/// The clocks of clients are off by so much at most, in units of timestamps.
+/// The maximum skew of the clients' clocks, in timestamp units.
 pub(super) const SKEW_MAX: u64 = 40;
 
-/// How values end.
+/// The TTL settings of a trial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ttls {
-    /// How many puts of a thousand have a time to live.
+    /// The share of puts with a TTL, per thousand.
     pub(super) puts_permille: u64,
-    /// How many reads of a thousand are touches.
+    /// The share of reads that are touches, per thousand.
     pub(super) touches_permille: u64,
-    /// How many puts of a thousand are of one and the same value: then the end is all that tells them apart.
+    /// The share of puts with one fixed value, per thousand. Only their expiry distinguishes them.
     pub(super) same_permille: u64,
-    /// Up to this many milliseconds; some live a hundred times as long, and some for ever.
+    /// The usual maximum TTL, in milliseconds. Some TTLs are a hundred times longer, and some values have none.
     pub(super) ms_max: u64,
-    /// By how much the clock beside each node is ahead, in milliseconds.
+    /// How far each node's clock is ahead, in milliseconds.
     pub(super) skews_ms: Vec<u64>,
 }
 
@@ -110,15 +110,15 @@ impl Ttls {
     }
 }
 
-/// How users give timestamps.
+/// How clients choose timestamps.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Times {
     /// Every write has a higher one.
     Rising,
-    /// A few numbers, again and again: ties and late writes.
+    /// A few repeated numbers, which cause ties and late writes.
     Few,
-    /// Rising, and out of order by a little.
+    /// Rising, but slightly out of order.
     Nearly,
-    /// Rising, and each client's clock is off by its own.
+    /// Rising, with a different skew for each client.
     Skewed,
 }

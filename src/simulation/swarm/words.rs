@@ -1,9 +1,9 @@
-//! Keys and values of simulations: their texts are made once.
+//! The keys and values of simulations, generated once per process.
 
 use crate::embedded::runtime::simulated::Chance;
 use std::sync::OnceLock;
 
-/// Keys are taken from here: 64 names, short and long.
+/// One of 64 key names, in a short or long form.
 pub(super) fn key_of(number: u64, bytes: usize) -> &'static [u8] {
     static KEYS: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
     let keys = KEYS.get_or_init(|| {
@@ -16,8 +16,8 @@ pub(super) fn key_of(number: u64, bytes: usize) -> &'static [u8] {
 
 pub(super) const LENGTHS: [usize; 3] = [1, 200, 600];
 
-/// Keys that have one hash, two and two: 2^34 hashes have about this many such pairs. What takes a hash for a key loses
-/// one of two.
+/// Pairs of keys with the same hash: 2^34 hashes contain about this many such pairs. Code that mistakes a hash for a
+/// key loses one key of each pair.
 pub const KEYS_OF_ONE_HASH: [[&[u8; 16]; 2]; 13] = [
     [b"acbjdickfeccbcid", b"fidllindebemlcmb"],
     [b"bkidpebhnplogpcc", b"jdadkjmllklajbel"],

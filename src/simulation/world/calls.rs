@@ -1,8 +1,8 @@
+//! Runs the calls of clients and nodes in a simulated cluster, message by message.
 //! ```text
 //!   a put, get, remove, touch or gossip    ->  its next message  ->  network  ->  node  ->  network  ->  its next message
 //!                                                   |  lost: a timeout
 //! ```
-//! What clients and nodes do in a simulated cluster: each call, message by message.
 
 use std::time::Duration;
 
@@ -26,19 +26,19 @@ use crate::simulation::oracle::{Cause, KeyNumber, Where};
 use crate::store::Outcome;
 use crate::values::lent::BorrowedValue;
 
-/// A caller gives up on a message after so long, in microseconds of virtual time.
+/// A caller's timeout for a message, in microseconds of virtual time.
 const TIMEOUT_US: u64 = 500_000;
-/// It is not known how long a change of the membership takes; a call that met one tries again after so long.
+/// A membership change takes an unknown time, so a call that meets one retries after this pause.
 const PAUSE_US: u64 = 1_000;
 
-/// A call or an anti-entropy conversation on its way.
+/// A call or an anti-entropy exchange in progress.
 pub(super) struct Call<'w> {
     home: NodeId,
     pub(super) turn: u32,
     kind: Kind<'w>,
 }
 
-/// What it is.
+/// The kind and state of a call.
 enum Kind<'w> {
     Write {
         writing: Writing<'w>,
@@ -52,27 +52,27 @@ enum Kind<'w> {
         best: Option<Best>,
         heard: Vec<Read>,
         promised: Option<Version>,
-        /// What is found gets another lifetime.
+        /// For a touch: the new TTL of the value found.
         touch: Option<Option<Duration>>,
     },
     AntiEntropy(AntiEntropy),
 }
 
-/// The answer that a read has so far.
+/// A read's best result so far.
 struct Best {
     version: Version,
-    /// The value was one that was put so.
+    /// The value matches its version's digest.
     is_right: bool,
     heard_us: u64,
 }
 
 impl<'w> World<'w> {
-    /// A client begins something.
+    /// Starts a client's operation.
     pub(super) fn start(&mut self, home: NodeId, operation: Operation<'w>) {
         if self.is_quiet {
             return;
         }
-        self.be_beside(home);
+        self.use_clock_of(home);
         let (key, touch, write) = match operation {
             Operation::Get { key } => (key, None, None),
             Operation::Touch { key, ttl } => (key, Some(ttl), None),
@@ -101,7 +101,7 @@ impl<'w> World<'w> {
         self.write(home, number, write, ttl);
     }
 
-    /// A client begins to write, with a value that ends after so long.
+    /// Starts a client's write, whose value expires after `ttl`.
     fn write(&mut self, home: NodeId, number: KeyNumber, write: Write<'w>, ttl: Option<Duration>) {
         let key = write.key;
         match self.cluster.begin(write, None, None) {
@@ -115,8 +115,8 @@ impl<'w> World<'w> {
         }
     }
 
-    /// Everything was cleared. What is being written may come after it; what is being read may come from before it, and
-    /// nobody asks.
+    /// Handles calls in progress after a clear. Writes may land after it. Reads may return data from before it, so they
+    /// are dropped unchecked.
     pub(super) fn go_on_after_clear(&mut self) {
         for call in &mut self.calls {
             match call.as_mut().map(|call| &mut call.kind) {
@@ -136,13 +136,13 @@ impl<'w> World<'w> {
         self.advance(self.calls.len() - 1);
     }
 
-    /// A node's turn to gossip, and the next one after it.
-    pub(super) fn beat(&mut self, node: NodeId) {
+    /// Runs a node's gossip round, and schedules its next one.
+    pub(super) fn gossip_tick(&mut self, node: NodeId) {
         if self.is_quiet {
             return;
         }
         let wait = self.gossip_us * 3 / 4 + self.network.chance.below(self.gossip_us / 2);
-        self.network.after(wait, Event::Beat { node });
+        self.network.after(wait, Event::Gossip { node });
         self.gossip(node);
         if node == 0 {
             let before = self.cluster.view().epoch();
@@ -157,10 +157,10 @@ impl<'w> World<'w> {
     pub(super) fn gossip(&mut self, node: NodeId) {
         let round = self.rounds[usize::from(node)];
         self.rounds[usize::from(node)] += 1;
-        self.be_beside(node);
+        self.use_clock_of(node);
         if self.cluster.runtime().incarnation(node).is_some() && self.cluster.view().live().contains(node) {
             let exchanges = self.cluster.exchanges_of(node, round);
-            // What had ended has given back its space.
+            // Expired entries have been reclaimed.
             self.observe(node, Cause::Repair, &Where::Condition(Vec::new()));
             for exchange in exchanges {
                 let exchange = match self.chunk_bytes {
@@ -172,13 +172,13 @@ impl<'w> World<'w> {
         }
     }
 
-    /// Lets a call send what it wants to send next, or ends it.
+    /// Sends a call's next message, or finishes the call.
     pub(super) fn advance(&mut self, number: usize) {
         let Some(mut call) = self.calls[number].take() else { return };
         call.turn += 1;
         let (home, turn) = (call.home, call.turn);
-        // The home of a conversation between nodes is who asks.
-        self.be_beside(home);
+        // The home of an exchange between nodes is the node that asks.
+        self.use_clock_of(home);
         let (to, source, request) = match &mut call.kind {
             Kind::Write { writing, key, version, promised } => match self.cluster.turn(writing) {
                 Ok(Turn::Send(to, request)) => {
@@ -228,7 +228,7 @@ impl<'w> World<'w> {
                     if to != asker {
                         break (to, asker.node, Carried::Request(owned(request)));
                     }
-                    // What a node asks itself needs no network.
+                    // A node's request to itself bypasses the network.
                     let place = if self.is_large { changed_by(&request, &self.cluster) } else { Where::All };
                     let reply = self.cluster.runtime().carry(to, &request, Wait::Blocking);
                     exchange.reply(reply);
@@ -242,7 +242,7 @@ impl<'w> World<'w> {
         self.network.after(TIMEOUT_US, Event::Timeout { call: number, turn });
     }
 
-    /// A write was acknowledged: enough owners must have seen it.
+    /// Checks that enough owners have seen an acknowledged write.
     fn acknowledged(&mut self, key: KeyNumber, version: Version, outcome: Outcome) {
         let view = self.cluster.view();
         self.oracle.acknowledge(key, version, view.live().iter().map(|node| view.peer(node)));
@@ -253,14 +253,14 @@ impl<'w> World<'w> {
             let look = &mut |node: &mut Node| seen += u8::from(oracle.has_seen(key, version, node));
             all_there &= self.cluster.runtime().visit(view.peer(owner), Wait::Blocking, look).is_ok();
         }
-        // One that crashed a moment ago, unnoticed, has seen it.
+        // An owner that has just crashed, undetected, may have seen it.
         if all_there && seen < outcome.reached {
             self.oracle
                 .fail("I9", || format!("{outcome:?} for {version:?} of key {key}, which {seen} owners have seen"));
         }
     }
 
-    /// A read ended, and found this.
+    /// Checks the result of a finished read.
     fn found(
         &mut self,
         home: NodeId,
@@ -281,19 +281,19 @@ impl<'w> World<'w> {
         }
     }
 
-    /// A value was found that is to have another lifetime.
+    /// Rewrites the value that a touch found, with its new TTL.
     fn touch(&mut self, home: NodeId, number: KeyNumber, key: Key<'w>, found: Version, ttl: Option<Duration>) {
-        self.be_beside(home);
+        self.use_clock_of(home);
         let Some(&value) = self.values.get(&found.digest) else { return };
         let Some(lifetime) = Lifetime::new(self.clock_ms(home), ttl).after(found.lifetime) else { return };
         self.write(home, number, Write::new(key, found.with_expiry(lifetime), Some(value)), ttl);
     }
 
-    /// A message arrives at a node, or where one was.
+    /// Delivers a message to a node, which may have stopped.
     pub(super) fn arrive(&mut self, call: usize, turn: u32, home: NodeId, to: Peer, request: Carried<'w>) -> u64 {
         let node = to.node;
         let Some(life) = self.cluster.runtime().incarnation(node) else { return 8 << 32 };
-        self.be_beside(node);
+        self.use_clock_of(node);
         let reply = match &request {
             Carried::Read(key) => {
                 let mut is_right = true;
@@ -309,7 +309,7 @@ impl<'w> World<'w> {
             Carried::Request(request) => {
                 let place = if self.is_large { changed_by(request, &self.cluster) } else { Where::All };
                 if self.is_large && matches!(request, Request::Write { .. }) {
-                    // What the write is held against.
+                    // Record the state that the write is checked against.
                     self.observe(node, Cause::Repair, &place);
                 }
                 let reply = self.cluster.runtime().carry(to, request, Wait::Blocking);
@@ -319,7 +319,7 @@ impl<'w> World<'w> {
                 {
                     let key = self.oracle.number(write.key.bytes());
                     let oracle = &mut self.oracle;
-                    // It has just answered.
+                    // The node has just replied, so it is running.
                     let _ = self.cluster.runtime().visit(to, Wait::Blocking, &mut |node| {
                         oracle.accepted(key, write.version, *dot, node);
                         let partition = oracle.partition(key, node.partitions_in_all());
@@ -342,7 +342,7 @@ impl<'w> World<'w> {
         9 << 32 ^ prints << 8 ^ u64::from(node)
     }
 
-    /// A reply arrives, or none in time. One that comes too late, or twice, is nobody's.
+    /// Delivers a reply or a timeout. A late or duplicate reply is ignored.
     pub(super) fn reply(&mut self, number: usize, turn: u32, from: Peer, answered: Answered) {
         let now_us = self.network.now_us();
         let home = self.calls[number].as_ref().map_or(0, |call| call.home);
@@ -368,7 +368,7 @@ impl<'w> World<'w> {
                 false
             }
             (Kind::Read { get, best, heard, .. }, Answered::Read(read, is_right)) => {
-                // As the owner said it: what it comes to by now is for the cluster's code to say.
+                // Record the reply unchanged: applying expiry is the job of the cluster's code.
                 heard.push(read);
                 let read = read.at(clock_ms);
                 if let Known::Live(version) = read.known

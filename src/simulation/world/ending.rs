@@ -1,8 +1,8 @@
+//! The end of a simulation: after any faults, all nodes must converge.
 //! ```text
-//!   faults end  ->  all messages arrive  ->  nodes come back  ->  rounds of gossip until all agree and are silent
-//!                                                                        ->  the oracle looks at everything
+//!   faults end  ->  all messages arrive  ->  nodes recover  ->  gossip rounds until all agree and are idle
+//!                                                                        ->  the oracle checks everything
 //! ```
-//! How a simulation ends: whatever happened, all must agree in the end.
 
 use super::{Counts, EPOCH_MS, Fault, World};
 use crate::embedded::cluster::Cluster;
@@ -21,24 +21,24 @@ use crate::model::version::Timestamp;
 use crate::model::write::Write;
 use crate::simulation::oracle::Violation;
 
-/// After the faults have stopped, all must agree, and then be silent until each pair has met twice, within this many
-/// rounds of gossip; and this many more for each node.
+/// The limit on gossip rounds after the faults end: a base, and an amount per node. Within it, all nodes must converge
+/// and then stay idle until each pair has met twice.
 pub const ROUNDS_MAX: (u64, u64) = (40, 8);
 
-/// Nodes that agree, and are written to as all see at once, are silent within this many rounds, or once each pair has
+/// After writes that all owners see at once, converged nodes are idle within this many rounds, or once each pair has
 /// met.
 const SILENT_WITHIN: u64 = 10;
 
-/// How many keys are written for that, at timestamps that nobody used before.
+/// The number of keys written for that check, with timestamps above all earlier ones.
 const SILENCE_KEYS: usize = 32;
 const SILENCE_TIME: u64 = 1 << 40;
 
 impl World<'_> {
-    /// Ends the faults, brings back all nodes but those that are to stay `broken`, lets every message arrive, and gossips
-    /// until all agree. Then the oracle looks at everything.
+    /// Ends the faults, recovers all nodes except the `broken` ones, delivers every message, and gossips until all
+    /// converge. Then the oracle checks the final state.
     ///
     /// # Errors
-    /// The first promise that was broken, now or before.
+    /// The first invariant violated, now or earlier.
     pub fn settle(&mut self, broken: impl Fn(NodeId) -> bool) -> Result<Counts, Violation> {
         self.is_quiet = true;
         self.network.weather = Weather::FINE;
@@ -59,21 +59,21 @@ impl World<'_> {
         }
         self.observe_all();
         self.drain()?;
-        // Each pair has met twice in so many rounds.
+        // Each pair has met twice in this many rounds.
         let silence = 2 + 2 * self.cluster.view().members().count() as u64;
         self.counts.rounds = self.agree(any_broken, silence)?;
         self.conclude(any_broken);
-        // What is read from now on is read by the slowest clock.
+        // Later reads use the slowest clock.
         self.cluster.runtime().set_now_ms(EPOCH_MS + self.network.now_us() / 1000);
         self.result()
     }
 
-    /// Nodes that agree, all of them there, are written to, as all see at once: within ten rounds, or once each
-    /// pair has met, they say nothing more. What only some see at once may have to be told again, where one had no room for it
-    /// and another heard from that one that it was seen: for that they have as long as after faults.
+    /// Writes to a converged, fully live cluster with a quorum of all, and checks that gossip is idle within ten
+    /// rounds, or once each pair has met. A smaller quorum gets as long as after faults: its write may have to be sent
+    /// again, if one node had no room for it and another learned from that node that it was seen.
     ///
     /// # Errors
-    /// The promise that was broken.
+    /// The violated invariant.
     pub fn stay_silent(&mut self) -> Result<Counts, Violation> {
         let view = self.cluster.view();
         if view.members().any(|member| member.state != State::Live) {
@@ -98,29 +98,29 @@ impl World<'_> {
         self.result()
     }
 
-    /// Writes some keys, later than ever before, and each time later than the last time.
+    /// Writes some keys with timestamps above all earlier ones. They rise with `time`.
     fn write_for_silence(&mut self, time: u64, quorum: Quorum) {
         for number in 0..self.oracle.keys().len().min(SILENCE_KEYS) {
             let key = self.oracle.keys()[number].clone();
             let (Ok(key), Ok(value)) = (Key::new(&key), Value::new(b"silence")) else { continue };
-            // Of keys that are written one after the other some rise, some fall, and some are equal.
+            // From key to key, the timestamps rise, fall or repeat.
             let timestamp = SILENCE_TIME + time * 5 + number as u64 * 7 % 5;
             let write = Write::put(key, Timestamp::new(timestamp).unwrap_or_default(), value);
             self.oracle.issue(number, write.version, None);
-            // A node of which clocks take most may have no room for it.
+            // A node that is mostly filled with version vectors may have no room for it.
             let _ = self.cluster.write(write, Some(quorum), None);
         }
         self.observe_writes();
     }
 
-    /// Rounds of gossip until all agree, and were silent in so many of them. After how many they agreed.
+    /// Gossips until all nodes agree and have been idle for `silence` rounds. Returns the rounds until they agreed.
     fn agree(&mut self, any_broken: bool, silence: u64) -> Result<u64, Violation> {
         let rounds_max = ROUNDS_MAX.0 + ROUNDS_MAX.1 * self.cluster.view().members().count() as u64;
         let mut agreed_after = 0;
         for round in 1..=rounds_max {
             let (items, bytes) = self.gossip_once()?;
             let live = self.cluster.view().live().len() as u64;
-            // Nobody can say what a broken node has: those in doubt ask again and again, and get clocks.
+            // A broken node's data is unknown, so unsynced nodes keep asking and receive version vectors.
             let quiet = items == 0 && (bytes <= 64 * live || any_broken);
             if !quiet || !self.is_agreed(any_broken) {
                 agreed_after = round;
@@ -133,11 +133,11 @@ impl World<'_> {
         Ok(agreed_after + 1)
     }
 
-    /// Nodes give up what they no longer own. Every owner must have seen what they had.
+    /// Lets nodes release the partitions that they no longer own, and checks that every owner has seen their writes.
     pub(super) fn release_handed_over(&mut self) {
         let vector = |cluster: &Cluster<Embedded>, peer: Peer, id| {
             let mut seen = None;
-            // A node that is down has nothing to say.
+            // A node that is down is skipped.
             let _ = cluster
                 .runtime()
                 .visit(peer, Wait::Blocking, &mut |node| seen = node.vector(id).map(|(vector, _)| vector.clone()));
@@ -160,7 +160,7 @@ impl World<'_> {
         }
     }
 
-    /// One round of every node, to its end. Items and bytes that were moved.
+    /// Runs one complete gossip round on every node. Returns the items and bytes transferred.
     fn gossip_once(&mut self) -> Result<(u64, u64), Violation> {
         let before = self.moved;
         let live = self.cluster.view().live();
@@ -177,9 +177,8 @@ impl World<'_> {
         Ok((self.moved.0 - before.0, self.moved.1 - before.1))
     }
 
-    /// All live owners have seen the same, and so have all that still hold something. If no node stays broken, the
-    /// cluster itself says so. If one does, nobody can know what it has: the others may be unsure about it, but not
-    /// about each other.
+    /// Whether all live owners and holders have seen the same writes. Without a broken node, the cluster itself reports
+    /// this. A broken node's data is unknown, so the others may be unsure about it, but must agree with each other.
     fn is_agreed(&self, broken: bool) -> bool {
         if !broken {
             return self.cluster.is_converged();
@@ -187,7 +186,7 @@ impl World<'_> {
         let view = self.cluster.view();
         let vector = |node: NodeId, id| {
             let mut seen = None;
-            // A node that is down has nothing to say.
+            // A node that is down is skipped.
             let _ = self.cluster.runtime().visit(view.peer(node), Wait::Blocking, &mut |node| {
                 node.note_held(id);
                 seen = node.vector(id).map(|(vector, _)| vector.clone());
@@ -211,7 +210,7 @@ impl World<'_> {
         let mut all = String::new();
         for id in 0..view.partitions() {
             for node in view.all_holders(id).iter() {
-                // A node that is down has nothing to say.
+                // A node that is down is skipped.
                 let _ = self.cluster.runtime().visit(view.peer(node), Wait::Blocking, &mut |node| {
                     let owns = view.owners(id).contains(&node.peer().node);
                     let is_live = view.live().contains(node.peer().node);
@@ -235,7 +234,7 @@ impl World<'_> {
         for member in view.members().filter(|member| member.state == State::Live) {
             with_expiry.push(member.peer.incarnation);
             let (oracle, counts) = (&mut self.oracle, &mut self.counts);
-            // It is live.
+            // The node is live, so the visit succeeds.
             let _ = self.cluster.runtime().visit(member.peer, Wait::Blocking, &mut |node| {
                 node.check();
                 let stats = node.stats();

@@ -1,8 +1,8 @@
+//! The faults of a simulated cluster.
 //! ```text
-//!   crash, suspect, recover   block, split   cut, heal   join, leave   ->  the cluster, or the network behind its back
+//!   crash, suspect, recover   block, split   cut, heal   join, leave   ->  the cluster, or only the network
 //!   save, restore                                                     ->  the cluster, step by step (snapshots.rs)
 //! ```
-//! What goes wrong in a simulated cluster.
 
 use std::fmt;
 
@@ -12,70 +12,70 @@ use crate::embedded::protocol::Peer;
 use crate::embedded::runtime::{Runtime, Wait};
 use crate::model::ids::{NODES_MAX, NodeId};
 
-/// What can happen to nodes and to the network between them.
+/// An event that affects nodes or the network between them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A node loses its memory at once; after `noticed_us` the cluster knows.
+    /// A node loses its memory at once, and the cluster detects it after `noticed_us`.
     Crash {
-        /// Which node.
+        /// The node.
         node: NodeId,
-        /// How long nobody notices.
+        /// The time until detection.
         noticed_us: u64,
     },
-    /// A node that is down, or thought to be, comes back: with its memory if it kept it.
+    /// A node that is down or suspected returns, with its memory if it kept it.
     Recover {
-        /// Which node.
+        /// The node.
         node: NodeId,
     },
-    /// A node is thought to be down and is not: it keeps its memory, and messages under way reach it.
+    /// A running node is wrongly suspected to be down. It keeps its memory, and messages in flight reach it.
     Suspect {
-        /// Which node.
+        /// The node.
         node: NodeId,
     },
-    /// Messages from one node to another are lost, and nobody knows.
+    /// Messages from one node to another are lost, undetected.
     Block {
         /// The sender.
         from: NodeId,
         /// The receiver.
         to: NodeId,
     },
-    /// Messages between two sides are lost, both ways, and nobody knows. A node is on the side that its bit says.
+    /// An undetected network partition between two sides. Each node's bit gives its side.
     Split {
         /// One bit for each node.
         sides: u128,
     },
     /// All links work again.
     Unblock,
-    /// Two sides are cut from each other, and the cluster knows.
+    /// A network partition between two sides that the cluster knows of.
     Cut {
         /// One bit for each node.
         sides: u128,
     },
-    /// The cluster's cuts are undone.
+    /// The known network partitions end.
     Heal,
     /// A new node of this many bytes joins.
     Join {
         /// Its memory.
         bytes: u64,
     },
-    /// A node begins to leave: it hands over what it has.
+    /// A node begins to leave, and its data is rebalanced.
     Leave {
-        /// Which node.
+        /// The node.
         node: NodeId,
     },
-    /// A node that leaves is gone, if it has handed over everything; else it stays for now.
+    /// A leaving node is removed if its data has been rebalanced; otherwise it stays for now.
     Dismiss {
-        /// Which node.
+        /// The node.
         node: NodeId,
     },
-    /// Everything is cleared.
+    /// The cache is cleared.
     Clear,
-    /// What the cluster holds is saved, a step at a time.
+    /// A snapshot is saved, one step at a time.
     Save {
         /// How many events happen between two steps.
         events: u32,
     },
-    /// What was saved last, if anything was, is restored, a step at a time.
+    /// The last snapshot, if any, is restored, one step at a time.
     Restore {
         /// How many events happen between two steps.
         events: u32,
@@ -83,7 +83,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether it is of the links between nodes, and nobody knows of it.
+    /// Whether it is an undetected fault of the links between nodes.
     pub const fn is_of_network(&self) -> bool {
         matches!(self, Self::Block { .. } | Self::Split { .. } | Self::Unblock)
     }
@@ -96,7 +96,7 @@ impl fmt::Display for Fault {
 }
 
 impl World<'_> {
-    /// The cluster learns that an incarnation is over.
+    /// The cluster detects that an incarnation has ended.
     pub(super) fn notice(&mut self, life: Peer) {
         self.failures += 1;
         let view = self.cluster.view();
@@ -158,12 +158,12 @@ impl World<'_> {
             Fault::Join { bytes } => {
                 if let Ok(node) = self.cluster.admit_node(Some(bytes)) {
                     self.rounds[usize::from(node)] = 0;
-                    self.network.after(1, Event::Beat { node });
+                    self.network.after(1, Event::Gossip { node });
                 }
             }
             Fault::Leave { node } => {
                 if member(node).is_some() && !is_last(node) {
-                    // The last that stays may not leave.
+                    // This fails for the last remaining node, which may not leave.
                     let _ = self.cluster.retire_node(node.into());
                 }
             }
@@ -177,7 +177,7 @@ impl World<'_> {
         }
     }
 
-    /// From now on nobody may hold anything that was written before, but for what is being written.
+    /// Clears the cache. From now on no node may hold an earlier write, except those still in progress.
     fn clear(&mut self) {
         let nodes: Vec<NodeId> = self.cluster.view().members().map(|member| member.peer.node).collect();
         nodes.into_iter().for_each(|node| self.count_life(node));
@@ -187,9 +187,9 @@ impl World<'_> {
         self.go_on_after_clear();
     }
 
-    /// A node comes back, which the cluster takes for this incarnation.
+    /// Recovers a node that the cluster knows under this incarnation.
     fn recover(&mut self, known: Peer) {
-        // What kept its memory in the cluster's eyes may have lost it since.
+        // A node that the cluster only suspected may have crashed since.
         if self.cluster.runtime().incarnation(known.node) != Some(known.incarnation) {
             let noticed = self.cluster.fail_node(known.node.into(), true).is_ok();
             self.must(noticed);
@@ -198,12 +198,12 @@ impl World<'_> {
         self.must(back);
     }
 
-    /// Adds what an incarnation counted, before it ends.
+    /// Adds an incarnation's counters to the totals before it ends.
     fn count_life(&mut self, node: NodeId) {
         let Some(incarnation) = self.cluster.runtime().incarnation(node) else { return };
         self.oracle.end(incarnation);
         let counts = &mut self.counts;
-        // It is alive: nobody else is there to end it.
+        // The visit succeeds: no other thread can stop the node.
         let _ = self.cluster.runtime().visit(Peer { node, incarnation }, Wait::Blocking, &mut |node| {
             let stats = node.stats();
             counts.evictions += stats.evictions;

@@ -1,7 +1,7 @@
+//! The operations and messages of a simulated cluster.
 //! ```text
-//!   Operation  what a client does        Carried  a message on its way to a node        Answered  what comes back
+//!   Operation  a client's call        Carried  a message in flight to a node        Answered  its reply
 //! ```
-//! What travels in a simulated cluster.
 
 use crate::embedded::cluster::Cluster;
 use crate::embedded::protocol::{Reply, Request};
@@ -13,7 +13,7 @@ use crate::simulation::oracle::Where;
 use std::borrow::Cow;
 use std::time::Duration;
 
-/// What a client does.
+/// An operation of a client.
 #[derive(Clone, Copy, Debug)]
 pub enum Operation<'w> {
     /// A put.
@@ -22,23 +22,23 @@ pub enum Operation<'w> {
         key: &'w [u8],
         /// The value.
         value: &'w [u8],
-        /// The user's time.
+        /// The user's timestamp.
         timestamp: u64,
-        /// How long it lives; `None` for ever.
+        /// The TTL; `None` for no expiry.
         ttl: Option<Duration>,
     },
-    /// Another lifetime for what is found, from then on.
+    /// Sets a new TTL on the value found.
     Touch {
         /// The key.
         key: &'w [u8],
-        /// How long it lives; `None` for ever.
+        /// The TTL; `None` for no expiry.
         ttl: Option<Duration>,
     },
     /// A remove.
     Remove {
         /// The key.
         key: &'w [u8],
-        /// The user's time.
+        /// The user's timestamp.
         timestamp: u64,
     },
     /// A get.
@@ -48,23 +48,23 @@ pub enum Operation<'w> {
     },
 }
 
-/// What travels to a node.
+/// A message to a node.
 #[derive(Clone)]
 pub(super) enum Carried<'w> {
     Request(Request<'w>),
     Read(Key<'w>),
 }
 
-/// What comes back.
+/// A node's reply.
 #[derive(Clone)]
 pub(super) enum Answered {
     Reply(Result<Reply, Unreached>),
-    /// What the owner knows, and whether the value was one that was put so.
+    /// The owner's version, and whether the value matches its digest.
     Read(Read, bool),
     Nothing,
 }
 
-/// Where a request may change what a node knows of keys.
+/// The partitions in which a request may change a node's entries.
 pub(super) fn changed_by(request: &Request<'_>, cluster: &Cluster<Embedded>) -> Where {
     let of_key = |key: Key<'_>| key.hash().partition(cluster.view().partitions());
     match request {
@@ -81,14 +81,14 @@ pub(super) fn changed_by(request: &Request<'_>, cluster: &Cluster<Embedded>) -> 
         }
         Request::Mend { partition, .. } => Where::Condition(vec![*partition]),
         Request::Audit { listing } => Where::Condition(vec![listing.partition]),
-        // Who owns what.
+        // Ownership changes.
         Request::Meet { .. } | Request::Hold { .. } | Request::Release { .. } => Where::All,
-        // Version vectors, and which entries were used.
+        // These change only version vectors and LRU order.
         _ => Where::Condition(Vec::new()),
     }
 }
 
-/// What nodes send each other, owned, because it travels.
+/// Copies a request between nodes into owned data, so that it can be queued.
 pub(super) fn owned<'w>(request: Request<'_>) -> Request<'w> {
     match request {
         Request::Compare { from, partitions, fingerprint, epoch } => {

@@ -1,12 +1,11 @@
+//! One simulated cluster: the real [`Cluster`] and [`Node`](crate::embedded::node::Node) code, with a faulty network
+//! between them and one event queue in virtual time. Thousands of operations run concurrently on one thread.
 //! ```text
-//!   client calls, rounds of gossip  ->  messages  ->  network  ->  nodes  ->  replies  ->  ...
+//!   client calls, gossip rounds     ->  messages  ->  network  ->  nodes  ->  replies  ->  ...
 //!   faults                          ->  crash, suspect, split, join, leave           |
-//!   oracle                          <-  a look at the node after every event  <------+
+//!   oracle                          <-  checks the node after every event  <---------+
 //! ```
-//! One simulated cluster: the real [`Cluster`] and [`Node`](crate::embedded::node::Node) code, with a network that misbehaves between
-//! them and one queue of events in virtual time. Thousands of operations are under way at once in one thread.
-//!
-//! Nodes are told who holds what at once and reliably, as within one process; all other messages meet the weather.
+//! Ownership changes reach nodes immediately and reliably, as within one process. Others can be late or lost.
 
 mod calls;
 mod ending;
@@ -39,51 +38,51 @@ pub use ending::ROUNDS_MAX;
 pub use faults::Fault;
 pub use messages::Operation;
 
-/// What a clock says at the beginning.
+/// The clocks' time at the start of a run.
 const EPOCH_MS: u64 = 1_000_000_000_000;
 
-/// What happens.
+/// An event in the queue.
 enum Event<'w> {
     Request { call: usize, turn: u32, home: NodeId, to: Peer, request: Carried<'w> },
     Reply { call: usize, turn: u32, from: Peer, reply: Answered },
     Timeout { call: usize, turn: u32 },
     Resume { call: usize },
-    Beat { node: NodeId },
+    Gossip { node: NodeId },
     Start { home: NodeId, operation: Operation<'w> },
     Fault(Fault),
     Notice { life: Peer },
 }
 
-/// What happened in a simulation, in numbers.
+/// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Events: messages that arrived, timeouts, rounds, calls, faults.
     pub events: u64,
     /// Faults.
     pub faults: u64,
-    /// Puts and removes that were begun.
+    /// Puts and removes started.
     pub writes: u64,
-    /// Gets and touches that were begun.
+    /// Gets and touches started.
     pub reads: u64,
     /// Those that found a value.
     pub hits: u64,
     /// Calls that ended in an error: too few owners, or none.
     pub refused: u64,
-    /// Entries that fell off full nodes.
+    /// Entries evicted from full nodes.
     pub evictions: u64,
-    /// Entries whose space was given back because they had ended.
+    /// Expired entries that were reclaimed.
     pub expired: u64,
     /// Markers that had to be dropped before every owner had seen them.
     pub markers_lost: u64,
-    /// Keys with a write below what everybody had forgotten, which counts as new.
+    /// Keys with a write below a version that all nodes had evicted, which counts as new.
     pub late_keys: u64,
-    /// How often nodes were noticed to be outgrown, or to have room again.
+    /// How often a node was detected as outgrown, or as having room again.
     pub outgrown: u64,
-    /// Virtual microseconds, over all nodes.
+    /// Virtual microseconds, summed over all nodes.
     pub node_us: u64,
-    /// Rounds of gossip until all agreed, after the faults stopped.
+    /// Gossip rounds until convergence, after the faults ended.
     pub rounds: u64,
-    /// A hash of everything that happened, in its order.
+    /// A hash of all events, in order.
     pub trace: u64,
 }
 
@@ -93,33 +92,33 @@ pub struct World<'w> {
     network: Simulated<Event<'w>>,
     calls: Vec<Option<Box<Call<'w>>>>,
     oracle: Oracle,
-    /// Nodes hold so many keys that only the places are looked at where something may have changed.
+    /// Nodes hold so many keys that the oracle inspects only the partitions that may have changed.
     is_large: bool,
     gossip_us: u64,
-    /// Bytes in one answer to a pull, when they are fewer than usual.
+    /// The chunk size of pull replies, if it is smaller than the default.
     pub chunk_bytes: Option<usize>,
     rounds: [u64; NODES_MAX as usize],
-    /// By how much the clock beside each node is ahead of the slowest there can be, in milliseconds.
+    /// How far each node's clock is ahead of the slowest possible one, in milliseconds.
     skews_ms: Vec<u64>,
-    /// From when on another clock is ahead by how much, in the order of time.
+    /// The clock jumps in time order: when, which node, and its new lead in milliseconds.
     clocks_set: Vec<(u64, NodeId, u64)>,
     /// Every value that was put, by its digest.
     values: HashMap<u64, Value<'w>>,
     /// The last snapshot that was saved.
     saved: Option<Saved>,
-    /// How often a node failed, was thought to, or came back.
+    /// The count of crashes, suspicions and recoveries.
     failures: u64,
-    /// A save or a restore is under way.
+    /// A save or a restore is in progress.
     has_snapshot: bool,
-    /// New calls, rounds and faults are over.
+    /// No new calls, gossip rounds or faults start.
     is_quiet: bool,
-    /// Items and bytes that exchanges moved.
+    /// The items and bytes that exchanges transferred.
     moved: (u64, u64),
     counts: Counts,
 }
 
 impl<'w> World<'w> {
-    /// A cluster in this weather. Each node begins a round of gossip every `gossip_us`.
+    /// A cluster on a network with these faults. Each node starts a gossip round every `gossip_us`.
     pub fn new(seed: u64, config: Config, weather: Weather, gossip_us: u64) -> Self {
         let nodes = config.nodes();
         let cluster = Cluster::new(config, Embedded::in_virtual_time(EPOCH_MS));
@@ -145,30 +144,29 @@ impl<'w> World<'w> {
         };
         for node in 0..nodes {
             let first = world.network.chance.below(gossip_us);
-            world.network.after(first, Event::Beat { node });
+            world.network.after(first, Event::Gossip { node });
         }
         world
     }
 
-    /// Clocks beside the nodes are this many milliseconds ahead of each other: that of node 0, that of node 1, and so
-    /// on.
+    /// Sets how far each node's clock is ahead, in milliseconds, indexed by node.
     pub fn skew(&mut self, skews_ms: Vec<u64>) {
         self.oracle.set_skew_ms(skews_ms.iter().copied().max().unwrap_or(0));
         self.skews_ms = skews_ms;
     }
 
-    /// From this virtual time on the clock beside a node is ahead by this many milliseconds, at most as many as clocks
-    /// differ by. What is set later is told later.
+    /// Sets a node's clock `ahead_ms` ahead from the virtual time `at_us` on. `ahead_ms` must not exceed the maximum
+    /// skew, and calls must be in time order.
     pub fn set_clock(&mut self, at_us: u64, node: NodeId, ahead_ms: u64) {
         self.clocks_set.push((at_us, node, ahead_ms));
     }
 
-    /// Nothing will fail, and each write waits for every owner: then nobody is to notice that nodes come and go.
+    /// Declares that nothing will fail and each write waits for every owner. Joins and leaves must then be invisible.
     pub const fn expect_no_failure(&mut self) {
         self.oracle.expect_no_failure();
     }
 
-    /// What the clock beside a node says now.
+    /// The current time by a node's clock.
     fn clock_ms(&self, node: NodeId) -> u64 {
         let now_us = self.network.now_us();
         let is_set = |&&(at_us, beside, _): &&(u64, NodeId, u64)| beside == node && at_us <= now_us;
@@ -177,12 +175,12 @@ impl<'w> World<'w> {
         EPOCH_MS + now_us / 1000 + ahead_ms.unwrap_or(0)
     }
 
-    /// What follows is done beside this node.
-    fn be_beside(&self, node: NodeId) {
+    /// Makes the following steps use this node's clock.
+    fn use_clock_of(&self, node: NodeId) {
         self.cluster.runtime().set_now_ms(self.clock_ms(node));
     }
 
-    /// Once this is true it ends soon, and what comes of it means nothing.
+    /// Sets the cancellation flag. Once it is true, the run stops soon and its result is meaningless.
     pub fn end_when(&mut self, is_over: &Arc<AtomicBool>) {
         self.oracle.end_when(is_over);
     }
@@ -192,12 +190,12 @@ impl<'w> World<'w> {
         &self.cluster
     }
 
-    /// What happened so far.
+    /// The statistics so far.
     pub const fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// What decides by chance here.
+    /// The run's random number generator.
     pub const fn chance(&mut self) -> &mut crate::embedded::runtime::simulated::Chance {
         &mut self.network.chance
     }
@@ -207,11 +205,11 @@ impl<'w> World<'w> {
         self.network.now_us()
     }
 
-    /// Has each of these keys be there from the beginning, put by nobody in particular at these timestamps; from now on nodes
-    /// are looked at where something may have changed.
+    /// Preloads these keys, values and timestamps directly. From now on, the oracle inspects only the partitions that
+    /// may have changed.
     ///
     /// # Errors
-    /// What came of a put that was refused.
+    /// A violation, such as a rejected put.
     pub fn fill(&mut self, writes: impl Iterator<Item = (&'w [u8], &'w [u8], u64)>) -> Result<(), Violation> {
         self.is_large = true;
         for (key, value, timestamp) in writes {
@@ -236,17 +234,17 @@ impl<'w> World<'w> {
         self.result().map(|_| ())
     }
 
-    /// A fault that will happen at this virtual time.
+    /// Schedules a fault at this virtual time.
     pub fn plan(&mut self, at_us: u64, fault: Fault) {
         self.network.after(at_us.saturating_sub(self.network.now_us()), Event::Fault(fault));
     }
 
-    /// A client beside this node will do this at this virtual time.
+    /// Schedules an operation at this virtual time, by a client on the node `home`.
     pub fn call(&mut self, at_us: u64, home: NodeId, operation: Operation<'w>) {
         self.network.after(at_us.saturating_sub(self.network.now_us()), Event::Start { home, operation });
     }
 
-    /// Lets virtual time pass, until then or until a promise is broken.
+    /// Runs until `until_us`, or until an invariant is violated.
     pub fn run_until(&mut self, until_us: u64) {
         while self.oracle.violation().is_none() && self.network.next_us().is_some_and(|next| next <= until_us) {
             self.step();
@@ -296,8 +294,8 @@ impl<'w> World<'w> {
                 self.advance(call);
                 3 << 32 | call as u64
             }
-            Event::Beat { node } => {
-                self.beat(node);
+            Event::Gossip { node } => {
+                self.gossip_tick(node);
                 4 << 32 | u64::from(node)
             }
             Event::Start { home, operation } => {
@@ -328,14 +326,14 @@ impl<'w> World<'w> {
         observe(&mut self.oracle, &self.cluster, node, cause, place);
     }
 
-    /// After owners changed. A node that owns more needs room for its version vectors, and may evict for that.
+    /// Checks all nodes after an ownership change. A node that owns more may evict to make room for version vectors.
     fn observe_all(&mut self) {
         for node in self.cluster.view().live().iter() {
             self.observe(node, Cause::Change, &Where::All);
         }
     }
 
-    /// After many writes at once, which reached whoever is there.
+    /// Checks all members after a batch of writes.
     fn observe_writes(&mut self) {
         for member in self.cluster.view().members().collect::<Vec<_>>() {
             self.observe(member.peer.node, Cause::Writes, &Where::All);
@@ -345,11 +343,11 @@ impl<'w> World<'w> {
 
 fn observe(oracle: &mut Oracle, cluster: &Cluster<Embedded>, node: NodeId, cause: Cause, place: &Where) {
     if cluster.runtime().has_outgrown(node) {
-        // Nobody has noticed yet.
+        // The cluster has not detected this yet.
         oracle.end(cluster.view().peer(node).incarnation);
     }
     let Some(incarnation) = cluster.runtime().incarnation(node) else { return };
-    // It is alive: nobody else is there to end it.
+    // The visit succeeds: no other thread can stop the node.
     let _ = cluster
         .runtime()
         .visit(Peer { node, incarnation }, Wait::Blocking, &mut |node| oracle.observe(node, cause, place));

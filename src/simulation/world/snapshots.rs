@@ -1,9 +1,9 @@
+//! Saves and restores snapshots during calls, membership changes and network faults.
 //! ```text
-//!   save      a step  ->  some events  ->  the next step  ..  ->  was all that was there all the while written down?
-//!                                                         ->  loaded into a cache of its own: is it the same?
-//!   restore   a step  ->  some events  ->  the next step  ..      each record is a user's write
+//!   save      a step  ->  some events  ->  the next step  ..  ->  was every entry saved that was live throughout?
+//!                                                         ->  loaded into a new cache: is it the same?
+//!   restore   a step  ->  some events  ->  the next step  ..      each record counts as a user's write
 //! ```
-//! Snapshots that are saved and restored while calls are under way, nodes come and go and the network fails.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -27,7 +27,7 @@ use crate::snapshot::Fault;
 use crate::snapshot::reader::{Next, Reader};
 use crate::telemetry::stats::NodeStats;
 
-/// A folder that is removed with what is in it.
+/// A temporary folder, removed with its contents on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -46,7 +46,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // What cannot be removed stays in the folder of temporary files.
+        // On failure, the files stay in the temporary directory.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
@@ -58,17 +58,17 @@ pub(super) struct Saved {
 }
 
 impl World<'_> {
-    /// Saves a snapshot: a step of it, this many events, the next step.
+    /// Saves a snapshot, with `events` events between its steps.
     pub(super) fn save(&mut self, events: u32) {
         self.with_snapshot(|world| world.save_among(events));
     }
 
-    /// Restores the last snapshot that was saved, if there is one, in the same way.
+    /// Restores the last snapshot, if any, with `events` events between its steps.
     pub(super) fn restore(&mut self, events: u32) {
         self.with_snapshot(|world| world.restore_among(events));
     }
 
-    /// One after the other: what happens between two steps may be the beginning of another.
+    /// Runs one save or restore at a time: an event between two steps may try to start another.
     fn with_snapshot(&mut self, run: impl FnOnce(&mut Self) -> Result<(), Error>) {
         if std::mem::replace(&mut self.has_snapshot, true) {
             return;
@@ -76,14 +76,14 @@ impl World<'_> {
         match run(self) {
             Ok(()) => {}
             Err(error) if is_of_file(&error) => self.oracle.fail("I21", || error.to_string()),
-            // No owner of a key can be reached.
+            // No owner of some key is reachable.
             Err(_) => self.counts.refused += 1,
         }
         self.has_snapshot = false;
     }
 
-    /// Whoever saves and restores has the slowest clock there can be.
-    fn be_beside_nobody(&self) {
+    /// Saves and restores use the slowest possible clock.
+    fn use_slowest_clock(&self) {
         self.cluster.runtime().set_now_ms(EPOCH_MS + self.network.now_us() / 1000);
     }
 
@@ -93,20 +93,20 @@ impl World<'_> {
                 self.step();
             }
         }
-        self.be_beside_nobody();
+        self.use_slowest_clock();
     }
 
     fn save_among(&mut self, events: u32) -> Result<(), Error> {
         let cluster = Arc::clone(&self.cluster);
         let folder = Folder::new().map_err(|error| Fault::from(error).of(&std::env::temp_dir()))?;
-        self.be_beside_nobody();
+        self.use_slowest_clock();
         let (before, began_us, failures) = (self.newest(), self.network.now_us(), self.failures);
         let mut saving = cluster.begin_save(folder.file())?;
         while saving.step()?.is_none() {
             self.let_happen(events);
         }
         let records = self.records(&folder, began_us)?;
-        // What a node had that failed is out of reach.
+        // The data of a node that failed meanwhile is unreachable.
         if self.failures == failures {
             self.check_saved(&before, &records);
         }
@@ -115,12 +115,12 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The newest of each key that any live node knows.
+    /// The newest version of each key on any live node.
     fn newest(&mut self) -> Vec<Known> {
         let (cluster, mut newest) = (Arc::clone(&self.cluster), Vec::new());
         let view = cluster.view();
         for node in view.live().iter() {
-            // One that is down, and nobody has noticed, says nothing.
+            // A node that is down but undetected is skipped.
             let _ = cluster.runtime().visit(view.peer(node), Wait::Blocking, &mut |node| {
                 for partition in node.partitions() {
                     node.keys(partition, |key, known, _| {
@@ -136,7 +136,7 @@ impl World<'_> {
         newest
     }
 
-    /// What a file says: each key once, at a version that was written so, and nothing that had ended before it was begun.
+    /// Reads a file's records. Each key must occur once, in a written version that had not expired at `began_us`.
     fn records(&mut self, folder: &Folder, began_us: u64) -> Result<Vec<(KeyNumber, Version)>, Error> {
         let path = folder.file();
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), BufReader::new(file))));
@@ -161,8 +161,8 @@ impl World<'_> {
         Ok(records)
     }
 
-    /// What was live when a save began, and is when it ended, was written down: as it was then, or newer. If it was removed in
-    /// between, and its tombstone is gone, there was nothing to write down.
+    /// Checks that an entry that was live at the start and the end of a save is in the file, in that version or a newer
+    /// one. If it was removed in between and its tombstone is gone, there was nothing to save.
     fn check_saved(&mut self, before: &[Known], records: &[(KeyNumber, Version)]) {
         let after = self.newest();
         let mut saved = vec![None; self.oracle.keys().len()];
@@ -179,7 +179,7 @@ impl World<'_> {
         }
     }
 
-    /// Loads a snapshot into a cache of its own: what it holds is what was saved, and all of it if there is room.
+    /// Loads a snapshot into a new cache, which must hold only saved records, and all of them if there is room.
     fn load(&mut self, folder: &Folder, records: &[(KeyNumber, Version)]) -> Result<(), Error> {
         let now_ms = EPOCH_MS + self.network.now_us() / 1000;
         let loaded = Cluster::new(self.cluster.config().clone(), Embedded::in_virtual_time(now_ms));
@@ -201,7 +201,7 @@ impl World<'_> {
             let is_right = |known: &Known| match known {
                 Known::Live(live) => is_live && *live == version,
                 Known::Marker(marker) => *marker == version && !(is_live && has_room),
-                // All have seen it.
+                // It is stable, so it needs no marker.
                 Known::Nothing => !(is_live && has_room),
             };
             if !known.iter().all(|known| known.as_ref().is_ok_and(is_right)) {
@@ -214,7 +214,7 @@ impl World<'_> {
     fn restore_among(&mut self, events: u32) -> Result<(), Error> {
         let Some(Saved { folder, records }) = self.saved.take() else { return Ok(()) };
         let cluster = Arc::clone(&self.cluster);
-        self.be_beside_nobody();
+        self.use_slowest_clock();
         let mut restoring = cluster.begin_restore(folder.file())?;
         loop {
             let (before, fallen) = (self.held(&records), self.fallen());
@@ -232,13 +232,13 @@ impl World<'_> {
         }
     }
 
-    /// What each node that is up has of these keys.
+    /// The versions of these keys on each running node.
     fn held(&mut self, records: &[(KeyNumber, Version)]) -> Vec<Vec<(Peer, Known, Dot)>> {
         let cluster = Arc::clone(&self.cluster);
         let mut held = vec![Vec::new(); records.len()];
         let numbers: HashMap<KeyNumber, usize> = records.iter().enumerate().map(|(at, &(key, _))| (key, at)).collect();
         for member in cluster.view().members() {
-            // One that is down says nothing.
+            // A node that is down is skipped.
             let _ = cluster.runtime().visit(member.peer, Wait::Blocking, &mut |node| {
                 for partition in node.partitions() {
                     node.keys(partition, |key, known, dot| {
@@ -252,8 +252,9 @@ impl World<'_> {
         held
     }
 
-    /// A record may have been written, under a new dot. Then it counts as a new write: whoever accepted it has forgotten what
-    /// is newer. It may count as decided later than in the file, if another value of its time was shortened since.
+    /// Checks a record that may have been restored under a new dot. It then counts as a new write: its coordinator has
+    /// evicted any newer one. Its TTL may be marked as set later than in the file, if another value with its timestamp
+    /// was shortened since.
     fn check_restored(
         &mut self,
         key: KeyNumber,
@@ -281,14 +282,14 @@ impl World<'_> {
         }
     }
 
-    /// What fell out of live nodes so far, by whatever rule.
+    /// The total of evicted, expired and refused entries, and of lost markers.
     fn fallen(&self) -> u64 {
         let of = |stats: &NodeStats| stats.evictions + stats.expired + stats.refused + stats.markers_lost;
         self.cluster.nodes().iter().map(|(_, stats)| of(stats)).sum()
     }
 }
 
-/// Whether it is the file that failed, and no node.
+/// Whether the error comes from the file, not from a node.
 fn is_of_file(error: &Error) -> bool {
     match error {
         Error::File { .. } | Error::Snapshot { .. } | Error::FileReplaced { .. } => true,

@@ -1,8 +1,8 @@
+//! A model of a server, without a socket. It handles each request step for step as the Lua scripts do.
 //! ```text
-//!   an Ask  ->  what the script does  ->  an Answer
-//!   faults:  evicts anything, loses its memory, comes back with what it last saved, has no room
+//!   a Request  ->  the model of its script  ->  a Response
+//!   faults:  evicts any key, loses its data, restarts from its last snapshot, is full
 //! ```
-//! A server as the fleet sees it, without a socket. What it does with an ask is what `fleet/scripts` do, step for step.
 
 mod edits;
 mod migration;
@@ -23,15 +23,15 @@ use crate::remote::protocol::request::{
     self, ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
 };
 
-/// Keys in one answer to a walk, and hints in one answer: few, so that much happens between two of them.
+/// The limit on keys or hints in one response. It is small, so that many events fall between two responses.
 const KEYS_MAX: usize = 4;
 
-/// What it is that another missed, when nobody knows and nobody is mending it.
+/// In place of a resync ticket: another server's missed writes are unknown, and no client is resyncing it.
 const LOST: u64 = 0;
 
-/// What a server notes of itself and of others. It is one key there, and is evicted as a whole.
+/// A server's sync state, for itself and for other members. It is stored in one key, so it is evicted as a whole.
 #[derive(Clone, Debug, Default)]
-struct Ledger {
+struct Metadata {
     life: Option<u64>,
     filled: Option<(u64, MemberId)>,
     whole_since_s: u64,
@@ -41,31 +41,31 @@ struct Ledger {
     /// The promotion that the last heartbeat found.
     promoted_from: Option<(u64, u64)>,
     caught_up: BTreeMap<MemberId, u64>,
-    /// How many hints there should be, and who mends everything, if everything was missed.
+    /// For each member: the expected number of hints and, if it needs a full resync, the resync's ticket or `LOST`.
     missed: BTreeMap<MemberId, (u64, Option<u64>)>,
 }
 
-/// A record, and when the server forgets it.
+/// A record, and its expiry time on the server.
 type Entry = (Record<'static>, Option<u64>);
 
-/// All that a server can lose.
+/// All data that a server can lose.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     records: BTreeMap<Vec<u8>, Entry>,
-    metadata: Option<Ledger>,
+    metadata: Option<Metadata>,
     /// The metadata keys from number 1 on, which only a cluster has.
-    numbered: BTreeMap<MetadataKey, Ledger>,
+    numbered: BTreeMap<MetadataKey, Metadata>,
     hints: BTreeMap<MemberId, BTreeMap<Vec<u8>, Header>>,
     topology: Option<(Rank, Arc<str>)>,
     leases: BTreeMap<LeaseKind, (u64, u64)>,
 }
 
 impl Memory {
-    fn metadata(&self, number: MetadataKey) -> Option<&Ledger> {
+    fn metadata(&self, number: MetadataKey) -> Option<&Metadata> {
         if number == 0 { self.metadata.as_ref() } else { self.numbered.get(&number) }
     }
 
-    fn metadata_mut(&mut self, number: MetadataKey) -> &mut Ledger {
+    fn metadata_mut(&mut self, number: MetadataKey) -> &mut Metadata {
         if number == 0 { self.metadata.get_or_insert_default() } else { self.numbered.entry(number).or_default() }
     }
 }
@@ -73,35 +73,35 @@ impl Memory {
 /// One server.
 #[derive(Clone, Debug, Default)]
 pub struct Server {
-    /// What it has.
+    /// Its data.
     pub memory: Memory,
-    /// What it last wrote to its disk.
+    /// Its last snapshot on disk.
     pub saved: Memory,
-    /// Which run of it this is.
+    /// Its run id, which changes at each restart.
     pub run: u64,
     /// What it reports about its replication.
     pub replication: Option<Replication>,
     /// What it reports about its snapshots.
     pub persistence: Option<Persistence>,
-    /// It runs.
+    /// Whether it is running.
     pub is_up: bool,
-    /// It refuses what takes more memory.
+    /// It rejects writes that need more memory.
     pub is_full: bool,
     /// It reports that it is full, but accepts writes, because it evicts.
     pub is_evicting: bool,
-    /// It keeps so many hints for another.
+    /// The limit on hints for one other member.
     pub hints_max: u64,
     /// How far its clock is ahead, in microseconds.
     pub ahead_us: i64,
-    /// The newest of each key that it evicted, that ended there, or gave way because there was no room.
+    /// For each key, the newest version that it evicted, expired, or deleted when a write had no room.
     pub forgotten: BTreeMap<Vec<u8>, Version>,
-    /// The newest of each key that it was not given for want of room, which is as if it had evicted it.
+    /// For each key, the newest version that it rejected for lack of room, which counts as an eviction.
     pub refused: BTreeMap<Vec<u8>, Version>,
     /// The newest fill of each key that it accepted. If another replica rejects that, it is deleted, which is like an eviction.
     pub filled: BTreeMap<Vec<u8>, Version>,
-    /// The last clear that it ever heard of.
+    /// The last clear that it ever received.
     pub cleared: Option<Header>,
-    /// What was changed since clients were told: everything, or these keys.
+    /// The pending invalidations: whether all keys changed, and otherwise which.
     pub changed: (bool, Vec<Vec<u8>>),
 }
 
@@ -111,13 +111,13 @@ impl Server {
         now_us.saturating_add_signed(self.ahead_us)
     }
 
-    /// What a key has at this time.
+    /// A key's record, unless it has expired by `now_us`.
     pub fn held(&self, key: &[u8], now_us: u64) -> Option<&Record<'static>> {
         let is_kept = |entry: &&Entry| entry.1.is_none_or(|until_us| until_us > now_us);
         self.memory.records.get(key).filter(is_kept).map(|(record, _)| record)
     }
 
-    /// The keys that have something.
+    /// The keys that have a record.
     pub fn keys(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.memory.records.keys()
     }
@@ -129,17 +129,17 @@ impl Server {
         }
     }
 
-    /// Evicts what it knows of itself and of others, with all hints.
+    /// Evicts its metadata key and all hints.
     pub fn forget_others(&mut self) {
         (self.memory.metadata, self.memory.hints) = (None, BTreeMap::new());
     }
 
-    /// Evicts the same, but for the hints themselves.
+    /// Evicts its metadata key, but keeps the hints.
     pub fn lose_count(&mut self) {
         self.memory.metadata = None;
     }
 
-    /// Forgets something, whatever it is.
+    /// Evicts a random key: a record, the metadata, hints, the membership record or the leases.
     pub fn evict(&mut self, chance: &mut Chance) {
         let memory = &mut self.memory;
         match chance.below(12) {
@@ -156,14 +156,14 @@ impl Server {
         }
     }
 
-    /// Forgets what it was to keep until now.
+    /// Deletes the expired records.
     pub fn expire(&mut self, now_us: u64) {
         let is_expired = |(_, (_, until_us)): &(&Vec<u8>, &Entry)| until_us.is_some_and(|until_us| until_us <= now_us);
         let ended: Vec<Vec<u8>> = self.memory.records.iter().filter(is_expired).map(|(key, _)| key.clone()).collect();
         ended.iter().for_each(|key| self.forget(key));
     }
 
-    /// Does what it is asked to. `now_us` is the time that every clock should show.
+    /// Executes a request. `now_us` is the true time.
     pub fn answer(&mut self, ask: Request<'static>, now_us: u64) -> Response {
         self.expire(now_us);
         match ask {
@@ -233,7 +233,7 @@ impl Server {
     fn answer_deployment(&mut self, request: Request<'static>, now_us: u64) -> Response {
         match request {
             Request::ReadClear(number) => {
-                let state = |metadata: &Ledger| ClearState { cleared: metadata.cleared, sweep: metadata.sweep };
+                let state = |metadata: &Metadata| ClearState { cleared: metadata.cleared, sweep: metadata.sweep };
                 return Response::ClearState(self.memory.metadata(number).map(state).unwrap_or_default());
             }
             Request::ReadMarker(number) => {
@@ -258,7 +258,7 @@ impl Server {
         Response::Done
     }
 
-    /// Deletes a record that this clear covers.
+    /// Deletes a record if this clear applies to it.
     fn purge(&mut self, key: &[u8], cleared: Header, now_us: u64) {
         if self.held(key, now_us).is_some_and(|held| cleared.clears(&held.header)) {
             self.memory.records.remove(key);
@@ -274,12 +274,12 @@ impl Server {
         self.memory.topology.as_ref().map(|(rank, _)| *rank)
     }
 
-    /// The last clear that it knows now.
+    /// The last clear in its current metadata.
     pub fn cleared_here(&self) -> Option<Header> {
         self.memory.metadata.as_ref().and_then(|metadata| metadata.cleared)
     }
 
-    /// Remembers the later of this clear and the one that it knows.
+    /// Stores this clear unless it has a later one, and returns the later.
     fn clear(&mut self, number: MetadataKey, clear: Header) -> Header {
         let known = &mut self.memory.metadata_mut(number).cleared;
         let last = known.filter(|known| known.written_ms >= clear.written_ms).unwrap_or(clear);
@@ -374,7 +374,7 @@ impl Server {
     }
 }
 
-/// Notes a version of a key, if it is the newest.
+/// Records a key's version, if it is the newest so far.
 fn remember(newest: &mut BTreeMap<Vec<u8>, Version>, key: &[u8], version: Version) {
     let known = newest.entry(key.to_vec()).or_insert(version);
     *known = version.max(*known);

@@ -87,7 +87,7 @@ impl Server {
         PutResult::Before(held)
     }
 
-    /// Another server missed this write.
+    /// Stores a hint that another member missed this write.
     fn note(&mut self, member_id: MemberId, key: &[u8], header: Header) {
         let cleared = self.cleared_here();
         let (count, all) = self.memory.metadata.get_or_insert_default().missed.entry(member_id).or_default();
