@@ -1,8 +1,8 @@
-//! Bad days of a fleet of servers, seed by seed: the same seed is the same day.
+//! Runs seeds of the fleet's fault-injection simulator. The same seed always gives the same run.
 //!
 //! ```console
-//! $ cargo run --profile simulation --example fleet_days -- 0 100000      from this seed on, so many
-//! $ cargo run --profile simulation --example fleet_days -- 7             what happens on the day of this one
+//! $ cargo run --profile simulation --example fleet_days -- 0 100000      the first seed, and the number of seeds
+//! $ cargo run --profile simulation --example fleet_days -- 7             the event log of one seed
 //! ```
 //! With `--deployment`, it runs the seeds of the deployment simulator.
 
@@ -15,8 +15,8 @@ fn main() {
     let (first, seeds) = (numbers.first().copied().unwrap_or(0), numbers.get(1).copied().unwrap_or(1));
     let is_deployment = std::env::args().any(|word| word == "--deployment");
     if numbers.len() == 1 {
-        let (ended, story) = if is_deployment { deployment::run_with_log(first) } else { fleet::tell(first) };
-        story.iter().for_each(|line| println!("{line}"));
+        let (ended, log) = if is_deployment { deployment::run_with_log(first) } else { fleet::tell(first) };
+        log.iter().for_each(|line| println!("{line}"));
         println!("{ended:?}");
         return;
     }

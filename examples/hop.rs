@@ -1,4 +1,4 @@
-//! What a get of 100 bytes costs over `wire`, beside a raw blocking socket that does nothing else.
+//! Benchmark: the latency and throughput of a 100-byte get over `wire`, compared with a raw blocking socket.
 //!
 //! ```sh
 //! valkey-server --port 7000 --save "" &
@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use distributed_consistent_cache::resp::{Commands, Reply};
 use distributed_consistent_cache::wire::{Server, Settings};
 
-/// Longer than anybody would wait: this is about what is usual.
+/// Long enough never to expire: the benchmark measures the normal case.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const THREADS: usize = 64;
 
-/// Calls in one round. Rounds of both take turns, so that what else the machine does hits both.
+/// Calls per round. The two variants alternate rounds, so that other load on the machine affects both.
 const CALLS: usize = 2000;
 const ROUNDS: usize = 20;
 
@@ -96,7 +96,7 @@ fn main() {
     );
 }
 
-/// How many calls a second many threads make, each with what `begin` gives it.
+/// The calls per second of `THREADS` threads, each running the closure that `begin` returns.
 fn many<C: FnMut()>(begin: impl Fn() -> C + Sync) -> f64 {
     let began = Instant::now();
     std::thread::scope(|scope| {

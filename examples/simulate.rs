@@ -1,4 +1,4 @@
-//! Runs simulated clusters, one for each seed, and says what was found. For Rust programmers; with Python the same is
+//! Runs one simulated cluster per seed, and reports the violations. The Python equivalent is
 //! `python -m distributed_consistent_cache simulate`.
 //!
 //!     cargo run --release --example simulate -- FIRST_SEED SEEDS

@@ -1,6 +1,6 @@
-"""Writes what the fuzzer begins with, real pickles, requests, replies and snapshots, to `fuzz/corpus/<target>/`.
+"""Writes the fuzzer's seed corpus (real pickles, requests, replies and snapshots) to `fuzz/corpus/<target>/`.
 
-Needs nothing but Python; snapshots are there only where the package is installed, too.
+Needs only Python. Snapshots are written only if the package is installed.
 """
 
 import hashlib
@@ -37,7 +37,7 @@ def pickles() -> Iterator[bytes]:
 
 
 def requests() -> Iterator[bytes]:
-    """A byte that says which server it is, then requests."""
+    """A byte that selects the server's address, then requests."""
     for host in HOSTS:
         for path in PATHS:
             yield b"\x01" + f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
@@ -52,7 +52,7 @@ def requests() -> Iterator[bytes]:
 
 
 def replies() -> Iterator[bytes]:
-    """A byte that says how they arrive, then what a server sends."""
+    """A byte that sets the size of the pieces, then a server's replies."""
     one_of_each = [
         b"+OK\r\n", b"-ERR no\r\n", b":-42\r\n", b"$3\r\nAda\r\n", b"$-1\r\n", b"*-1\r\n", b"_\r\n", b"#t\r\n",
         b",1.5e3\r\n", b",-inf\r\n", b"(3492890328409238509324850943850943825024385\r\n", b"!6\r\nERR no\r\n",
@@ -66,7 +66,7 @@ def replies() -> Iterator[bytes]:
 
 
 def records() -> Iterator[bytes]:
-    """A zero and a record, or the number of a ring document and all but its first line."""
+    """A zero and a record, or the number of a membership record and all but its first line."""
     value, tombstone = (7 << 1).to_bytes(8, "big"), (7 << 1 | 1).to_bytes(8, "big")
     for_ever, digest, written, form = b"\0\0\7" + b"\xff" * 5, b"\1" * 6, (1_800_000_000_000).to_bytes(6, "big"), b"\0"
     yield b"\0\xdc\xc1" + value + for_ever + digest + written + form + b"a value"
@@ -76,7 +76,7 @@ def records() -> Iterator[bytes]:
 
 
 def snapshots() -> Iterator[bytes]:
-    """A byte that says how it is read, then a whole file."""
+    """A byte that selects how the input is read, then a whole file."""
     try:
         from distributed_consistent_cache import Cache
     except ImportError:
@@ -97,7 +97,7 @@ def snapshots() -> Iterator[bytes]:
 
 
 def write(target: str, inputs: Iterator[bytes]) -> None:
-    """Each input as a file of its own, named by what is in it."""
+    """Writes each input to its own file, named by the hash of its contents."""
     folder = CORPUS / target
     folder.mkdir(parents=True, exist_ok=True)
     for content in inputs:

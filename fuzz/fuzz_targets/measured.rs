@@ -1,19 +1,19 @@
-//! What a call takes of the allocator: how often it asks, for how many bytes in all, and for how many at once.
+//! Measures a call's allocations: their number, their total size and their peak.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// The system's allocator, with a count of what this thread asks it for.
+/// The system allocator, with per-thread counters.
 pub struct Counting;
 
-/// What was asked for.
+/// Allocation counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Taken {
-    /// So often.
+    /// The number of allocations.
     pub times: usize,
-    /// So many bytes in all.
+    /// The total bytes allocated.
     pub bytes: usize,
-    /// So many bytes at once, at most.
+    /// The most bytes allocated at one time.
     pub peak: usize,
     held: usize,
 }
@@ -23,7 +23,7 @@ thread_local! {
 }
 
 fn count(change: impl FnOnce(&mut Taken)) {
-    // A thread that ends counts no more.
+    // The thread-local is gone while a thread exits.
     let _ = TAKEN.try_with(|taken| {
         let mut now = taken.get();
         change(&mut now);
@@ -41,39 +41,39 @@ fn took(bytes: usize) {
 }
 
 fn gave(bytes: usize) {
-    // It may have been taken before counting began.
+    // It may have been allocated before counting began.
     count(|taken| taken.held = taken.held.saturating_sub(bytes));
 }
 
-// Safety: every call goes to the system's allocator as it came.
+// Safety: every call is forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         took(layout.size());
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         took(layout.size());
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
         gave(layout.size());
         took(bytes);
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         unsafe { System.realloc(pointer, layout, bytes) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         gave(layout.size());
-        // Safety: as it came.
+        // Safety: the arguments are forwarded unchanged.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
 
-/// Runs something; what it took.
+/// Runs `run`, and returns its result and its allocations.
 pub fn measure<T>(run: impl FnOnce() -> T) -> (T, Taken) {
     TAKEN.with(|taken| taken.set(Taken::default()));
     let result = run();

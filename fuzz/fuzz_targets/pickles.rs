@@ -1,8 +1,8 @@
+//! Fuzzes the Rust API's reader of plain pickles. For any input, its memory and its number of allocations are
+//! proportional to the input's length. The fuzzer's one-second timeout catches loops that do not allocate.
 //! ```text
-//!   bytes  ->  put  ->  get_value of anything, of nothing, of a type of one's own  ->  a value, or an error
+//!   bytes  ->  put  ->  get_value as any value, as an ignored value, as a concrete type  ->  a value, or an error
 //! ```
-//! The reader of plain pickles that Rust programs use. It takes memory in proportion to the bytes, and asks for it so often,
-//! whatever they say; the fuzzer's own limit of a second is for time that is spent without either.
 
 #![no_main]
 
@@ -19,17 +19,17 @@ mod measured;
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// What is there once: the copy that `get` gives, texts of errors, and four kilobytes for each container that is begun.
+/// Fixed overhead: the copy that `get` returns, error messages, and 4 KiB for each open container.
 const FREE_TIMES: usize = 64;
 const FREE_BYTES: usize = (128 + 8) * 4096;
 
-/// Containers that are begun and ended take as much, one after the other.
+/// Containers that are opened and closed in sequence each allocate as much again.
 const BYTES_PASSED_A_BYTE: usize = 8 * 1024;
 
-/// A byte of a pickle may be a value: one in the stack, one in a list, with what they have grown by.
+/// One pickle byte may be a value, stored once on the stack and once in a list, each with spare capacity.
 const BYTES_A_BYTE: usize = 400;
 
-/// A string that is used again is copied: into at most so many times the bytes of the pickle, and this.
+/// A memoized string is copied on each use: in total at most this many times the pickle's size, plus `COPIED_FREE`.
 const COPIES_MAX: usize = 64;
 const COPIED_FREE: usize = 1 << 20;
 
@@ -51,7 +51,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 fn read<T: DeserializeOwned>(cache: &Cache, length: usize) {
-    // Most bytes are nothing of the kind, and that is well: it only must end.
+    // Most inputs are not of this type, which is fine: the call only has to terminate.
     let (read, taken) = measure(|| cache.get_value::<T>("key"));
     let Taken { times, bytes, peak, .. } = taken;
     let is_little = times <= FREE_TIMES + 16 * length

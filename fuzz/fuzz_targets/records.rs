@@ -1,8 +1,8 @@
+//! Fuzzes the parsers of data stored on servers, which another program may have written.
 //! ```text
-//!   bytes  ->  a record: read and written again, or refused
-//!          ->  a ring document with a right digest: two rings, and every next document, or refused
+//!   bytes  ->  a record: round-trips, or is rejected
+//!          ->  a membership record with a valid digest: gives two rings and every successor, or is rejected
 //! ```
-//! What servers keep, as somebody else may have written it.
 
 #![no_main]
 
@@ -14,7 +14,7 @@ use libfuzzer_sys::fuzz_target;
 fn record(bytes: &[u8]) {
     let Ok(record) = Record::parse(bytes) else { return };
     assert_eq!([&record.header.to_bytes()[..], &record.value].concat(), bytes);
-    // What follows from it is a number, whatever the clocks say.
+    // Derived times must not overflow, whatever the clock says.
     for now_ms in [0, 1_800_000_000_000, u64::MAX] {
         let kept_ms = record.header.keep_ms(now_ms, 3_600_000);
         assert!(!record.header.is_remove() || kept_ms.is_some_and(|kept_ms| kept_ms <= 3_600_000));

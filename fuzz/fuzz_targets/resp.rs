@@ -1,7 +1,7 @@
+//! Fuzzes the RESP parser, which must not allocate, whatever length a server or an impostor announces.
 //! ```text
-//!   bytes  ->  at once | in two pieces | one by one  ->  the same replies, or the same refusal  ->  each is read to its end
+//!   bytes  ->  at once | in pieces | byte by byte  ->  the same replies, or the same error  ->  each is parsed fully
 //! ```
-//! What a server sends, or something that only says it is one. Reading takes no memory, whatever is announced.
 
 #![no_main]
 
@@ -14,10 +14,10 @@ mod measured;
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Replies are this long at most, so that the limit is met as well.
+/// A small limit on replies, so that inputs reach it.
 const BYTES_MAX: usize = 2048;
 
-/// The end of each reply that is found in bytes that arrive in pieces; and whether it goes on after the last.
+/// The end offset of each reply when `bytes` arrive in pieces, and whether the stream is still valid after the last.
 fn ends(bytes: &[u8], piece: usize) -> (Vec<usize>, bool) {
     let (mut scanner, mut from, mut found) = (Scanner::new(BYTES_MAX), 0, Vec::new());
     let pieces = (0..bytes.len()).step_by(piece).map(|at| (at + piece).min(bytes.len()));
@@ -37,7 +37,7 @@ fn ends(bytes: &[u8], piece: usize) -> (Vec<usize>, bool) {
     (found, true)
 }
 
-/// Looks at all of it; how many replies there are.
+/// Traverses a reply, and counts its elements.
 fn read(reply: Reply<'_>) -> usize {
     match reply {
         Reply::List(elements) | Reply::Map(elements) | Reply::Push(elements) => 1 + elements.map(read).sum::<usize>(),
@@ -56,7 +56,7 @@ fuzz_target!(|bytes: &[u8]| {
             assert!(read(Reply::of(&bytes[from..end])) <= end - from);
             from = end;
         }
-        // Whatever this is, it is read to some end.
+        // Parsing terminates on any bytes.
         read(Reply::of(bytes));
     });
     assert_eq!(taken.times, 0, "{taken:?}");

@@ -1,8 +1,8 @@
+//! Fuzzes the monitoring HTTP server. No input stops the server or changes the cache, and a loopback server answers no
+//! request for a foreign host. Responses are valid HTTP, and their memory is proportional to their number.
 //! ```text
-//!   bytes  ->  requests, one after the other, or no requests at all  ->  what is served  ->  answers
+//!   bytes  ->  pipelined requests, or garbage  ->  the server  ->  responses
 //! ```
-//! What a client sends to the server of a cache. Nothing of it ends the server, changes the cache, or is answered to another
-//! name than the machine's own; answers are HTTP, and take memory in proportion to how many they are.
 
 #![no_main]
 
@@ -28,7 +28,7 @@ mod measured;
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// An answer is a page of 64 KiB at most, which is made, sent and kept here; and what is read is kept twice.
+/// A response is a page of at most 64 KiB, which is rendered, sent and kept here. The input is buffered twice.
 const BYTES_AN_ANSWER: usize = 512 * 1024;
 const BYTES_A_BYTE: usize = 64;
 
@@ -48,7 +48,7 @@ fuzz_target!(|bytes: &[u8]| {
         (Arc::new(cluster), Arc::new(move || packing.stats()))
     });
     let Some((&head, asked)) = bytes.split_first() else { return };
-    // Most servers are for their own machine only.
+    // Most servers are bound to loopback.
     let is_open = head % 8 == 0;
     let at = (!is_open).then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let (said, taken) = measure(|| say(cluster, Arc::clone(values), at, asked).expect("a runtime"));
@@ -57,12 +57,12 @@ fuzz_target!(|bytes: &[u8]| {
     let lower = asked.to_ascii_lowercase();
     let names = |name: &[u8]| lower.windows(name.len()).any(|part| part == name);
     if !is_open && !names(b"localhost") && !names(b"127.") && !names(b"[") {
-        assert!(!answers.contains(&200), "a page elsewhere was told");
+        assert!(!answers.contains(&200), "a foreign host got a page");
     }
     assert_eq!(cluster.count_keys(&mut || true), Ok(Some(20)));
 });
 
-/// The status of each answer. One to HEAD says how long its body would be, and has none.
+/// The status of each response. A response to HEAD has a content length but no body.
 fn check(mut said: &[u8], asks_heads: bool) -> Vec<u16> {
     let mut answers = Vec::new();
     while !said.is_empty() {

@@ -1,10 +1,10 @@
+//! Fuzzes the snapshot reader: any file is either read completely or rejected, and what was read round-trips.
 //! ```text
 //!   first byte   the rest
 //!   0            a whole file
-//!   1            a header is put before it
-//!   2, 3         a block of it, plain or compressed, with right checksums and a footer
+//!   1            a file without its header
+//!   2, 3         one block, plain or compressed, which gets valid checksums and a footer
 //! ```
-//! Whatever a snapshot says, it is read through or refused; what was read is the same when it is written and read again.
 
 #![no_main]
 
@@ -19,7 +19,7 @@ use distributed_consistent_cache::model::version::Version;
 use libfuzzer_sys::fuzz_target;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-/// A key, its version, and its value as a node has it, if it has one.
+/// A key, its version, and its value in stored form, if it has one.
 type Record = (Vec<u8>, Version, Option<(Form, Vec<u8>)>);
 
 fn read(bytes: &[u8]) -> Result<(Header, Vec<Record>), Fault> {
@@ -28,7 +28,7 @@ fn read(bytes: &[u8]) -> Result<(Header, Vec<Record>), Fault> {
     loop {
         match reader.go_on()? {
             Next::Block(packed) => {
-                assert!(packed.unpacked_bytes() <= 255 * bytes.len() as u64, "memory that the file does not have");
+                assert!(packed.unpacked_bytes() <= 255 * bytes.len() as u64, "a block is too large for its file");
                 let block = packed.unpack()?;
                 block.check()?;
                 for write in block.writes() {
@@ -46,7 +46,7 @@ fn header() -> Header {
     Header { config: Config::new(3, Some(2)).expect("valid"), saved_at_us: 1 }
 }
 
-/// A file of one block of these bytes, whose checksums are all right.
+/// A file with one block of these bytes, and valid checksums.
 fn forged(body: &[u8], compression: u8, unpacked: u32, records: u32) -> Vec<u8> {
     let mut bytes = header().encode();
     let mut chain = Xxh3::new();
@@ -82,7 +82,7 @@ fuzz_target!(|input: &[u8]| {
             Form::Unframed => Value::unframed(bytes),
             Form::Packed => Value::packed_before(bytes, version.digest),
         });
-        builder.push(key, *version, value.map(|value| value.expect("it was one")));
+        builder.push(key, *version, value.map(|value| value.expect("a valid value")));
     }
     let mut writer = Writer::new(Vec::new(), &header).expect("memory");
     writer.write(&builder.seal().expect("memory")).expect("memory");

@@ -1,10 +1,10 @@
+//! Fuzzes the decoders of untrusted bytes.
 //! ```text
 //!   bytes  ->  Value::new  ->  whole       the same bytes
 //!          ->  Items: push ->  iter        the same items
-//!          ->  parse_bytes                 a number, or none
-//!          ->  put, get_value              a value, or an error: never a panic, and never memory without bound
+//!          ->  parse_bytes                 a number, or `None`
+//!          ->  put, get_value              a value or an error; no panic, and bounded memory
 //! ```
-//! What decodes bytes that come from outside.
 
 #![no_main]
 
@@ -34,13 +34,13 @@ fn value(bytes: &[u8]) {
     let value = Value::new(bytes).expect("short");
     assert_eq!(&*value.whole(), bytes);
     assert_eq!(value.is_unframed(), value.bytes().len() + ENVELOPE_BYTES == bytes.len());
-    // Given without its envelope it is the same value.
+    // Without its envelope, it is still the same value.
     if value.is_unframed() {
         assert_eq!(Value::unframed(value.bytes()), Ok(value));
     }
 }
 
-/// The first byte of each piece says what it is and how long its key and its value are.
+/// The first byte of each piece encodes the item's kind, and the lengths of its key and value.
 fn items(bytes: &[u8]) {
     let mut items = Items::default();
     let mut pushed = Vec::new();
@@ -68,7 +68,7 @@ fn items(bytes: &[u8]) {
 fn size(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let Some(size) = parse_bytes(text) else { return };
-    assert_eq!(parse_bytes(&size.to_string()), Some(size), "a number of bytes is itself");
+    assert_eq!(parse_bytes(&size.to_string()), Some(size), "a size round-trips");
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -97,7 +97,7 @@ fn typed(bytes: &[u8]) {
     if !cache.put("key", bytes, timestamp).is_ok_and(|is_newest| is_newest) {
         return;
     }
-    // Most bytes are nothing of the kind, and that is well: it only must end.
+    // Most inputs are not of this type, which is fine: the call only has to terminate.
     let _ = cache.get_value::<IgnoredAny>("key");
     let _ = cache.get_value::<serde_pickle::Value>("key");
     let (user, shape) = (cache.get_value::<User>("key"), cache.get_value::<Shape>("key"));
@@ -109,11 +109,11 @@ fn typed(bytes: &[u8]) {
     }
 }
 
-/// What was read can be written, and read again.
+/// Checks that a decoded value round-trips.
 fn write_and_read<T: Serialize + DeserializeOwned + Debug>(cache: &Cache, value: &T, timestamp: u64) {
     if cache.put_value("key", value, timestamp).is_ok() {
         let again = cache.get_value::<T>("key").expect("a value").expect("held").0;
-        // By their text: a number that is none equals nothing.
+        // Compare as text, because NaN equals nothing.
         assert_eq!(format!("{again:?}"), format!("{value:?}"));
     }
 }
