@@ -127,14 +127,14 @@ faults: $(VENV)/installed $(VENV)/dev-tools
 # Keys that share a hash are rare; here nearly all do. A build of its own, which takes a minute or two. Tests with tens of
 # thousands of keys are left out: what looks for one of them looks at thousands. So are those of the order in which keys were
 # used, which is that of their hashes.
-COLLIDING := clocks:: expiry:: lattice:: mistakes:: moves:: names:: node_memory:: noticed:: operations:: packing:: signing:: \
-  scans:: simulation:: snapshot:: ties:: typed_values:: values::
+COLLIDING := clocks:: compression:: expiry:: lattice:: node_memory:: node_operations:: rare_cases:: rebalancing:: \
+  replication_faults:: scans:: signing:: simulation:: snapshot:: timestamp_ties:: typed_values:: unique_dots:: values::
 
 collide: tools
 	@echo "== cargo test: Rust tests where keys collide"
 	@cargo test --quiet --test tests_rs --features few-hashes -- $(COLLIDING) \
-	  --skip a_hundred_thousand --skip a_cache_that_is_closed_while_it_is_restored --skip order_of_use \
-	  --skip what_was_used_most_recently
+	  --skip hundred_thousand_entries --skip restore_interrupted_by_close --skip lru_order_is \
+	  --skip smaller_cache_restores
 	@echo "== simulator: $(or $(SEEDS),1000) seeds where keys collide"
 	@cargo run --quiet --profile simulation --features few-hashes --example simulate -- \
 	  $(or $(FIRST_SEED),0) $(or $(SEEDS),1000)
