@@ -110,7 +110,7 @@ enum Saved {
     Audit {
         listing: Listing,
     },
-    Mend {
+    Redot {
         partition: PartitionId,
         older: Older,
     },
@@ -145,7 +145,7 @@ impl Saved {
                 Self::InSync { with: *with, partitions: partitions.to_vec(), prints: prints.clone(), epoch: *epoch }
             }
             Request::Audit { listing } => Self::Audit { listing: Listing::clone(listing) },
-            Request::Mend { partition, older } => Self::Mend { partition: *partition, older: Older::clone(older) },
+            Request::Redot { partition, older } => Self::Redot { partition: *partition, older: Older::clone(older) },
             Request::Audited { with, done } => Self::Audited { with: *with, done: done.to_vec() },
             _ => return None,
         })
@@ -168,7 +168,7 @@ impl Saved {
                 Request::InSync { with: *with, partitions: Borrowed(partitions), prints: prints.clone(), epoch: *epoch }
             }
             Self::Audit { listing } => Request::Audit { listing: Borrowed(listing) },
-            Self::Mend { partition, older } => Request::Mend { partition: *partition, older: Borrowed(older) },
+            Self::Redot { partition, older } => Request::Redot { partition: *partition, older: Borrowed(older) },
             Self::Audited { with, done } => Request::Audited { with: *with, done: Borrowed(done) },
             Self::Repair { items } => Request::Repair { items: Borrowed(items) },
             Self::Release { partition, vector } => {

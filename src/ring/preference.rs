@@ -111,7 +111,8 @@ impl PreferenceLists {
             let (owners, fallbacks) = list.split_at_mut(self.copies);
             let spare = |owner: NodeId| self.held[usize::from(owner)].saturating_sub(keeps(owner));
             // On a tie take the last, because the primary is read first and should stay.
-            let Some((seat, giver)) = owners.iter().copied().enumerate().max_by_key(|&(_, owner)| spare(owner)) else {
+            let Some((position, giver)) = owners.iter().copied().enumerate().max_by_key(|&(_, owner)| spare(owner))
+            else {
                 return;
             };
             if spare(giver) == 0 || owners.contains(&node) {
@@ -120,9 +121,9 @@ impl PreferenceLists {
             let Some(place) = fallbacks.iter().position(|&other| other == node) else { continue };
             fallbacks[..=place].rotate_right(1);
             fallbacks[0] = giver;
-            owners[seat] = node;
+            owners[position] = node;
             hand_over(&mut self.held, giver, node);
-            if seat == 0 {
+            if position == 0 {
                 hand_over(&mut self.primaries, giver, node);
             }
             wanted -= 1;
@@ -141,8 +142,8 @@ impl PreferenceLists {
             if first == node || self.primaries[usize::from(first)] <= keeps(first) {
                 continue;
             }
-            let Some(seat) = owners.iter().position(|&owner| owner == node) else { continue };
-            owners.swap(0, seat);
+            let Some(position) = owners.iter().position(|&owner| owner == node) else { continue };
+            owners.swap(0, position);
             hand_over(&mut self.primaries, first, node);
             wanted -= 1;
         }
@@ -179,8 +180,8 @@ impl PreferenceLists {
         while step > 0 {
             let (before, partition, heir) = steps[step];
             let list = self.list_mut(partition);
-            let seat = list.iter().position(|&owner| owner == heir).expect("an heir is an owner");
-            list.swap(0, seat);
+            let position = list.iter().position(|&owner| owner == heir).expect("an heir is an owner");
+            list.swap(0, position);
             hand_over(&mut self.primaries, steps[before].2, heir);
             step = before;
         }
@@ -190,8 +191,8 @@ impl PreferenceLists {
     pub(super) fn mix_seconds(&mut self) {
         for partition in 0..self.partitions() {
             let copies = self.copies;
-            let seat = |node: &NodeId| point(&[partition as u64, u64::from(*node)]);
-            self.list_mut(partition)[1..copies].sort_by_cached_key(seat);
+            let rank = |node: &NodeId| point(&[partition as u64, u64::from(*node)]);
+            self.list_mut(partition)[1..copies].sort_by_cached_key(rank);
         }
     }
 }

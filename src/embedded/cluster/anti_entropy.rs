@@ -12,7 +12,7 @@
 //!         --Brief----> asker        fingerprints of the partitions that are due
 //!         --CompareBriefs--> answerer   equal?  if not, page by page:
 //!         --List-----> asker        key hashes and versions
-//!         --Audit----> answerer     any newer or older version?   --Mend--> asker
+//!         --Audit----> answerer     any newer or older version?   --Redot-> asker
 //!         --Audited--> asker        records the progress
 //! ```
 //! Invariant: each step is self-contained. If a message is lost or a node fails, the exchange ends with nothing half
@@ -69,7 +69,7 @@ enum Stage {
     CompareBriefs(Vec<Brief>),
     List,
     Audit(Box<Listing>),
-    Mend(Older),
+    Redot(Older),
     Audited,
     Done,
 }
@@ -82,7 +82,7 @@ struct Audits {
     part: u32,
     is_last_part: bool,
     /// Every page of that partition so far could be repaired.
-    mended: bool,
+    redotted: bool,
     /// The finished partitions, each with its audit trigger.
     done: Vec<(PartitionId, u64)>,
     /// The partition to resume at.
@@ -193,10 +193,10 @@ impl AntiEntropy {
                 self.moved.bytes += listing.message_bytes() as u64;
                 (self.answerer, Request::Audit { listing: Cow::Borrowed(listing) })
             }
-            Stage::Mend(older) => {
+            Stage::Redot(older) => {
                 self.moved.bytes += (older.vector.message_bytes() + 16 * older.keys.len()) as u64;
                 let partition = self.audit.differ.last()?.partition;
-                (self.asker, Request::Mend { partition, older: Cow::Borrowed(older) })
+                (self.asker, Request::Redot { partition, older: Cow::Borrowed(older) })
             }
             Stage::Audited => {
                 (self.asker, Request::Audited { with: self.answerer.node, done: Cow::Borrowed(&self.audit.done) })
@@ -259,8 +259,8 @@ impl AntiEntropy {
                 Stage::Audit(listing)
             }
             (Stage::Audit(_), Ok(Reply::Older(older))) if older.keys.is_empty() => self.listed(!older.again),
-            (Stage::Audit(_), Ok(Reply::Older(older))) => Stage::Mend(older),
-            (Stage::Mend(_), Ok(Reply::Mended(mended))) => self.listed(mended),
+            (Stage::Audit(_), Ok(Reply::Older(older))) => Stage::Redot(older),
+            (Stage::Redot(_), Ok(Reply::Redotted(redotted))) => self.listed(redotted),
             (Stage::Audited, Ok(_)) => {
                 self.audit.done.clear();
                 match self.audit.next.take().filter(|_| self.audit.listed < LISTED_MAX) {
@@ -314,18 +314,18 @@ impl AntiEntropy {
 
     /// Continues with the next partition to list. When none is left, the asker records the progress.
     fn next_listing(&mut self) -> Stage {
-        (self.audit.part, self.audit.mended) = (0, true);
+        (self.audit.part, self.audit.redotted) = (0, true);
         if self.audit.differ.is_empty() { Stage::Audited } else { Stage::List }
     }
 
     /// Continues after an audited page, with the next page or the next partition.
-    fn listed(&mut self, mended: bool) -> Stage {
-        self.audit.mended &= mended;
+    fn listed(&mut self, redotted: bool) -> Stage {
+        self.audit.redotted &= redotted;
         if !self.audit.is_last_part {
             self.audit.part += 1;
             return Stage::List;
         }
-        if let Some(brief) = self.audit.differ.pop().filter(|_| self.audit.mended) {
+        if let Some(brief) = self.audit.differ.pop().filter(|_| self.audit.redotted) {
             self.audit.done.push((brief.partition, brief.due));
         }
         self.next_listing()

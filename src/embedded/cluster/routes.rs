@@ -16,7 +16,7 @@ use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
 use crate::model::node_set::NodeSet;
 
 /// No owner.
-const NOBODY: u64 = 0;
+const NO_OWNER: u64 = 0;
 
 /// A node id and its incarnation share one word. Incarnations are numbered from 1.
 const NODE_BITS: u32 = 8;
@@ -48,12 +48,12 @@ impl Routes {
             epoch: AtomicU64::new(0),
             replicas: view.replicas(),
             partitions: view.partitions(),
-            owners: (0..words).map(|_| AtomicU64::new(NOBODY)).collect(),
+            owners: (0..words).map(|_| AtomicU64::new(NO_OWNER)).collect(),
             entry_bytes_max: AtomicU64::new(0),
             any_cut: AtomicBool::new(false),
             any_serving: AtomicBool::new(false),
             serving: (0..2 * usize::from(view.partitions())).map(|_| AtomicU64::new(0)).collect(),
-            incarnations: (0..NODES_MAX).map(|_| AtomicU64::new(NOBODY)).collect(),
+            incarnations: (0..NODES_MAX).map(|_| AtomicU64::new(NO_OWNER)).collect(),
             orphaned: (0..usize::from(view.partitions()).div_ceil(64)).map(|_| AtomicU64::new(0)).collect(),
             cuts: (0..2 * usize::from(NODES_MAX)).map(|_| AtomicU64::new(0)).collect(),
         };
@@ -67,7 +67,7 @@ impl Routes {
         for id in 0..self.partitions {
             let owners = view.owners(id);
             for at in 0..usize::from(self.replicas) {
-                let word = owners.get(at).map_or(NOBODY, |&node| word_of(view.peer(node)));
+                let word = owners.get(at).map_or(NO_OWNER, |&node| word_of(view.peer(node)));
                 self.owners[usize::from(id) * usize::from(self.replicas) + at].store(word, Ordering::SeqCst);
             }
         }
@@ -131,7 +131,7 @@ impl Routes {
             return None;
         }
         let word = self.owners[usize::from(partition) * usize::from(self.replicas) + at].load(Ordering::Acquire);
-        (word != NOBODY).then_some(address_of(word))
+        (word != NO_OWNER).then_some(address_of(word))
     }
 
     /// All live owners of a partition, in read order.

@@ -95,7 +95,7 @@ impl Heard {
 pub(super) enum Alike {
     /// No node was queried yet.
     #[default]
-    Nobody,
+    Empty,
     All(Tally),
     Not,
 }
@@ -103,7 +103,7 @@ pub(super) enum Alike {
 impl Alike {
     pub(super) fn hear(&mut self, tally: Option<Tally>) {
         *self = match (*self, tally) {
-            (Self::Nobody, Some(tally)) => Self::All(tally),
+            (Self::Empty, Some(tally)) => Self::All(tally),
             (Self::All(others), Some(tally)) if others == tally => Self::All(tally),
             _ => Self::Not,
         };
@@ -112,7 +112,7 @@ impl Alike {
     /// The common tally, or `None` if the nodes differ.
     pub(super) fn all(self) -> Option<Tally> {
         match self {
-            Self::Nobody => Some(Tally::default()),
+            Self::Empty => Some(Tally::default()),
             Self::All(tally) => Some(tally),
             Self::Not => None,
         }

@@ -259,8 +259,8 @@ impl View {
     /// The current incarnation of a node.
     #[inline]
     pub fn peer(&self, node: NodeId) -> Peer {
-        let nobody = Peer { node, incarnation: Incarnation(0) };
-        self.members[usize::from(node)].map_or(nobody, |member| member.peer)
+        let absent = Peer { node, incarnation: Incarnation(0) };
+        self.members[usize::from(node)].map_or(absent, |member| member.peer)
     }
 
     /// A node, if it belongs to the cache.
@@ -324,8 +324,8 @@ impl View {
     /// Computes all partners: other owners first, then former owners. A fallback node that was full has ghosts in place
     /// of some values. A node that pulled such a ghost first would not take the value from an owner later.
     fn all_partners(&self) -> Vec<Partners> {
-        let nobody = || vec![Vec::new(); usize::from(NODES_MAX)];
-        let (mut owners, mut holders): (Vec<Partners>, Vec<Partners>) = (nobody(), nobody());
+        let no_partners = || vec![Vec::new(); usize::from(NODES_MAX)];
+        let (mut owners, mut holders): (Vec<Partners>, Vec<Partners>) = (no_partners(), no_partners());
         for partition in 0..self.partitions {
             for &owner in self.owners(partition) {
                 let others = self.all_holders(partition);

@@ -114,7 +114,7 @@ impl Node {
     }
 
     /// Re-dots the keys that the partner reported as older. False when some cannot be repaired yet.
-    pub(super) fn mend(&mut self, id: PartitionId, older: &Older) -> bool {
+    pub(super) fn redot_older(&mut self, id: PartitionId, older: &Older) -> bool {
         let Some(place) = self.place(id) else { return true };
         let mut again = older.again;
         for &key in &older.keys {

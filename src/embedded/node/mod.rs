@@ -207,7 +207,7 @@ impl Node {
             Request::CompareBriefs { from, briefs } => Reply::BriefsCompared(self.compare_briefs(*from, briefs)),
             Request::List { partition, part } => Reply::Listed(self.list(*partition, *part)),
             Request::Audit { listing } => Reply::Older(self.audit(listing)),
-            Request::Mend { partition, older } => Reply::Mended(self.mend(*partition, older)),
+            Request::Redot { partition, older } => Reply::Redotted(self.redot_older(*partition, older)),
             Request::Audited { with, done } => {
                 self.audited(*with, done);
                 Reply::Done

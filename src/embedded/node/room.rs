@@ -95,10 +95,10 @@ impl Node {
         if self.memory.bytes_used() <= self.bytes_max {
             return;
         }
-        let nobody = Peer { node: self.peer.node, incarnation: Incarnation(u64::MAX) };
+        let absent = Peer { node: self.peer.node, incarnation: Incarnation(u64::MAX) };
         let partitions = self.partitions_in_all();
         let (stats, forgotten) = (self.stats, self.forgotten.take());
-        *self = Self::new(nobody, self.bytes_max as u64, partitions);
+        *self = Self::new(absent, self.bytes_max as u64, partitions);
         (self.stats, self.forgotten, self.is_outgrown) = (stats, forgotten, true);
     }
 

@@ -16,7 +16,7 @@
 //!   owner  ---CompareBriefs--> owner          BriefsCompared  are the contents equal?
 //!   itself ---List-----------> owner          Listed        key hashes and versions
 //!   owner  ---Audit----------> owner          Older         the listed keys that are older on the responder
-//!   itself ---Mend-----------> owner          Mended        replicates those keys again
+//!   itself ---Redot----------> owner          Redotted      replicates those keys again
 //!   itself ---Audited--------> owner                        records the audit's progress
 //!   client ---Repair---------> owner                        another owner knows a newer version than this write
 //!
@@ -159,7 +159,7 @@ pub enum Request<'a> {
         listing: Cow<'a, Listing>,
     },
     /// Repairs the keys that a partner reported as older in its reply to a listing.
-    Mend {
+    Redot {
         /// The audited partition.
         partition: PartitionId,
         /// The partner's reply.
@@ -274,8 +274,8 @@ pub enum Reply {
     Listed(Option<Box<Listing>>),
     /// To [`Request::Audit`].
     Older(Older),
-    /// To [`Request::Mend`]: false when the audit must be repeated.
-    Mended(bool),
+    /// To [`Request::Redot`]: false when the audit must be repeated.
+    Redotted(bool),
     /// To [`Request::Apply`]: false if the delta was ignored, because it was for an earlier incarnation or another
     /// pull, or because a newer write has been dropped since.
     Applied(bool),

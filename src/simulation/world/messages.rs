@@ -79,7 +79,7 @@ pub(super) fn changed_by(request: &Request<'_>, cluster: &Cluster<Embedded>) -> 
             partitions.dedup();
             Where::Condition(partitions)
         }
-        Request::Mend { partition, .. } => Where::Condition(vec![*partition]),
+        Request::Redot { partition, .. } => Where::Condition(vec![*partition]),
         Request::Audit { listing } => Where::Condition(vec![listing.partition]),
         // Ownership changes.
         Request::Meet { .. } | Request::Hold { .. } | Request::Release { .. } => Where::All,
