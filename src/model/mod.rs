@@ -18,6 +18,7 @@ pub mod known;
 pub mod lifetime;
 pub mod node_set;
 pub mod shown;
+pub mod tokens;
 pub mod value;
 pub mod version;
 pub mod write;

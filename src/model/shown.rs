@@ -7,6 +7,8 @@
 
 use std::fmt::{self, Write};
 
+use crate::model::tokens;
+
 /// The most characters shown: enough for a user to recognize a file or a key.
 pub const CHARS_MAX: usize = 240;
 
@@ -22,7 +24,7 @@ pub struct Shown<'a>(pub &'a str);
 #[derive(Clone, Copy, Debug)]
 pub struct ShownWhole<'a>(pub &'a str);
 
-/// Like [`Shown`], in quotation marks.
+/// A key in a message: like [`Shown`], between quotation marks, and with its random tokens masked.
 #[derive(Clone, Copy, Debug)]
 pub struct Quoted<'a>(pub &'a str);
 
@@ -41,7 +43,7 @@ impl fmt::Display for ShownWhole<'_> {
 impl fmt::Display for Quoted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_char('"')?;
-        show(self.0, f, |c| c == '\'')?;
+        show(&tokens::mask(self.0), f, |c| c == '\'')?;
         f.write_char('"')
     }
 }

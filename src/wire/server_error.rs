@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::model::shown::Shown;
+use crate::model::tokens;
 
 /// The ACL rule that allows every command a cache needs. Order matters: `-@dangerous` removes `FLUSHALL`, `KEYS`, `CLIENT KILL`
 /// and the like from the categories before it. Redis 6 has the commands after it in other categories than later versions.
@@ -233,7 +234,8 @@ impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind {
             ServerErrorKind::Certificate => f.write_str(&self.advice()),
-            _ => write!(f, "{} ({})", self.advice(), Shown(&self.said)),
+            // An ACL error may name the key.
+            _ => write!(f, "{} ({})", self.advice(), Shown(&tokens::mask(&self.said))),
         }
     }
 }
