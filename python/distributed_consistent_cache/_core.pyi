@@ -2544,6 +2544,11 @@ def split_urls(text: str) -> list[str]:
 def mask_urls(text: str) -> str:
     """Replace the passwords of all URLs in a text with `**`."""
 
+def mask_tokens(text: str) -> str:
+    """Replace session ids and other long random tokens in a key with
+    `<token#1a2b3c>`, where the digits are part of the token's hash.
+    """
+
 def urls_use_network(text: str) -> bool:
     """Return whether the text is a valid list of URLs and one of them is not a
     Unix socket.
