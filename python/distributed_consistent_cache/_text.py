@@ -8,6 +8,8 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from ._core import mask_tokens
+
 # The width of a standard terminal.
 WIDTH: Final = 80
 
@@ -29,11 +31,12 @@ def shown(text: str, *, keep: str = "") -> str:
 
 
 def quoted(value: object) -> str:
-    """Return the shortened and escaped `repr` of a key or argument, for a message."""
+    """Return the shortened and escaped `repr` of a key or argument, for a message. Random tokens are masked."""
     short = reprlib.Repr()
     short.maxstring = short.maxother = WIDTH
     short.maxlevel = 1
-    return shown(short.repr(value))
+    # A string is masked before it is shortened, which could split a token.
+    return shown(mask_tokens(short.repr(mask_tokens(value) if isinstance(value, str) else value)))
 
 
 def all_shown(value: Any) -> Any:

@@ -15,7 +15,7 @@ from opentelemetry import metrics, trace
 from opentelemetry.metrics import CallbackOptions, Observation
 
 from ._compute.singleflight import singleflight_of
-from ._core import CacheError, __version__
+from ._core import CacheError, __version__, mask_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -118,7 +118,8 @@ def instrument(
     """Report the metrics of a cache to OpenTelemetry for as long as it is open. Call it once per cache.
 
     name: the `cache.name` attribute. spans: create a `cache.compute` span, with the key as `cache.key`, for each
-    computation of `get_or_compute` and `memoize`. meter_provider, tracer_provider: None for the global ones.
+    computation of `get_or_compute` and `memoize`. Random tokens in the key are masked. meter_provider,
+    tracer_provider: None for the global ones.
 
     The metrics are cache.requests (by `cache.operation` and `cache.result`), cache.fills (by `cache.result`),
     cache.evictions, cache.entry.count, and cache.memory.usage and cache.memory.limit in bytes.
@@ -133,5 +134,5 @@ def instrument(
     if spans:
         tracer = trace.get_tracer(_SCOPE, __version__, tracer_provider)
         singleflight_of(cache).span = lambda key: tracer.start_as_current_span(
-            "cache.compute", attributes={"cache.name": name, "cache.key": key}
+            "cache.compute", attributes={"cache.name": name, "cache.key": mask_tokens(key)}
         )

@@ -22,6 +22,7 @@ use super::runtime::unwinding::Run;
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::ids::NodeId;
+use crate::model::tokens;
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::signals::held_back;
 use crate::telemetry::events::{self, Became, Events, What};
@@ -103,7 +104,7 @@ impl Event {
                 ("ring_changed", None)
             }
             What::ValueTooLarge { key, bytes, bytes_max } => {
-                details.set_item("key", key)?;
+                details.set_item("key", tokens::mask(key))?;
                 details.set_item("bytes", bytes)?;
                 details.set_item("bytes_max", bytes_max)?;
                 ("value_too_large", None)

@@ -6,11 +6,14 @@
 //! Promise: no code of the user's runs, nothing can fail, and the text is short and has no control characters, whatever
 //! was given.
 
+use std::borrow::Cow;
+
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyList, PySlice, PyString, PyTuple, PyType};
 
 use super::runtime::unwinding::Run;
 use crate::model::shown::Shown;
+use crate::model::tokens;
 
 /// An int of more bits is not written out: that takes time with the square of its length, and Python refuses it.
 const BITS_MAX: usize = 4096;
@@ -22,6 +25,23 @@ const PARTS_MAX: usize = 4;
 /// A value that was refused.
 pub(super) fn shown(value: &Bound<'_, PyAny>) -> String {
     plain(value, 0).unwrap_or_else(|| named(value))
+}
+
+/// A key of any type, with its random tokens masked.
+pub(super) fn key(key: &Bound<'_, PyAny>) -> String {
+    // A string is masked before it is shortened, which could split a token.
+    let text = key.cast::<PyString>().map_or_else(|_| shown(key), |key| shown(&mask_tokens(key)));
+    tokens::mask(&text).into_owned()
+}
+
+/// Replace session ids and other long random tokens in a key with
+/// `<token#1a2b3c>`, where the digits are part of the token's hash.
+#[pyfunction]
+pub(super) fn mask_tokens<'py>(text: &Bound<'py, PyString>) -> Bound<'py, PyString> {
+    match tokens::mask(&text.to_string_lossy()) {
+        Cow::Borrowed(_) => text.clone(),
+        Cow::Owned(masked) => PyString::new(text.py(), &masked),
+    }
 }
 
 fn named(value: &Bound<'_, PyAny>) -> String {

@@ -13,6 +13,7 @@ use super::runtime::interrupts::{interruptible, watched};
 use super::runtime::unwinding::Run;
 use super::views::reports::SyncReport;
 use crate::model::error::Error;
+use crate::model::tokens;
 use crate::remote::client::check::Copies;
 use crate::remote::engine::Servers;
 use crate::remote::targets::parse_urls;
@@ -151,7 +152,7 @@ pub(super) fn check_servers<'py>(
     let name = |copies: Copies| NAMES.iter().find(|(other, _)| *other == copies).map_or("", |(_, name)| name);
     let named = checked.named.iter().map(|(key, copies, servers)| {
         let servers: Vec<u32> = servers.iter().map(|&server| server.into()).collect();
-        (String::from_utf8_lossy(key).into_owned(), name(*copies), servers)
+        (tokens::mask(&String::from_utf8_lossy(key)).into_owned(), name(*copies), servers)
     });
     report.set_item("named", named.collect::<Vec<_>>())?;
     Ok(report)

@@ -17,7 +17,7 @@ use super::transport::RespTransport;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::ManualClock;
-use crate::model::shown::Quoted;
+use crate::model::shown::Shown;
 use crate::near;
 use crate::store::{ShouldContinue, throttled};
 use crate::system::block_on::block_on;
@@ -202,7 +202,7 @@ impl Servers {
             servers.start();
             servers.wait_until_in_sync(should_continue)?;
         } else if !servers.backend().exists() && !servers.has_traces_of_cache() {
-            let why = format!("none has a cache with the prefix {}", Quoted(&options.prefix));
+            let why = format!("none has a cache with the prefix \"{}\"", Shown(&options.prefix));
             return Err(Error::Unreachable { why });
         }
         Ok(servers)

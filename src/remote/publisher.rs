@@ -8,7 +8,7 @@ use std::time::Duration;
 pub struct Reporting {
     /// The time between two summaries. It is rounded to heartbeats.
     pub interval: Duration,
-    /// The summary may contain the text of keys.
+    /// The summary may contain the text of keys, apart from their random tokens.
     pub shows_keys: bool,
 }
 

@@ -1,6 +1,7 @@
 """OpenTelemetry reads what a cache does, and sees each computation if it is asked to."""
 
 import gc
+import re
 import weakref
 from typing import Any
 
@@ -65,6 +66,16 @@ def test_a_computation_is_a_span_if_that_is_asked_for() -> None:
     first, second = spans.get_finished_spans()
     assert dict(first.attributes or {}) == {"cache.name": "users", "cache.key": "key"}
     assert [event.name for event in second.events] == ["exception"]
+
+
+def test_a_span_has_no_random_token_of_its_key() -> None:
+    spans, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    with Cache(nodes=1) as cache:
+        otel.instrument(cache, spans=True, tracer_provider=provider)
+        cache.get_or_compute("session:8kq0x3n5v7b2m9c4z1l6j8h3g5f7d2s0", lambda: 1, ttl=60)
+    (span,) = spans.get_finished_spans()
+    assert re.fullmatch(r"session:<token#\w{6}>", str((span.attributes or {})["cache.key"]))
 
 
 def test_several_caches_are_told_apart_by_name(reader: InMemoryMetricReader) -> None:

@@ -22,8 +22,8 @@ _SHARE_OF_SERVER_CAUSES_MIN: Final = 0.02
 
 _LARGE_VALUE_BYTES: Final = 1 << 20
 
-# How `memoize` names the `self` of a method whose class has no `__cache_key__`.
-_INSTANCE_ID: Final = re.compile(r"\w#[0-9a-f]{32}")
+# How `memoize` names the `self` of a method whose class has no `__cache_key__`. The id is masked.
+_INSTANCE_ID: Final = re.compile(r"\w#<token#")
 
 # The order of the kinds of findings.
 _WRONG_DATA, _OUTAGE, _MISSES, _NOTICE, _SETTING = range(5)

@@ -1,12 +1,15 @@
 """Parses the summary of one process and period.
 
-Invariant: a summary is untrusted. What `parse` returns has the declared types, and is bounded in size.
+Invariant: a summary is untrusted. What `parse` returns has the declared types, is bounded in size, and has no random
+token in a key.
 """
 
 import json
 import math
 from collections import Counter
 from typing import Any, Final, NamedTuple
+
+from .._core import mask_tokens
 
 _FORMAT: Final = 1
 _BYTES_MAX: Final = 512 * 1024
@@ -95,18 +98,18 @@ def parse(process: bytes, data: bytes) -> Summary | None:
             _whole(staleness["stale"]),
             _seconds(staleness["max"]),
             [_group(group, time_ms) for group in _list(keys["groups"])],
-            [(_text(key), _whole(reads)) for key, reads in _list(keys["hottest"])],
-            [(_text(key), _whole(size)) for key, size in _list(keys["largest"])],
+            [(_key(key), _whole(reads)) for key, reads in _list(keys["hottest"])],
+            [(_key(key), _whole(size)) for key, size in _list(keys["largest"])],
         )
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError):
         return None
 
 
 def _group(found: Any, time_ms: int) -> Group:
-    name = GroupName(_text(found["namespace"]), _text(found["function"]), _text(found["prefix"]))
+    name = GroupName(_key(found["namespace"]), _text(found["function"]), _key(found["prefix"]))
     counts = Counter({_text(what): _whole(count) for what, count in _list(list(found["counts"].items()))})
     trace = None if found["trace"] is None else _trace(found["trace"], time_ms)
-    return Group(name, counts, _text(found["missed"]), trace)
+    return Group(name, counts, _key(found["missed"]), trace)
 
 
 def _trace(found: Any, time_ms: int) -> Trace:
@@ -136,6 +139,11 @@ def _text(value: object) -> str:
     if type(value) is not str:
         raise TypeError
     return value[:_TEXT_CHARS_MAX]
+
+
+def _key(value: object) -> str:
+    # Workers of earlier releases publish keys unmasked.
+    return mask_tokens(_text(value))
 
 
 def _list(value: object) -> list[Any]:

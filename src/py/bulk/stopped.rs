@@ -19,7 +19,7 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple, PyType};
 
 use crate::py::errors::made;
-use crate::py::given::shown;
+use crate::py::given;
 use crate::py::pickle::objects::has_room;
 use crate::py::runtime::unwinding::Run;
 
@@ -113,7 +113,7 @@ impl Call {
     }
 
     fn place(&self, at: usize, key: &Bound<'_, PyAny>) -> String {
-        format!("stopped at {} {at}, {}", self.verb.one, shown(key))
+        format!("stopped at {} {at}, {}", self.verb.one, given::key(key))
     }
 
     fn count(&self, done: usize) -> String {

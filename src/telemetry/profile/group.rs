@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use smallvec::SmallVec;
 
 use crate::model::hash::{digest, point};
+use crate::model::tokens;
 
 /// The most names of functions and namespaces that are remembered. Keys of further ones are grouped by their prefix.
 const NAMES_MAX: usize = 4096;
@@ -118,9 +119,14 @@ fn is_id(word: &[u8]) -> bool {
     word.first().is_some_and(u8::is_ascii_digit) || word.len() >= ID_BYTES_MIN && word.iter().any(u8::is_ascii_digit)
 }
 
-/// Replaces each id with a star, so that `user:7` and `user:8` are one group.
+/// Replaces each id and each random token with a star, so that `user:7` and `user:8` are one group.
 fn without_ids(name: &[u8]) -> Text {
-    let runs = head(name).chunk_by(|one, other| one.is_ascii_alphanumeric() == other.is_ascii_alphanumeric());
+    let mut name = Text::from_slice(head(name));
+    for token in tokens::find(&name).into_iter().rev() {
+        name[token.start] = b'*';
+        name.drain(token.start + 1..token.end);
+    }
+    let runs = name.chunk_by(|one, other| one.is_ascii_alphanumeric() == other.is_ascii_alphanumeric());
     runs.flat_map(|run| if is_id(run) { b"*" } else { run }).copied().collect()
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::group::Group;
 use super::trace::{self, Trace, TraceSummary};
 use crate::model::hash::digest;
+use crate::model::tokens;
 
 /// The most groups that are counted, and how many of them may be mere key prefixes. The rest are counted as one.
 const GROUPS_MAX: usize = 512;
@@ -137,10 +138,10 @@ impl Tally {
         self.largest.clear();
     }
 
-    /// Without `shows_keys`, all text but the names of functions is replaced by a hash.
+    /// Random tokens are masked. Without `shows_keys`, all text but the names of functions is replaced by a hash.
     pub(super) fn summary(&self, shows_keys: bool, now_ms: u64) -> KeysSummary {
         let text = |text: &[u8], hash: u64| match shows_keys || text.is_empty() {
-            true => String::from_utf8_lossy(text).into_owned(),
+            true => tokens::mask(&String::from_utf8_lossy(text)).into_owned(),
             false => format!("#{:08x}", hash as u32),
         };
         let mut used: Vec<_> = self.groups.values().filter(|group| !group.counts.is_empty()).collect();
@@ -178,5 +179,5 @@ impl Tally {
 }
 
 fn cut(text: &[u8]) -> &[u8] {
-    &text[..text.len().min(TEXT_BYTES_MAX)]
+    tokens::cut(text, TEXT_BYTES_MAX)
 }
