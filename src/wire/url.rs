@@ -214,8 +214,11 @@ fn target((_, kind, has_tls): Scheme, login: &str, location: &str) -> Result<Tar
             let nodes = hosts.split(',').map(|host| endpoint(tcp_address(host.trim(), SENTINEL_PORT)?, path_database));
             let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
             let login = credentials(query.sentinel_username.clone(), query.sentinel_password.clone());
-            let sentinel = |node: &Endpoint| Endpoint { login: login.clone(), database: 0, ..node.clone() };
-            let sentinels = nodes.iter().map(sentinel).collect();
+            let sentinel = |node: &Endpoint| {
+                let tls = query.sentinel_tls(has_tls, &node.address)?;
+                Ok(Endpoint { login: login.clone(), tls, database: 0, ..node.clone() })
+            };
+            let sentinels = nodes.iter().map(sentinel).collect::<Result<_, String>>()?;
             Ok(Target::Sentinel { sentinels, service: decode(service)?, primary: nodes[0].clone() })
         }
     }

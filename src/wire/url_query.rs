@@ -55,7 +55,19 @@ const IGNORED: [&str; 19] = [
 ];
 
 /// TLS options of redis-py that are refused: ignoring them would be less secure than the URL asks for, or fail later.
-const UNSUPPORTED: [&str; 5] = ["ssl_ca_data", "ssl_ciphers", "ssl_min_version", "ssl_password", "ssl_validate_ocsp"];
+const UNSUPPORTED: [&str; 11] = [
+    "ssl_ca_data",
+    "ssl_ciphers",
+    "ssl_context",
+    "ssl_exclude_verify_flags",
+    "ssl_include_verify_flags",
+    "ssl_min_version",
+    "ssl_ocsp_context",
+    "ssl_ocsp_expected_cert",
+    "ssl_password",
+    "ssl_validate_ocsp",
+    "ssl_validate_ocsp_stapled",
+];
 
 #[derive(Default)]
 pub(super) struct Query {
@@ -74,6 +86,8 @@ pub(super) struct Query {
     replaces_system_cas: bool,
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
+    /// The `sentinel_ssl*` options. Without any, Sentinels have the TLS options of the data nodes.
+    of_sentinels: Option<Box<Self>>,
 }
 
 impl Query {
@@ -99,13 +113,16 @@ impl Query {
             "db" | "virtual_host" => self.database = database(value.trim_start_matches('/'))?,
             "username" => self.username = Some(value),
             "password" => self.password = Some(value),
-            "sentinel_username" | "sentinel_password" if !is_sentinel => {
+            _ if name.starts_with("sentinel_") && !is_sentinel => {
                 return Err(format!("{name} needs a Sentinel URL, as in redis+sentinel://host/mymaster"));
             }
             "sentinel_username" => self.sentinel_username = Some(value),
             "sentinel_password" => self.sentinel_password = Some(value),
             "socket_timeout" => self.timeout = seconds(name, &value)?,
             "socket_connect_timeout" => self.connect_timeout = seconds(name, &value)?,
+            "ssl" if self.ssl == Some(true) && !boolean(name, &value)? => {
+                return Err("ssl=false contradicts another setting that asks for TLS: remove one".to_owned());
+            }
             "ssl" => self.ssl = Some(boolean(name, &value)?),
             "ssl_cert_reqs" => self.verifies = Some(requires_certificate(&value)?),
             "ssl_check_hostname" => self.checks_hostname = Some(boolean(name, &value)?),
@@ -116,9 +133,20 @@ impl Query {
             "cert" | "ssl_certfile" => self.certificate = Some(value.into()),
             "key" | "ssl_keyfile" => self.key = Some(value.into()),
             _ if UNSUPPORTED.contains(&name) => return Err(format!("the option {name} is not supported: remove it")),
-            _ => {}
+            _ => {
+                if let Some(name) = sentinel_tls_option(name) {
+                    self.of_sentinels.get_or_insert_default().set(name, value, false).map_err(for_sentinels)?;
+                }
+            }
         }
         Ok(())
+    }
+
+    /// The TLS options for the Sentinel at `address`, or `None` if it is reached without TLS.
+    pub(super) fn sentinel_tls(&self, scheme_has_tls: bool, address: &Address) -> Result<Option<TlsOptions>, String> {
+        let of_nodes = self.tls(scheme_has_tls, address)?;
+        let Some(own) = &self.of_sentinels else { return Ok(of_nodes) };
+        own.tls(own.ssl.unwrap_or(of_nodes.is_some()), address).map_err(for_sentinels)
     }
 
     /// The TLS options for `address`, or `None` if it is reached without TLS.
@@ -153,7 +181,17 @@ impl Query {
     }
 }
 
+/// `ssl_certfile` for `sentinel_ssl_certfile`, and likewise for the other TLS options.
+fn sentinel_tls_option(name: &str) -> Option<&str> {
+    name.strip_prefix("sentinel_").filter(|name| name.starts_with("ssl"))
+}
+
+fn for_sentinels(why: String) -> String {
+    format!("for the Sentinels, {why}")
+}
+
 fn is_known(name: &str) -> bool {
+    let name = sentinel_tls_option(name).unwrap_or(name);
     SUPPORTED.iter().chain(&IGNORED).chain(&UNSUPPORTED).any(|known| *known == name)
 }
 
