@@ -8,13 +8,13 @@ first worker died before it was counted, so members plus repeats is an upper bou
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.exceptions import ChordError
 
 from .. import _green
 from .._core import NoLiveNodeError
+from ._shared import as_ttl
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,7 +47,7 @@ class Chord:
 
     def __init__(self, call: Callable[..., Any], key: str, counter_ttl: float | None, marker_ttl: float | None) -> None:
         self._call, self.key, self._claim_key = call, key, f"{key}.claim"
-        self._counter_ttl, self._marker_ttl = counter_ttl or math.inf, marker_ttl or math.inf
+        self._counter_ttl, self._marker_ttl = as_ttl(counter_ttl or None), as_ttl(marker_ttl or None)
         self.has_claim = False
 
     def start(self, results: int) -> None:
@@ -86,7 +86,7 @@ class Chord:
 
         Waits while another worker holds the claim, and takes over if its lease expires.
         """
-        while not self._call("add", self._claim_key, _FINISHING, ttl=lease_seconds):
+        while not self._call("add", self._claim_key, _FINISHING, ttl=as_ttl(lease_seconds)):
             if self.is_finished():
                 return False
             _green.sleep(_POLL_SECONDS)

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import hmac
 import logging
+import math
 import re
 import threading
 import time
 from collections import Counter
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias
 
 from .. import AsyncCache, Cache, _core
@@ -31,8 +33,16 @@ _READS_SAFELY: Final = {"signing_key", "serializer", "decode", "unsigned"}
 _REMOVE_OPERATIONS: Final = {"put": "remove", "put_many": "remove_many"}
 # A location without a scheme that was probably meant to be shared: host:port, a path, a dotted or a usual host name.
 _LOOKS_LIKE_ADDRESS: Final = re.compile(r"[:/.@]|^\s*(localhost|redis|valkey|memcached)\s*$", re.IGNORECASE)
+# The longest TTL that a cache accepts: 100 years.
+TTL_MAX_SECONDS: Final = 100 * 365 * 86_400
 
 Kind: TypeAlias = Literal["process", "host", "servers"]
+
+
+def as_ttl(timeout: float | timedelta | None) -> float:
+    """Convert a framework's timeout to a TTL. None means no expiry, and so does a timeout of more than a century."""
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    return math.inf if seconds is None or seconds > TTL_MAX_SECONDS else seconds
 
 
 def kind_of(location: str | Iterable[str]) -> Kind:
@@ -125,6 +135,8 @@ class Shared:
 
     def _create(self) -> Cache[Any]:
         location, options = self._location, dict(self._options)
+        if isinstance(options.get("default_ttl"), int | float | timedelta):
+            options["default_ttl"] = as_ttl(options["default_ttl"])
         if not isinstance(location, str) or kind_of(location) == "servers":
             # A process that starts while all servers are down runs without them.
             options.setdefault("connect_timeout", None)

@@ -5,12 +5,12 @@ app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=Cache("local:shop", 
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any, Final
 
 from cachelib import BaseCache
 
-from ._shared import Shared
+from .._text import quoted
+from ._shared import Shared, as_ttl
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -57,7 +57,7 @@ class Cache(BaseCache):
     def _ttl(self, timeout: int | timedelta | None) -> float:
         """Convert a timeout to a TTL in seconds. In cachelib, 0 means no expiry and a negative one expires at once."""
         seconds = self._normalize_timeout(timeout)
-        return max(seconds, 0.001) if seconds else math.inf
+        return max(as_ttl(seconds or None), 0.001)
 
     def get(self, key: str) -> Any:
         return self._call("get", key, fallback=_MISS)[0]
@@ -86,7 +86,7 @@ class Cache(BaseCache):
         if self._call("remove_many", keys) is not None:
             return list(keys)
         if not self.ignore_delete_many_errors:
-            raise RuntimeError(f"Failed to delete keys: {list(keys)}")
+            raise RuntimeError(f"Failed to delete keys: {quoted(list(keys))}")
         return []
 
     def clear(self) -> bool:

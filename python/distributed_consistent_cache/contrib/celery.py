@@ -8,7 +8,7 @@ If no server accepts a result, the worker retries for 20 seconds and then raises
 from __future__ import annotations
 
 import logging
-import math
+from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -19,11 +19,13 @@ from celery.canvas import maybe_signature
 from celery.exceptions import BackendStoreError, ChordError, ImproperlyConfigured
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
+from kombu.utils.imports import symbol_by_name
 
 from .. import _core
 from .._core import NoLiveNodeError, QuorumError
 from ._chord import Chord
-from ._shared import LOCAL, Shared
+from ._redis_settings import credentials_of, is_sentinel_url, mentions_tls, security_query, sentinel_query, with_query
+from ._shared import LOCAL, Shared, as_ttl
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -56,12 +58,26 @@ def _on_retry(error: Exception, pauses: Iterator[float], _: int) -> float:
     return next(pauses)
 
 
+def _with_redis_settings(url: str, conf: Any) -> str:
+    """Add the TLS and login settings of Celery's Redis backend to a URL."""
+    settings = {"username": conf.get("redis_username"), "password": conf.get("redis_password")}
+    if tls := conf.get("redis_backend_use_ssl"):
+        settings |= {**(tls if isinstance(tls, Mapping) else {}), "ssl": True}
+    query = security_query(settings, "redis_backend_use_ssl")
+    if is_sentinel_url(url):
+        if tls and not mentions_tls(url):
+            # As in Celery, that setting is only for the data nodes.
+            query["sentinel_ssl"] = False
+        query |= sentinel_query(conf.result_backend_transport_options.get("sentinel_kwargs") or {}, "sentinel_kwargs")
+    return with_query(url, query)
+
+
 class Backend(KeyValueStoreBackend):
     """A result backend.
 
     url: "valkey://host,valkey://other" for servers, "local://NAME" for a server shared by the processes of this host,
     or "memory://" for this process only. The app's `cache_backend_options` are arguments of `Cache.connect` or
-    `Cache.local`.
+    `Cache.local`. On a network, the TLS and login settings of Celery's Redis backend apply too.
 
     If a result cannot be stored, the worker raises an error once the `retry_policy` in
     `result_backend_transport_options` gives up.
@@ -87,6 +103,11 @@ class Backend(KeyValueStoreBackend):
             # app's own cache.
             timeout = _core.urls_timeout(url) or 5.0
             options = {"near": None, "timeout": timeout, "write_quorum": "all", "prefix": "celery:", **options}
+        if _core.urls_use_network(url):
+            location = " ".join(_with_redis_settings(one, app.conf) for one in _core.split_urls(url))
+            if provider := app.conf.get("redis_backend_credential_provider"):
+                provider = symbol_by_name(provider)() if isinstance(provider, str) else provider
+                options.setdefault("credentials", credentials_of(provider))
         self._shared = Shared.of(location, options)
 
     @property
@@ -115,7 +136,7 @@ class Backend(KeyValueStoreBackend):
         return {key: value for key, (value, _) in self._shared.cache().get_many(keys).items()}
 
     def set(self, key: str, value: str | bytes) -> None:
-        if not self._call_with_retry("put", key, value, ttl=self.expires or math.inf) and self.get(key) != value:
+        if not self._call_with_retry("put", key, value, ttl=as_ttl(self.expires or None)) and self.get(key) != value:
             raise BackendStoreError(
                 "the stored result has a newer timestamp, from a clock that is ahead; nothing changed"
             )
@@ -134,7 +155,7 @@ class Backend(KeyValueStoreBackend):
         self._shared.cache().remove(key)
 
     def expire(self, key: str, value: float | None) -> None:
-        self._shared.cache().touch(key, value or math.inf)
+        self._shared.cache().touch(key, as_ttl(value or None))
 
     # ---- chords: Celery runs the callback when `incr` returns how many results the group has
 

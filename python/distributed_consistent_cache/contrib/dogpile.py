@@ -16,7 +16,7 @@ from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 from .. import _green
 from .._compute.policy import system_random
 from .._core import CacheError
-from ._shared import Shared
+from ._shared import TTL_MAX_SECONDS, Shared, as_ttl
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -110,7 +110,8 @@ class _Mutex(CacheMutex):
     """A lease on creating a key's value. Not a strict lock: while the cache is unavailable, all callers get it."""
 
     def __init__(self, shared: Shared, key: str, seconds: float) -> None:
-        self._shared, self._key, self._ms = shared, key, int(seconds * 1000)
+        # A lease must have an expiry.
+        self._shared, self._key, self._ms = shared, key, int(min(as_ttl(seconds), TTL_MAX_SECONDS) * 1000)
         # All threads of a region share one mutex. The first to acquire it is normally the first to release it.
         self._holders: deque[int] = deque()
 

@@ -1,28 +1,39 @@
 """Translates the OPTIONS of django-redis and of Django's Redis backend into server URLs and arguments of `Cache`.
 
-Invariant: an option is ignored silently only if that cannot change what the site sees.
+Invariant: an option is ignored silently only if that cannot change what the site sees. A TLS or login setting is
+applied or refused.
 """
 
 from __future__ import annotations
 
 import inspect
 import re
-import ssl
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote, urlencode
 
+from django.conf import settings
 from django.core.cache.backends.redis import RedisSerializer
 from django.utils.module_loading import import_string
+
+from .._redis_classes import is_sentinel_connection, is_standard, path_of, security_word
+from .._redis_settings import (
+    credentials_of,
+    is_security_setting,
+    is_sentinel_url,
+    mentions_tls,
+    security_query,
+    sentinel_query,
+    with_query,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# Arguments of redis-py that are query options of a URL here. The URL parser refuses the TLS options that it lacks.
-_URL_OPTIONS: Final = re.compile(r"db|username|password|socket_timeout|socket_connect_timeout|ssl|ssl_\w+")
+# Arguments of redis-py that are query options of a URL here, besides those for TLS and the login.
+_URL_OPTIONS: Final = frozenset({"db", "socket_timeout", "socket_connect_timeout"})
 # They tune a pool, retries, encoding, logging or a limit on entries, none of which exists here.
 _IGNORED: Final = frozenset(
     """
-    client_name close_connection compress_min_len connection_pool_class_kwargs cull_frequency decode_responses encoding
+    client_name close_connection compress_min_len cull_frequency decode_responses encoding
     encoding_errors health_check_interval lib_name lib_version log_ignored_exceptions max_connections max_entries
     pickle_version protocol replica_read_only retry retry_on_error retry_on_timeout single_connection_client
     socket_keepalive socket_keepalive_options socket_read_size
@@ -39,8 +50,6 @@ _CLASS_OPTIONS: Final = frozenset(
         "redis_client_class",
     }
 )
-# The packages whose classes only do what this client does itself.
-_STANDARD_PACKAGES: Final = ("django_redis.", "redis.")
 _PICKLE_SERIALIZERS: Final = (
     "django_redis.serializers.pickle.PickleSerializer",
     "django.core.cache.backends.redis.RedisSerializer",
@@ -60,15 +69,17 @@ class Translation:
         self.urls = list(dict.fromkeys(urls))
         self.options: dict[str, Any] = {}
         self.warnings: list[str] = []
-        self._query: dict[str, Any] = {}
-        remaining = dict(options)
-        sentinels, sentinel_login = remaining.pop("sentinels", None), remaining.pop("sentinel_kwargs", None) or {}
-        for name in ("redis_client_kwargs", "connection_pool_kwargs"):
-            # Their `timeout` is the wait for a pooled connection.
-            remaining |= {key: value for key, value in lower_case(remaining.pop(name, {})).items() if key != "timeout"}
+        remaining = _flattened(options)
+        sentinels, of_sentinels = remaining.pop("sentinels", None), remaining.pop("sentinel_kwargs", None)
+        provider = remaining.pop("credential_provider", None)
+        self._query = security_query(remaining, "OPTIONS")
         for name, value in remaining.items():
             self._translate(name, value, options)
-        client = _path(options.get("client_class") or "")
+        if provider is not None:
+            if "credentials" in self.options:
+                raise ValueError("credential_provider and credentials exclude each other: remove one")
+            self.options["credentials"] = credentials_of(provider)
+        client = path_of(options.get("client_class") or "")
         if client.startswith("django_redis.") and not client.endswith(".ShardClient"):
             # The other URLs are read replicas. The near cache does their job.
             del self.urls[1:]
@@ -78,31 +89,67 @@ class Translation:
                 "and its read replicas, keep only the primary. Otherwise set the option replicas (None is the default)"
             )
         if sentinels:
-            self._query |= {f"sentinel_{name}": sentinel_login.get(name) for name in ("username", "password")}
             self.urls = [_sentinel_url(url, sentinels) for url in self.urls[:1]]
-        self.urls = [_with_query(url, self._query) for url in self.urls]
+        if any(map(is_sentinel_url, self.urls)):
+            self._query |= sentinel_query(lower_case(of_sentinels or {}), "SENTINEL_KWARGS")
+        if sentinels and self.urls and "sentinel_ssl" not in self._query:
+            self._choose_tls_of_sentinels(remaining)
+        self.urls = [with_query(url, self._query) for url in self.urls]
+
+    def _choose_tls_of_sentinels(self, options: Mapping[str, Any]) -> None:
+        """Decide what SENTINEL_KWARGS leaves open. django-redis then reaches the Sentinels without TLS."""
+        has_tls = options.get("ssl") or mentions_tls(self.urls[0])
+        if not has_tls and is_sentinel_connection(options.get("connection_class")):
+            self._query["sentinel_ssl"] = False
+        elif has_tls or self._query.get("ssl"):
+            # Earlier releases did so, and an upgrade must not turn TLS off.
+            self.warnings.append(
+                'the Sentinels are reached over TLS, like the data nodes. Set "ssl" in SENTINEL_KWARGS to True or False'
+            )
 
     def _translate(self, name: str, value: Any, options: Mapping[str, Any]) -> None:
-        if name == "ssl_cert_reqs":
-            self._query[name] = ssl.VerifyMode(value or 0).name if not isinstance(value, str) else value
-        elif _URL_OPTIONS.fullmatch(name):
+        if name in _URL_OPTIONS:
             self._query[name] = value
         elif name in _CLASS_OPTIONS:
-            if value is not None and not _path(value).startswith(_STANDARD_PACKAGES):
-                self.warnings.append(f"the option {name.upper()} is ignored, because redis-py is not used")
-            if _path(value).endswith(".SSLConnection"):
-                self._query["ssl"] = True
+            self._check_class(name, value)
         elif name == "ignore_exceptions":
             if not value:
                 self.warnings.append("IGNORE_EXCEPTIONS=False is ignored: errors are logged, and reads then miss")
         elif name == "compressor":
-            if "compression" not in options and not _path(value).endswith(".IdentityCompressor"):
-                self.options["compression"] = "lz4" if _path(value).endswith(".Lz4Compressor") else "zstd"
+            if "compression" not in options and not path_of(value).endswith(".IdentityCompressor"):
+                self.options["compression"] = "lz4" if path_of(value).endswith(".Lz4Compressor") else "zstd"
         elif name == "serializer":
-            if _path(value) not in _PICKLE_SERIALIZERS:
+            if path_of(value) not in _PICKLE_SERIALIZERS:
                 self.options[name] = _serializer(value, options)
-        elif name not in _IGNORED:
+        elif name not in _IGNORED and not is_security_setting(name):
             self.options[name] = value
+
+    def _check_class(self, name: str, value: Any) -> None:
+        if value is None or is_standard(value):
+            return
+        if self.urls and name != "parser_class" and (word := security_word(value)):
+            raise ValueError(
+                f"{name.upper()} may set up TLS or a login (it mentions {word!r}), but its code is not run, because "
+                "redis-py is not used: put those settings in LOCATION or CONNECTION_POOL_KWARGS, and remove the option"
+            )
+        self.warnings.append(f"the option {name.upper()} is ignored, because redis-py is not used")
+
+
+def _flattened(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge the dicts of redis-py's arguments into the options. A later one cannot unset a login or turn TLS off."""
+    flat = dict(options)
+    for group in ("connection_pool_class_kwargs", "redis_client_kwargs", "connection_pool_kwargs"):
+        for name, value in lower_case(flat.pop(group, None) or {}).items():
+            # `timeout` is the wait for a pooled connection. django-redis itself ignores the first group.
+            if name == "timeout" or (group == "connection_pool_class_kwargs" and not is_security_setting(name)):
+                continue
+            # None is a value of `ssl_cert_reqs`, and False one of `ssl_check_hostname`.
+            unsets = is_security_setting(name) and not value and name not in {"ssl_cert_reqs", "ssl_check_hostname"}
+            if not (unsets and name in flat):
+                flat[name] = value
+    if settings.configured and not flat.get("connection_factory"):
+        flat["connection_factory"] = getattr(settings, "DJANGO_REDIS_CONNECTION_FACTORY", None)
+    return flat
 
 
 def lower_case(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -111,13 +158,6 @@ def lower_case(options: Mapping[str, Any]) -> dict[str, Any]:
     if len(lowered) < len(options):
         raise ValueError("OPTIONS has the same option in two letter cases: remove one")
     return lowered
-
-
-def _path(value: Any) -> str:
-    """Return the import path of a class that is given as itself or as its path, and "" for anything else."""
-    if inspect.isclass(value):
-        return f"{value.__module__}.{value.__qualname__}"
-    return value if isinstance(value, str) else ""
 
 
 class RedisStyleSerializer:
@@ -137,7 +177,7 @@ class RedisStyleSerializer:
 def _serializer(value: Any, options: Mapping[str, Any]) -> Any:
     if isinstance(value, RedisSerializer):
         return RedisStyleSerializer(value)
-    if value == "pickle" or not _path(value):
+    if value == "pickle" or not path_of(value):
         return value
     cls: Any = import_string(value) if isinstance(value, str) else value
     if not inspect.isfunction(inspect.getattr_static(cls, "dumps", None)) or inspect.ismodule(cls):
@@ -157,14 +197,3 @@ def _sentinel_url(url: str, sentinels: Any) -> str:
     hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in sentinels)
     tail = re.sub(r"(?<=[?&])is_master=\w*&?", "", parts[5]).rstrip("?&")
     return f"redis{parts[2]}+sentinel://{parts[3] or ''}{hosts}/{parts[4]}{tail}"
-
-
-def _with_query(url: str, options: Mapping[str, Any]) -> str:
-    """Add query options to a URL. As in redis-py, what the URL already says takes precedence."""
-    # A password may contain a question mark.
-    address, *own = re.split(r"\?(?=\w+=)", url, maxsplit=1)
-    has_database = re.search(r"[^/]/\d+/?$", address) is not None
-    added = {
-        name: value for name, value in options.items() if value is not None and not (name == "db" and has_database)
-    }
-    return f"{address}?{'&'.join([urlencode(added, quote_via=quote), *own])}" if added else url

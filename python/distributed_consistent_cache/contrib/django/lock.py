@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from ... import _green
 from ..._compute.sync_driver import run_sync
 from ..._core import NoLiveNodeError
+from ..._text import quoted
+from .._shared import as_ttl
 from ._operations import MISS, Blocking, Entry, read
 
 if TYPE_CHECKING:
@@ -66,7 +68,7 @@ class Lock:
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise LockError(f"the lock {self.name!r} has another holder; it was not acquired")
+            raise LockError(f"the lock {quoted(self.name)} has another holder; it was not acquired")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -89,7 +91,7 @@ class Lock:
         deadline = math.inf if blocking_timeout is None else time.monotonic() + blocking_timeout
         token = uuid.uuid4().hex if token is None else token
         # An unreadable entry blocks the lock: its holder may be a worker that already has the next SECRET_KEY.
-        while not self._open_cache().add(self.name, _as_text(token), self.timeout or math.inf):
+        while not self._open_cache().add(self.name, _as_text(token), as_ttl(self.timeout or None)):
             if not blocking or time.monotonic() + sleep > deadline:
                 return False
             _green.sleep(sleep)
@@ -123,12 +125,12 @@ class Lock:
         """Add seconds to the lock's TTL, or replace the TTL. Raises as `release` does, or if it has no timeout."""
         token = self._token("extend")
         if not self.timeout:
-            raise LockError(f"cannot extend the lock {self.name!r}: it has no timeout")
+            raise LockError(f"cannot extend the lock {quoted(self.name)}: it has no timeout")
         cache, timestamp = self._open_cache(), self._timestamp_if_held(token)
         remaining = cache.ttl(self.name)
-        if timestamp is None or remaining is None or remaining == MISS:
+        if timestamp is None or remaining == MISS:
             raise self._not_owned("extend")
-        ttl = additional_time if replace_ttl else remaining + additional_time
+        ttl = as_ttl(additional_time if replace_ttl else as_ttl(remaining) + additional_time)
         # `touch` has no condition, so it could extend the next holder's lock.
         if ttl > 0 and not cache.compare_and_put(self.name, _as_text(token), timestamp, ttl=ttl):
             raise self._not_owned("extend")
@@ -141,11 +143,11 @@ class Lock:
     def _token(self, action: str) -> str | bytes:
         token: str | bytes | None = getattr(self.local, "token", None)
         if token is None:
-            raise LockError(f"cannot {action} the lock {self.name!r}: it is not acquired")
+            raise LockError(f"cannot {action} the lock {quoted(self.name)}: it is not acquired")
         return token
 
     def _not_owned(self, action: str) -> Exception:
-        return LockNotOwnedError(f"cannot {action} the lock {self.name!r}: it has expired or was deleted")
+        return LockNotOwnedError(f"cannot {action} the lock {quoted(self.name)}: it has expired or was deleted")
 
     def _timestamp_if_held(self, token: str | bytes) -> int | None:
         entry = self._read()
@@ -156,7 +158,9 @@ class Lock:
         entry = run_sync(read(Blocking(cache), self.name))
         # A read also misses when the server is down.
         if entry.timestamp == MISS and cache.explain(self.name).reason == "server_down":
-            raise NoLiveNodeError(f"the server of the lock {self.name!r} is down; nothing was changed, so try again")
+            raise NoLiveNodeError(
+                f"the server of the lock {quoted(self.name)} is down; nothing was changed, so try again"
+            )
         return entry
 
 
