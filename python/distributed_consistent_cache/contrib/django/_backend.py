@@ -9,9 +9,8 @@ import asyncio
 import contextlib
 import functools
 import inspect
-import math
 import time
-from datetime import datetime, timedelta
+from datetime import datetime
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -27,6 +26,7 @@ from ..._keys.key_function import expect_made_keys, record, recording
 from ..._transactions.changes import Applied
 from ..._transactions.state import has_written, open_for, repeat_at_end
 from ..._transactions.view import deferred_keys, own_put
+from .._shared import as_ttl
 from . import _operations as operations
 from ._patterns import compile_pattern, escape
 from ._settings import TrackedShared, shared_cache
@@ -177,11 +177,7 @@ class Cache(BaseCache):
 
     def _ttl(self, timeout: Any) -> float:
         """Convert a timeout to a TTL in seconds. 0 or less means that the value must not be stored."""
-        if timeout is DEFAULT_TIMEOUT:
-            timeout = self.default_timeout
-        if isinstance(timeout, timedelta):
-            return timeout.total_seconds()
-        return math.inf if timeout is None else timeout
+        return as_ttl(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
 
     # ---- Django's methods
 
