@@ -1,15 +1,12 @@
-//! ```text
-//!   Host: localhost:9000  ->  name, port  ->  is the name one of this machine's own?
-//! ```
-//! Which Host headers a server answers to that is for its own machine only.
+//! The Host header check of a server that is only for its own machine.
 //!
 //! The name decides, not the port: behind a forwarded port (ssh -L, kubectl port-forward) a browser names the port that it
-//! sees. A page elsewhere cannot have such a name lead here by DNS rebinding: "localhost" and addresses are not looked up.
+//! sees. DNS rebinding cannot use an accepted name, because "localhost" and addresses are not looked up.
 
 use std::net::IpAddr;
 
-/// Whether a Host header names this machine: "localhost", a name below it, a loopback address, or the address at which is
-/// listened. Names below "localhost" are nobody's (RFC 6761).
+/// Whether a Host header names this machine: "localhost", a name below it, a loopback address, or the listening address.
+/// Names below "localhost" are reserved (RFC 6761).
 pub(super) fn is_own(host: &str, listening_at: IpAddr) -> bool {
     let Some(name) = name_of(host) else { return false };
     match name.parse::<IpAddr>() {
@@ -25,12 +22,12 @@ fn is_localhost(name: &str) -> bool {
     last.eq_ignore_ascii_case("localhost") && below.split('.').all(is_label)
 }
 
-/// The name of a Host header, without the port and an address's brackets; `None` for what is no such header.
+/// The name in a Host header, without the port and an address's brackets; `None` for a malformed header.
 fn name_of(host: &str) -> Option<&str> {
     let (name, rest) = match host.strip_prefix('[') {
         Some(bracketed) => {
             let (name, rest) = bracketed.split_once(']')?;
-            // Brackets are for what has colons.
+            // Brackets are only for IPv6 addresses.
             name.contains(':').then_some((name, rest))?
         }
         None => host.split_at(host.find(':').unwrap_or(host.len())),

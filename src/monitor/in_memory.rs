@@ -1,7 +1,4 @@
-//! ```text
-//!   bytes of requests  ->  Talk  ->  bytes of answers        no socket
-//! ```
-//! A client whose requests are all there, and that takes every answer.
+//! An in-memory connection for tests and fuzzing: it supplies fixed request bytes, and collects the responses.
 
 use std::io;
 use std::pin::Pin;
@@ -9,7 +6,7 @@ use std::task::{Context, Poll};
 
 use hyper::rt::{Read, ReadBufCursor, Write};
 
-/// What it asks, and what it was told.
+/// The remaining request bytes, and the response bytes so far.
 pub(super) struct Talk<'a> {
     pub(super) asked: &'a [u8],
     pub(super) said: &'a mut Vec<u8>,

@@ -1,8 +1,7 @@
-//! ```text
-//!   a socket of the server  ->  a place in the list  ->  closed in a forked child
-//! ```
-//! A forked child inherits the sockets of its parent, and not the threads that answer there: while it has them, connections
-//! to the port would be made and never answered, and those that are closed would not end.
+//! Closes the monitoring server's sockets in a forked child.
+//!
+//! A child inherits its parent's sockets, but not the threads that serve them. While it holds them, connections to the port
+//! would be accepted and never answered, and closed ones would stay open.
 
 use std::net::TcpListener;
 use std::sync::{Arc, OnceLock, Weak};
@@ -24,7 +23,7 @@ impl Forked for Sockets {
             return;
         }
         for socket in std::mem::take(&mut *self.0.lock()) {
-            // Safety: it is a socket of the parent's that nobody uses here.
+            // Safety: it is a socket of the parent's, which this process does not use.
             #[cfg(unix)]
             #[expect(unsafe_code, reason = "its owner is a thread that is not in this process")]
             unsafe {
@@ -46,7 +45,7 @@ fn sockets() -> &'static Arc<Sockets> {
     })
 }
 
-/// A place among them.
+/// A socket's registration.
 pub(super) struct Entry(i32);
 
 impl Entry {
@@ -63,7 +62,7 @@ impl Entry {
     }
 }
 
-/// A listening socket, and its place among them, which is given up first.
+/// A listening socket and its registration, which is dropped first.
 pub(super) struct Listening {
     pub(super) entry: Entry,
     pub(super) socket: TcpListener,

@@ -4,11 +4,11 @@
 //!        v                 v
 //!   metrics.rs: text    report.rs: JSON    page.html: the dashboard
 //!        |                 |                   |
-//!        +-------> serve.rs: HTTP, one thread, read only <-------+  places.rs: connections at once; hosts.rs: its names
+//!        +-------> serve.rs: HTTP, one thread, read only <-------+  places.rs: connection limit; hosts.rs: Host check
 //! ```
-//! The cache for those who look at it from outside: scrapers, programs and people.
+//! The monitoring endpoint: metrics for scrapers, JSON for programs, and the dashboard.
 //!
-//! Promise: nothing here changes a cache, counts as a use of an entry, or needs Python's GIL.
+//! Invariant: nothing here changes a cache, affects LRU order, or needs Python's GIL.
 
 mod hosts;
 mod in_memory;
@@ -24,5 +24,5 @@ use std::sync::Arc;
 
 use crate::telemetry::stats::ValueStats;
 
-/// What became of values, as those tell who turn them into bytes: nodes know nothing of it. It must not keep the cluster alive.
+/// Reads the value statistics from the codec, because nodes do not have them. It must not keep the cluster alive.
 pub type Values = Arc<dyn Fn() -> ValueStats + Send + Sync>;

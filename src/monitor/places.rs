@@ -1,12 +1,8 @@
-//! ```text
-//!   a connection comes  ->  a place is free: it has it
-//!                           all are taken:   who has its answer, and has asked for nothing for longest, gives way,
-//!                                            and it has that place
-//! ```
-//! The places of a server for connections at once.
+//! Limits the number of concurrent connections. When all slots are taken, a new connection evicts the one that has been idle
+//! longest.
 //!
-//! Promise: whoever comes is let in at once, so that slow clients, and those that only hold on to what they have, keep
-//! nobody out; and there are never more connections than places.
+//! Invariant: a new connection is admitted at once, so slow or idle clients block no other. There are never more connections
+//! than slots.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,8 +11,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Who came has so long to ask before it gives way to those who come after it. Others that ask again and again, and read
-/// nothing, would else push out a probe between its coming and its asking.
+/// A new connection is protected from eviction for this long. Otherwise clients that send requests repeatedly and read nothing
+/// would evict a health probe before its first request.
 const TIME_TO_ASK: Duration = Duration::from_secs(1);
 
 /// What a connection waits for.
@@ -29,30 +25,30 @@ enum Stage {
 
 /// One connection.
 pub(super) struct ConnectionSlot {
-    /// When it came, or asked last.
+    /// The time of its arrival or of its last request.
     asked: Cell<Instant>,
     stage: Cell<Stage>,
     gives_way: Notify,
 }
 
 impl ConnectionSlot {
-    /// It asks for something.
+    /// Records a request.
     pub(super) fn asks(&self) {
         self.asked.set(Instant::now());
         self.stage.set(Stage::IsAnswered);
     }
 
-    /// Its answer is made; it may take its time to read it.
+    /// Records that the response is ready. The client may still be reading it.
     pub(super) fn is_served(&self) {
         self.stage.set(Stage::WasServed);
     }
 
-    /// When it came, or asked last.
+    /// The time of its arrival or of its last request.
     pub(super) fn asked(&self) -> Instant {
         self.asked.get()
     }
 
-    /// Its client cannot be blamed for waiting: it is the last to give way.
+    /// Whether it is new or waits for its response. Such a connection is evicted last.
     fn is_waiting(&self) -> bool {
         match self.stage.get() {
             Stage::HasCome => self.asked.get().elapsed() < TIME_TO_ASK,
@@ -61,13 +57,13 @@ impl ConnectionSlot {
         }
     }
 
-    /// Waits until the place is wanted for somebody else.
+    /// Waits until the connection is evicted.
     pub(super) async fn is_wanted(&self) {
         self.gives_way.notified().await;
     }
 }
 
-/// How many at most, in the order in which they came.
+/// The slots, in the order of arrival.
 pub(super) struct Places {
     most: usize,
     taken: RefCell<Vec<Rc<ConnectionSlot>>>,
@@ -78,7 +74,7 @@ impl Places {
         Self { most, taken: RefCell::new(Vec::new()) }
     }
 
-    /// A place for one that comes. It has to be given back by [`Places::leave`].
+    /// Takes a slot for a new connection. [`Places::leave`] must release it.
     pub(super) fn enter(&self) -> Rc<ConnectionSlot> {
         if self.taken.borrow().len() >= self.most {
             self.have_one_give_way();
@@ -92,7 +88,7 @@ impl Places {
         place
     }
 
-    /// Has the one leave that has asked for nothing for longest: rather one that waits for nothing.
+    /// Evicts the connection that has been idle longest, preferring one that is not waiting.
     pub(super) fn have_one_give_way(&self) {
         let mut taken = self.taken.borrow_mut();
         let longest = taken.iter().enumerate().min_by_key(|(_, place)| (place.is_waiting(), place.asked.get()));
@@ -101,7 +97,7 @@ impl Places {
         }
     }
 
-    /// Gives a place back.
+    /// Releases a slot.
     pub(super) fn leave(&self, place: &Rc<ConnectionSlot>) {
         self.taken.borrow_mut().retain(|taken| !Rc::ptr_eq(taken, place));
     }

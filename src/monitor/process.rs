@@ -1,38 +1,35 @@
-//! ```text
-//!   several workers, each with a cache of its own  ->  which of them is this?
-//! ```
-//! The process whose cache is served. With several workers each has its own cache, and what one of them shows is said to be
-//! all of it if nobody tells them apart.
+//! Identifies the process whose cache is served. Each worker has its own cache, so without this one worker's figures could be
+//! taken for the total.
 
 use std::path::Path;
 
 use serde::Serialize;
 
-/// Characters of a program's name: more says nothing more.
+/// A program's name is cut to this many characters.
 const NAME_CHARACTERS_MAX: usize = 60;
 
-/// Which process it is.
+/// A process's id and program.
 #[derive(Serialize)]
 pub(super) struct Process {
-    /// Its number.
+    /// The process id.
     id: u32,
-    /// What it runs, as "python app.py"; empty where the system does not say.
+    /// What it runs, as "python app.py"; empty if the system does not tell.
     program: String,
 }
 
 impl Process {
-    /// This one.
+    /// The current process.
     pub(super) fn this() -> Self {
         let arguments: Vec<_> = std::env::args_os().take(3).map(|word| word.to_string_lossy().into_owned()).collect();
         Self { id: std::process::id(), program: program(&arguments) }
     }
 }
 
-/// The interpreter and its script or module, without their folders and what they were given.
+/// The interpreter and its script or module, without folders and arguments.
 fn program(arguments: &[String]) -> String {
     let said = match arguments {
         [program, option, module, ..] if option == "-m" => format!("{} -m {module}", base(program)),
-        // What comes after an option may be anything, a whole program among others.
+        // The argument of an option may be anything, including a whole program.
         [program, script, ..] if !script.starts_with('-') => format!("{} {}", base(program), base(script)),
         [program, ..] => base(program).to_owned(),
         [] => String::new(),

@@ -1,13 +1,8 @@
-//! ```text
-//!   accept  ->  a place  ->  one task a connection:  is the Host ours?  GET or HEAD?  which path?  ->  answer
-//!      ^                                        all on one thread of its own
-//!      +-- close, or the end of the cache: no new connection, requests under way are answered, the thread ends
-//! ```
-//! A server of what is known of a cache: read only, over HTTP/1.1.
+//! The monitoring server: read-only HTTP/1.1 on one thread of its own, with one task per connection. When it or the cache is
+//! closed, it accepts no new connection, answers the requests in progress, and the thread ends.
 //!
-//! Promise: it needs no GIL, logs nothing, and nothing that a client sends ends it. It answers only to its own names unless
-//! it was told to be open to other machines, so that a page elsewhere cannot read it by a name that leads here (DNS
-//! rebinding). The cache is used for the length of an answer only: it can be dropped while it is served.
+//! Invariant: it needs no GIL, logs nothing, and survives any request. Unless remote access is allowed, it accepts only its own
+//! machine's names, which prevents DNS rebinding. It holds the cache only during a response, so a served cache can be dropped.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -43,28 +38,28 @@ use crate::observe::services::Service;
 use crate::system::signals::begin;
 use crate::telemetry::stats::Gauges;
 
-/// Connections at once; for one more, that which has asked for nothing for longest gives way.
+/// The limit on concurrent connections. One more evicts the connection that has been idle longest.
 const CONNECTIONS_MAX: usize = 64;
 
 /// A request's line and headers, together: room for most of a key of 64 KiB.
 const HEADER_BYTES_MAX: usize = 96 * 1024;
 
-/// A client says what it wants within this time, or is hung up on: also one that had an answer before.
+/// A client must send its request headers within this time, or is disconnected. That also applies after a response.
 const HEADER_TIME: Duration = Duration::from_secs(5);
 
-/// A client has taken its answer, and asked for the next, within this time.
+/// A client must read its response and send the next request within this time.
 const ANSWER_TIME: Duration = Duration::from_secs(30);
 
-/// Metrics wait so long for gauges that are being counted; then they have those of before.
+/// Metrics wait this long for gauges that are being computed, and then use the previous ones.
 const METRICS_TIME: Duration = Duration::from_secs(1);
 
-/// So long does a report, of which the dashboard asks for one each second.
+/// The same wait for the statistics, which the dashboard requests every second.
 const STATS_TIME: Duration = Duration::from_millis(500);
 
-/// Requests that are under way when the server ends have so long.
+/// The grace period for requests in progress when the server stops.
 const END_TIME: Duration = Duration::from_secs(1);
 
-/// The dashboard. Each `NONCE` in it becomes a number that is used once, so that no other script or style can run there.
+/// The dashboard. Each `NONCE` in it is replaced by a fresh nonce, so that no other script or style can run there.
 const PAGE: &str = include_str!("page.html");
 
 /// A server of one cache.
@@ -87,9 +82,9 @@ impl Service for Server {
         let running = self.running.lock().take();
         if let Some((end, thread)) = running {
             drop(end);
-            // The last use of the cache may have been this thread's own, which must not wait for itself.
+            // This thread may have dropped the last reference to the cache, and must not join itself.
             if thread.thread().id() != std::thread::current().id() {
-                // A panic has told so already.
+                // The panic hook has already reported a panic.
                 let _ = thread.join();
             }
         }
@@ -100,11 +95,11 @@ impl Service for Server {
     }
 }
 
-/// Serves a cache from a thread of its own, until it is closed or nobody uses it any more. With `any_host` every Host header
-/// is answered to; else only the names of the machine itself.
+/// Serves a cache from a new thread, until the cache is closed or dropped. With `any_host`, every Host header is accepted;
+/// otherwise only this machine's names.
 ///
 /// # Errors
-/// When the address cannot be had, or no thread.
+/// If the address cannot be bound, or the thread cannot be started.
 pub fn serve(
     engine: &Arc<dyn Observe>,
     values: Values,
@@ -128,7 +123,7 @@ pub fn serve(
         let has_ended = Arc::clone(&has_ended);
         move || {
             LocalSet::new().block_on(&runtime, accept(listening, Rc::new(site), ended));
-            // Not to wait for gauges that are being counted.
+            // Do not wait for gauges that are being computed.
             runtime.shutdown_background();
             has_ended.store(true, Ordering::Relaxed);
         }
@@ -143,9 +138,9 @@ pub fn serve(
 struct Site {
     engine: Weak<dyn Observe>,
     values: Values,
-    /// It answers to the names of its own machine only, and to this address; without, to any.
+    /// Only this machine's names and this address are accepted as Host. `None` accepts any.
     listening_at: Option<IpAddr>,
-    /// Whoever counts the gauges has it.
+    /// Held while the gauges are computed.
     counting: Arc<Semaphore>,
 }
 
@@ -167,32 +162,32 @@ async fn accept(listening: inherited::Listening, site: Rc<Site>, ended: watch::R
                         places.leave(&place);
                     });
                 }
-                // The client is gone, or there is no file descriptor left: one of these is given back.
+                // The client is gone, or file descriptors have run out: free one.
                 Err(_) => {
                     places.have_one_give_way();
                     sleep(Duration::from_millis(50)).await;
                 }
             }
-            // Those that are over.
+            // Collect the finished tasks.
             while talks.try_join_next().is_some() {}
-            // Who came and has asked already is answered before the next one comes: many at once do not push out each other.
+            // Answer a request that has already arrived before the next accept, so that a burst does not evict itself.
             tokio::task::yield_now().await;
         }
     };
     let mut end = ended.clone();
     tokio::select! {
         () = accepting => {}
-        // The sender says nothing: it is dropped.
+        // The sender sends no value: it is dropped.
         _ = end.changed() => {}
     }
-    // In this order: its number may be another file's as soon as it is closed.
+    // In this order: once the socket is closed, another file may get its descriptor.
     drop(entry);
     drop(listener);
-    // Whoever is not done by then is hung up on.
+    // Connections that are not finished by then are closed.
     let _ = timeout(END_TIME, async { while talks.join_next().await.is_some() {} }).await;
 }
 
-/// One connection, to its end.
+/// Serves one connection until it ends.
 async fn talk(stream: TcpStream, site: Rc<Site>, place: Rc<ConnectionSlot>, mut ended: watch::Receiver<()>) {
     let of_request = Rc::clone(&place);
     let service = service_fn(move |request| {
@@ -208,7 +203,7 @@ async fn talk(stream: TcpStream, site: Rc<Site>, place: Rc<ConnectionSlot>, mut 
     let mut ending = false;
     loop {
         tokio::select! {
-            // What a client did wrong is its own matter.
+            // A client's protocol error is ignored.
             _ = connection.as_mut() => return,
             _ = ended.changed(), if !ending => {
                 ending = true;
@@ -224,18 +219,18 @@ async fn talk(stream: TcpStream, site: Rc<Site>, place: Rc<ConnectionSlot>, mut 
     }
 }
 
-/// How requests are read.
+/// The HTTP settings.
 fn http() -> http1::Builder {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIME).max_buf_size(HEADER_BYTES_MAX);
     http
 }
 
-/// What a server that listens at this address, or that answers to every Host header, says to a client that sends these bytes
-/// and then no more. Without a socket, for tests and for fuzzing.
+/// The responses to a client that sends these bytes and then closes its side. `listening_at`: `None` accepts every Host header.
+/// It uses no socket, and is for tests and fuzzing.
 ///
 /// # Errors
-/// When there can be no runtime.
+/// If no runtime can be created.
 pub fn say(
     engine: &Arc<dyn Observe>,
     values: Values,
@@ -246,7 +241,7 @@ pub fn say(
     let site = Site { engine: Arc::downgrade(engine), values, listening_at, counting: Arc::new(Semaphore::new(1)) };
     let (mut said, site) = (Vec::new(), &site);
     let service = service_fn(|request| async move { Ok::<_, Infallible>(site.answer(&request).await) });
-    // What a client did wrong is its own matter.
+    // A client's protocol error is ignored.
     let _ =
         runtime.block_on(http().half_close(true).serve_connection(in_memory::Talk { asked, said: &mut said }, service));
     runtime.shutdown_background();
@@ -310,8 +305,8 @@ impl Site {
         authority && host.to_str().is_ok_and(ours)
     }
 
-    /// The gauges, counted on another thread if it is time: they look at every key. One thread counts at a time. When there can
-    /// be none, this one counts.
+    /// The gauges. If they are due, another thread computes them, because that scans every key. One thread computes at a time.
+    /// If no thread can be started, this one computes.
     async fn gauges(&self, engine: &Arc<dyn Observe>, patience: Duration) -> Option<(Gauges, Duration)> {
         let fresh = || engine.recent().last().filter(|(_, _, is_due)| !is_due);
         let counting = async {
@@ -329,7 +324,7 @@ impl Site {
                 }
             };
             match begin("cache-gauges", count) {
-                // A panic has told so already.
+                // The panic hook has already reported a panic.
                 Ok(_) => drop(told.await),
                 Err(_) => drop(engine.recent_gauges(&mut || true)),
             }
@@ -355,7 +350,7 @@ fn key(query: &str) -> Result<String, &'static str> {
     Ok(key.into_owned())
 }
 
-/// Headers of every answer: nothing is kept, nothing is guessed, no other page may use it.
+/// Headers of every response: no caching, no content sniffing, and no use by other pages.
 const HEADERS: [(header::HeaderName, &str); 5] = [
     (header::CACHE_CONTROL, "no-store"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -383,7 +378,7 @@ fn text(status: StatusCode, text: &'static str) -> HttpResponse {
 fn json(status: StatusCode, report: &impl Serialize) -> HttpResponse {
     match serde_json::to_vec(report) {
         Ok(body) => answer(status, "application/json", body),
-        // Plain numbers and names can be written.
+        // Serializing plain numbers and names cannot fail.
         Err(_) => text(StatusCode::INTERNAL_SERVER_ERROR, "The report could not be written.\n"),
     }
 }

@@ -1,4 +1,4 @@
-//! What each owner of a key knows of it, and what a read answers: the same words for nodes and for servers.
+//! The result of `explain`: a key's state on each replica, and what a read would return. Nodes and servers share these types.
 
 #[cfg(feature = "monitor")]
 use serde::Serialize;
@@ -6,45 +6,45 @@ use serde::Serialize;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::store::Found;
 
-/// What a read of a key would answer, and why.
+/// What a read of a key would return, and why.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Explanation {
     /// The slice of the hash space that the key is in.
     pub partition: PartitionId,
-    /// Who owns it, in the order in which they are asked; then those that serve it on until the owners have all; after them
-    /// those that it belongs on and that are down.
+    /// The owners in read order, then previous owners that serve the key until rebalancing ends, then its home nodes that are
+    /// down.
     pub owners: Vec<OwnerReport>,
-    /// What a read answers now.
+    /// What a read returns now.
     pub answer: Found,
-    /// The name of the reason why a read finds nothing; `quorum` when it fails, and `None` for a hit.
+    /// The name of the reason for a miss; `quorum` if the read fails, and `None` for a hit.
     pub reason: Option<&'static str>,
-    /// What a read answers and why, in words.
+    /// The result and its reason, as a sentence.
     pub sentence: String,
-    /// What the near cache of this process has of the key, and whether that is an answer, in words; nothing if there is none.
+    /// The key's state in this process's near cache, and whether that may be served, as text; `None` without a near cache.
     pub near: Option<String>,
 }
 
-/// What one owner knows of a key. Times are in seconds.
+/// A key's state on one owner. Times are in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "monitor", derive(Serialize))]
 pub struct OwnerReport {
-    /// Which.
+    /// The owner.
     pub node: NodeId,
-    /// How it is.
+    /// The owner's state.
     pub state: &'static str,
-    /// It has all that it should; `None` when it does not answer.
+    /// Whether it is in sync; `None` if it does not answer.
     pub synced: Option<bool>,
-    /// What it knows, in a word or two.
+    /// The kind of entry that it has, in a word or two.
     pub knows: &'static str,
-    /// The timestamp of that.
+    /// The entry's timestamp.
     pub timestamp: Option<u64>,
-    /// Bytes of its value, as they are kept, if it has one.
+    /// The stored size of its value in bytes, if it has one.
     pub value_bytes: Option<usize>,
-    /// Bytes that what it knows takes there.
+    /// The size of the whole entry in bytes.
     pub bytes: Option<usize>,
-    /// Since when it was written, by its timestamp: only if that is one of the cache's own clock.
+    /// The time since the write. Only known if the timestamp is from the cache's own clock.
     pub age: Option<f64>,
-    /// How long its value goes on living; `None` when it does not end.
+    /// The remaining TTL; `None` without an expiry.
     pub ttl: Option<f64>,
     /// How long ago its value was last used there.
     pub idle: Option<f64>,

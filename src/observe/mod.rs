@@ -1,13 +1,7 @@
-//! ```text
-//!   py/   monitor/                  what was done, who is there, how well are promises kept, why is this key a miss?
-//!            |
-//!         Observe: statistics, ring, gauges, explain              what serves it to others ends with it: services.rs
-//!            |
-//!   embedded/   fleet/
-//! ```
-//! What every engine tells of itself to those who look at it from outside.
+//! The read-only view of an engine: statistics, the ring, gauges and `explain`. Both engines implement it, and `py/` and
+//! `monitor/` use it. `services.rs` stops the monitoring servers when the cache closes.
 //!
-//! Promise: nothing here changes a cache, or counts as a use of an entry.
+//! Invariant: nothing here changes a cache or affects LRU order.
 
 pub mod explained;
 pub mod recent;
@@ -28,33 +22,33 @@ use explained::Explanation;
 use recent::Recent;
 use services::{Service, Services};
 
-/// An engine that can be looked at.
+/// An engine that can be monitored.
 pub trait Observe: Store {
     /// Whether any node or server answers.
     fn is_up(&self) -> bool;
 
-    /// What each node, and all together, have done and hold.
+    /// The counters and contents of each node, and their totals.
     fn statistics(&self) -> Statistics;
 
-    /// Who is there, and how much of the hash space is whose.
+    /// The members, and each one's share of the hash space.
     fn ring(&self) -> RingReport;
 
-    /// What each owner knows of a key, what a read would answer, and why. Not a use.
+    /// A key's state on each owner, what a read would return, and why. Does not affect LRU order.
     ///
     /// # Errors
     /// [`Error::Closed`].
     fn explain(&self, key: Key<'_>) -> Result<Explanation, Error>;
 
-    /// How well promises are kept just now. It may look at every key; `None` when it was told not to go on.
+    /// The current state of replication. It may scan every key. `None` if the caller cancelled it.
     ///
     /// # Errors
     /// [`Error::Closed`].
     fn gauges(&self, go_on: ShouldContinue<'_>) -> Result<Option<Gauges>, Error>;
 
-    /// The gauges as they were counted last.
+    /// The last computed gauges.
     fn recent(&self) -> &Recent;
 
-    /// The gauges for those who ask often, and how long ago they were counted.
+    /// The gauges for frequent callers, and their age.
     ///
     /// # Errors
     /// [`Error::Closed`].
@@ -63,13 +57,13 @@ pub trait Observe: Store {
         self.recent().or_count(|| self.gauges(go_on))
     }
 
-    /// What ends with it.
+    /// The services that stop with the engine.
     fn services(&self) -> &Services;
 
-    /// Has a service end when the cache is closed or nobody uses it any more: at once, if it is closed.
+    /// Stops a service when the cache is closed or dropped, or at once if it is already closed.
     fn attach(&self, service: Arc<dyn Service>) {
         self.services().add(service);
-        // Closed meanwhile: who closed it may have looked before.
+        // It was closed meanwhile, and the closing thread may have missed this service.
         if self.is_closed() {
             self.services().end();
         }
@@ -80,38 +74,38 @@ pub trait Observe: Store {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "monitor", derive(Serialize))]
 pub struct OnRing {
-    /// Which.
+    /// Its id.
     pub id: NodeId,
-    /// How it is.
+    /// Its state.
     pub state: &'static str,
-    /// It is on its way out.
+    /// It is leaving.
     pub leaving: bool,
-    /// Bytes there are.
+    /// Its capacity in bytes.
     pub bytes_max: u64,
     /// Partitions that belong here when all are live.
     pub homes: u32,
     /// Partitions that it owns now.
     pub owned: u32,
-    /// Those of them in which it is asked first.
+    /// Owned partitions for which it is read first.
     pub first: u32,
 }
 
-/// Who is there, and how much of the hash space is whose.
+/// The members, and each one's share of the hash space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "monitor", derive(Serialize))]
 pub struct RingReport {
-    /// Changes with the nodes.
+    /// Changes when the membership changes.
     pub epoch: u64,
     /// Slices of the hash space.
     pub partitions: u16,
-    /// Copies of each entry that are wanted.
+    /// The configured number of replicas.
     pub replicas: u8,
-    /// All that belong to it.
+    /// All members.
     pub nodes: Vec<OnRing>,
 }
 
 impl RingReport {
-    /// Counts a partition for those on whom it belongs, and for those that own it now, in their order.
+    /// Counts a partition for its home nodes, and for its current owners in their order.
     pub fn count(&mut self, homes: impl IntoIterator<Item = NodeId>, owners: &[NodeId]) {
         let mut add = |id: NodeId, counter: fn(&mut OnRing) -> &mut u32| {
             if let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) {

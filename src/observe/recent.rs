@@ -1,10 +1,7 @@
-//! ```text
-//!   who asks often:  counted less than a second ago, or while another counts  ->  what was counted last
-//!                    else                                                      ->  counted now
-//! ```
-//! Gauges for those who ask again and again, such as a page or a scraper: to count them takes long.
+//! Caches the gauges for frequent callers, such as the dashboard or a scraper, because computing them is slow. A caller gets the
+//! last result if that is recent, or if another thread is computing.
 //!
-//! Promise: they are counted at most once a second, and at most 5 % of the time.
+//! Invariant: they are computed at most once a second, and for at most 5 % of the time.
 
 use std::time::{Duration, Instant};
 
@@ -12,16 +9,16 @@ use crate::model::error::Error;
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw, renew_turn};
 use crate::telemetry::stats::Gauges;
 
-/// The gauges are counted at most this often ..
+/// The shortest time between two computations.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// .. and then rest for this many times as long as the last count took.
+/// The pause after a computation is at least this many times its duration.
 const REST: u32 = 19;
 
-/// The gauges as they were counted last.
+/// The last computed gauges.
 #[derive(Default)]
 pub struct Recent {
-    /// Whose turn it is to count.
+    /// Held by the thread that computes.
     turn: Mutex<()>,
     last: Mutex<Option<Counted>>,
 }
@@ -40,11 +37,11 @@ impl Counted {
 }
 
 impl Recent {
-    /// The gauges, and how long ago they were counted: now, if it is time. Who asks while another counts has those of before,
-    /// if there are any. `None` when the count gives none.
+    /// The gauges and their age. They are computed now if that is due. While another thread computes, the previous ones are
+    /// returned, if there are any. `None` if the computation returns `None`.
     ///
     /// # Errors
-    /// Those of the count.
+    /// Those of the computation.
     pub fn or_count(
         &self,
         count: impl FnOnce() -> Result<Option<Gauges>, Error>,
@@ -54,7 +51,7 @@ impl Recent {
         let _turn = match (turn, before) {
             (_, Some(counted)) if !counted.is_due() => return Ok(Some((counted.gauges, counted.ended.elapsed()))),
             (None, Some(counted)) => return Ok(Some((counted.gauges, counted.ended.elapsed()))),
-            // Nobody waits for a turn: whoever counts may be told to do something else in between.
+            // Do not block on the turn: the computing thread may be interrupted to do something else.
             (turn, _) => turn,
         };
         if let Some(counted) = last().filter(|counted| !counted.is_due()) {
@@ -66,18 +63,18 @@ impl Recent {
         Ok(Some((gauges, Duration::ZERO)))
     }
 
-    /// The gauges as they were counted last, how long ago, and whether it is time to count them again.
+    /// The last computed gauges, their age, and whether new ones are due.
     pub fn last(&self) -> Option<(Gauges, Duration, bool)> {
         let counted = *self.last.lock();
         counted.map(|counted| (counted.gauges, counted.ended.elapsed(), counted.is_due()))
     }
 
-    /// Its lock, but for whose turn it is: counting takes longer than anybody waits.
+    /// The lock that `fork` must hold. The turn is left out, because a computation takes too long to wait for.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.last));
     }
 
-    /// In a forked child: who counted is not in it.
+    /// Resets the turn in a forked child, which lacks the computing thread.
     pub fn in_child(&self, alone: &OnlyThread) {
         renew_turn(&self.turn, alone);
     }

@@ -1,10 +1,7 @@
-//! ```text
-//!   a node fails, something is too large ..  ->  [ queue, at most 1024 ]  ->  whoever listens
-//!                                                  full: dropped, and counted
-//! ```
-//! What happens to a cache that somebody may want to hear of.
+//! The event queue: node failures, oversized values and the like, for a subscriber. It holds at most 1024 events. Further ones
+//! are dropped and counted.
 //!
-//! Promise: who tells never waits for who listens, and while nobody listens nothing is kept.
+//! Invariant: a producer never waits for the subscriber, and nothing is queued without a subscriber.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,97 +12,97 @@ use crate::system::lock::{Condvar, Mutex, RawLock, raw};
 
 use crate::model::ids::NodeId;
 
-/// Events that wait to be heard.
+/// The capacity of the queue.
 const WAITING_MAX: usize = 1024;
 
-/// What happened.
+/// The kind of an event, and its details.
 #[derive(Clone, Debug, PartialEq)]
 pub enum What {
-    /// A node is down; with `memory_lost` what it had is gone.
+    /// A node is down.
     NodeFailed {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// Else it is only cut off.
+        /// Its entries are lost. Otherwise it is only partitioned from the others.
         memory_lost: bool,
     },
-    /// A node is back, and has pulled what it missed.
+    /// A node is back, and has pulled the writes that it missed.
     NodeRecovered {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// So many items.
+        /// The number of items pulled.
         items: u64,
     },
     /// A node was added, and has pulled its share.
     NodeJoined {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// So many items.
+        /// The number of items pulled.
         items: u64,
     },
-    /// A node was taken out.
+    /// A node was removed.
     NodeLeft {
-        /// Which.
+        /// The node.
         node: NodeId,
     },
-    /// A `sync` is over.
+    /// A `sync` has finished.
     SyncFinished {
-        /// It moved so many items.
+        /// The number of items moved.
         items: u64,
-        /// All live owners have seen the same.
+        /// All live replicas agree.
         converged: bool,
     },
-    /// Entries fell off the end of a node since it was last looked at.
+    /// A node has evicted entries since the last check.
     Evicted {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// So many.
+        /// The number of entries.
         entries: u64,
         /// Their bytes.
         bytes: u64,
     },
-    /// Something became of a server.
+    /// A server's state has changed.
     Server {
-        /// Which.
+        /// The server.
         node: NodeId,
         /// Its URL, without user and password.
         address: String,
-        /// What.
+        /// The change.
         became: Became,
-        /// Why it is not there, and what to do about it; empty if it is.
+        /// Why it is down, and what to do about it. Empty if it is up.
         trouble: String,
     },
-    /// The ring has other servers, or all keys were handed over after such a change.
+    /// The member list has changed, or the rebalancing after such a change has finished.
     RingChanged {
-        /// Where they are.
+        /// The servers' addresses.
         servers: Vec<String>,
-        /// Keys are still being handed over.
+        /// Rebalancing is in progress.
         is_moving: bool,
     },
     /// A value fits in no node, and was refused.
     ValueTooLarge {
-        /// Under this key.
+        /// The key.
         key: String,
-        /// What it would take.
+        /// The size of the entry.
         bytes: u64,
-        /// What there is room for.
+        /// The largest size that fits.
         bytes_max: u64,
     },
 }
 
-/// What can become of a server.
+/// A change of a server's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Became {
     /// It does not answer.
     Down,
-    /// It answers again, and has all that it should unless it is told otherwise.
+    /// It answers again, and is in sync unless another event says otherwise.
     Up,
-    /// Its memory was lost, or may be older than it was: it is being filled.
+    /// It has lost its data or may have old data, so it is being resynced.
     Cold,
-    /// It has all that it should again.
+    /// The resync has finished.
     Filled,
-    /// It missed writes, which it is being brought.
+    /// It is lagging, and the writes that it missed are being delivered.
     Behind,
-    /// It has them.
+    /// It has received the writes that it missed.
     CaughtUp,
 }
 
@@ -123,18 +120,18 @@ impl Became {
     }
 }
 
-/// Something that happened, and when.
+/// An event and its time.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
-    /// What.
+    /// The kind and the details.
     pub what: What,
-    /// When.
+    /// The time.
     pub at: SystemTime,
-    /// So many events were dropped just before it, because nobody heard them in time.
+    /// The number of events that were dropped just before this one, because the queue was full.
     pub dropped: u64,
 }
 
-/// What waits to be heard.
+/// The queue of events.
 #[derive(Default)]
 pub struct Events {
     is_heard: AtomicBool,
@@ -151,17 +148,17 @@ struct Waiting {
 }
 
 impl Events {
-    /// From now on somebody listens.
+    /// Starts queuing events.
     pub fn subscribe(&self) {
         self.is_heard.store(true, Ordering::Relaxed);
     }
 
-    /// Whether somebody listens.
+    /// Whether there is a subscriber.
     pub fn is_heard(&self) -> bool {
         self.is_heard.load(Ordering::Relaxed)
     }
 
-    /// Tells what happened, if somebody listens.
+    /// Queues an event, if there is a subscriber.
     pub fn tell(&self, what: impl FnOnce() -> What) {
         if !self.is_heard() {
             return;
@@ -179,7 +176,8 @@ impl Events {
         self.told.notify_one();
     }
 
-    /// The next events, waiting for the first so long; none when there are none. Nothing when it is closed and all were heard.
+    /// Takes the queued events, and waits up to `wait` for the first. The result is empty after a timeout, and `None` once the
+    /// queue is closed and drained.
     pub fn next(&self, wait: Duration) -> Option<Vec<Event>> {
         let mut waiting = self.waiting.lock();
         if waiting.events.is_empty() && !waiting.closed {
@@ -189,29 +187,29 @@ impl Events {
         (!events.is_empty() || !waiting.closed).then_some(events)
     }
 
-    /// Nothing more will be told.
+    /// Closes the queue.
     pub fn close(&self) {
         self.waiting.lock().closed = true;
         self.told.notify_all();
     }
 
-    /// In a forked child: what waits is heard in the parent.
+    /// Drops the queued events in a forked child: the parent delivers them.
     pub fn in_child(&self, alone: &OnlyThread) {
         self.waiting.lock().events.clear();
         self.told.renew(alone);
     }
 
-    /// True when all that was told is heard.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.waiting.lock().events.is_empty()
     }
 
-    /// Its lock.
+    /// The lock that `fork` must hold.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.waiting));
     }
 
-    /// Events that nobody heard in time, in all.
+    /// The total number of dropped events.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }

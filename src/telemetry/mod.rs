@@ -1,10 +1,11 @@
+//! Telemetry: what a running cache records about itself. It makes no decisions.
+//!
 //! ```text
-//!   counters  -->  stats      what was done and how long it took, counted where it happens
-//!   events                    what happened, for whoever listens
-//!   miss_ratio                what another size would bring, from a sample of the keys
+//!   counters  -->  stats      operation counts and latencies, counted where they happen
+//!   events                    notifications for subscribers
+//!   miss_ratio                the estimated hit rate at other sizes, from a sample of the keys
 //!   profile                   calls by function and key, for `dccache report`
 //! ```
-//! What is noted of a cache while it works. It decides nothing.
 
 pub mod counters;
 pub mod events;

@@ -1,51 +1,51 @@
-//! What is known of a near cache: entries of servers that a process keeps for itself.
+//! Statistics of the near cache, which keeps entries from the servers in the process.
 
-/// Bounds of how stale an answer was, in milliseconds. The first is for those that were not.
+/// The bucket bounds of the staleness histogram, in milliseconds. The first bucket is for hits that were not stale.
 pub const STALE_BOUNDS_MS: [u64; 9] = [0, 1, 5, 20, 100, 500, 1_000, 2_000, 10_000];
 
-/// What it holds and has done.
+/// The near cache's size and counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
 pub struct NearReport {
-    /// Reads that found a value in it, and asked no server.
+    /// Reads that found a value, without asking a server.
     pub hits: u64,
-    /// Reads that found in it that there is none.
+    /// Reads that found a cached miss.
     pub misses: u64,
-    /// Values that it forgot because somebody changed them.
+    /// Values that were invalidated by a write.
     pub invalidated: u64,
-    /// How often it forgot all: a connection that hears of changes was made or lost, or a server missed something.
+    /// Flushes, because an invalidation connection was opened or lost, or a server missed writes.
     pub emptied: u64,
     /// Values that it holds.
     pub keys: u64,
     /// Bytes used.
     pub bytes_used: u64,
-    /// Bytes there are.
+    /// The capacity in bytes.
     pub bytes_max: u64,
-    /// What it holds is an answer just now.
+    /// It may serve hits now.
     pub trusted: bool,
-    /// All changes are heard of. Else values are forgotten after half of `staleness`.
+    /// It receives all invalidations. Otherwise values expire after half of `staleness`.
     pub hears_all: bool,
-    /// How stale its answers were.
+    /// The measured staleness of its hits.
     #[cfg_attr(feature = "monitor", serde(skip))]
     pub staleness: Staleness,
 }
 
-/// How stale answers were: one hit in 256 is compared with what the owners of its key have.
+/// Measured staleness: one hit in 256 is compared with the key's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
 pub struct Staleness {
     /// Hits that were compared.
     pub compared: u64,
-    /// Those of them that were older than the newest write there was.
+    /// Compared hits that were older than the newest write.
     pub stale: u64,
-    /// The most, in seconds.
+    /// The maximum, in seconds.
     pub max: f64,
-    /// All but half a percent of them were stale by so much at most, in seconds.
+    /// The 99.5th percentile, in seconds.
     pub p995: f64,
-    /// Of all together, in seconds.
+    /// The sum, in seconds.
     #[cfg_attr(feature = "monitor", serde(skip))]
     pub sum: f64,
-    /// How many were stale by so much, for each of [`STALE_BOUNDS_MS`]; those above all are in none.
+    /// The count for each bucket of [`STALE_BOUNDS_MS`]. Hits above the last bound are in no bucket.
     #[cfg_attr(feature = "monitor", serde(skip))]
     pub counts: [u64; STALE_BOUNDS_MS.len()],
 }

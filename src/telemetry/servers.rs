@@ -1,6 +1,6 @@
-//! What is known of a cache on servers beside what is known of every cache.
+//! Statistics that only a cache on servers has.
 
-/// What is known of one server, as far as this process knows. Times are in seconds.
+/// One server's state, as this process sees it. Times are in seconds.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
 pub struct ServerReport {
@@ -8,29 +8,29 @@ pub struct ServerReport {
     pub address: String,
     /// Why it is down and what to do about it; empty if it is not.
     pub trouble: String,
-    /// What is wrong with how it is set up, in words that say what to do.
+    /// Configuration problems, each with what to do about it.
     pub advice: Vec<String>,
-    /// How long an answer took lately.
+    /// The recent round-trip time.
     pub round_trip: Option<f64>,
-    /// Writes that it missed and that others keep for it; `None` when it is not known how many.
+    /// The hints that other servers keep for it; `None` if the number is unknown.
     pub missed: Option<u64>,
-    /// The breaker is open: no call asks it, until a thread that tries finds it there again.
+    /// The circuit breaker is open: calls skip the server until a background probe reaches it.
     pub breaker_open: bool,
-    /// Connections that were made to it: each but the first replaced one that was lost.
+    /// Connections opened. Each but the first replaced a lost one.
     pub connections: u64,
 }
 
-/// What this process did for a cache on servers beside its calls.
+/// This process's retries and repairs.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
 pub struct FleetReport {
-    /// Reads and writes that asked again: a server gave no answer, or had something newer.
+    /// Reads and writes that were retried, because a server did not answer or had a newer version.
     pub retries: u64,
-    /// Keys that were compared on all their owners, to repair what differs.
+    /// Keys whose replicas were compared for repair.
     pub compared: u64,
-    /// Copies that were brought or forgotten by that.
+    /// Replicas that repair wrote or deleted.
     pub mended: u64,
-    /// How much of all keys the repair that is under way in this process has compared, 0 to 1; 1 when there is none.
+    /// The completed fraction of this process's repair, 0 to 1. It is 1 if none is running.
     pub progress: f64,
     /// The invalidation journal.
     pub journal: JournalReport,

@@ -1,4 +1,4 @@
-//! What is counted: on each node under its lock, for a whole exchange of gossip by whoever drives it.
+//! The statistics types. A node's are counted under its lock, and those of a gossip exchange by the caller that drives it.
 
 use std::fmt;
 
@@ -9,15 +9,15 @@ use crate::telemetry::counters::declared::{Miss, each_counter};
 use crate::telemetry::near::NearReport;
 use crate::telemetry::servers::{FleetReport, ServerReport};
 
-/// What bytes are used for.
+/// The categories of memory use.
 pub const KINDS: [&str; 5] = ["values", "keys", "overhead", "markers", "clocks"];
 
 macro_rules! node_stats {
     ({} by_calls { $($calls:tt)* } by_nodes { $($(#[$about:meta])* $name:ident: $help:literal,)* } $($others:tt)*) => {
-        /// What one node holds now and has done in this life.
+        /// What one node holds now, and what it has counted since its last restart.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct NodeStats {
-            /// Live entries, those included that have ended and still take space.
+            /// Live entries, including expired ones that still take space.
             pub entries: u64,
             /// Markers: removed or evicted keys that are still remembered.
             pub markers: u64,
@@ -25,11 +25,11 @@ macro_rules! node_stats {
             pub marker_bytes: u64,
             /// Bytes used: keys, values, slots, tables, markers and clocks.
             pub bytes_used: u64,
-            /// Bytes there are.
+            /// The capacity in bytes.
             pub bytes_max: u64,
             /// Partitions held.
             pub partitions: u64,
-            /// Partitions of which the node has not yet pulled what it missed.
+            /// Partitions that the node still has to resync.
             pub unsynced_partitions: u64,
             /// Partitions in which markers had to be dropped before every owner had seen them.
             pub lost_partitions: u64,
@@ -41,9 +41,9 @@ macro_rules! node_stats {
             pub vector_bytes: u64,
             /// Reads that found a live entry here.
             pub hits: u64,
-            /// Evictions that made way for clocks, not for other entries: the node came to hold many partitions.
+            /// Evictions that made room for clocks, not for other entries, because the node holds many partitions.
             pub evictions_for_clocks: u64,
-            /// Values that came by repair and found no free room.
+            /// Values from repair for which there was no free room.
             pub refused: u64,
             /// Markers dropped before they were stable.
             pub markers_lost: u64,
@@ -51,7 +51,7 @@ macro_rules! node_stats {
         }
 
         impl NodeStats {
-            /// Adds what was counted in another life of the node, not what it held.
+            /// Adds the counters from before a restart of the node, but not its contents.
             pub const fn count(&mut self, other: &Self) {
                 self.hits += other.hits;
                 self.evictions_for_clocks += other.evictions_for_clocks;
@@ -60,7 +60,7 @@ macro_rules! node_stats {
                 $(self.$name += other.$name;)*
             }
 
-            /// What it counted, of all that is counted.
+            /// Its counters, as an [`Activity`].
             pub fn activity(&self) -> Activity {
                 Activity { hits: self.hits, $($name: self.$name,)* ..Activity::default() }
             }
@@ -85,7 +85,7 @@ impl NodeStats {
         self.lost_partitions += other.lost_partitions;
     }
 
-    /// Bytes used for each of [`KINDS`]: they add up to those used.
+    /// Bytes used for each of [`KINDS`]. They add up to `bytes_used`.
     pub const fn bytes_by_kind(&self) -> [u64; KINDS.len()] {
         [self.value_bytes, self.key_bytes, self.overhead_bytes(), self.marker_bytes, self.vector_bytes]
     }
@@ -96,14 +96,14 @@ impl NodeStats {
     }
 }
 
-/// A counter, for those who tell of all of them.
+/// The description of a counter, for code that reports all of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Counter {
     /// Its name in reports.
     pub name: &'static str,
     /// What it counts, in a few words.
     pub help: &'static str,
-    /// It is counted by calls, whatever keeps the entries; else by nodes in this process.
+    /// Calls count it, in every engine. Otherwise in-process nodes count it.
     pub of_calls: bool,
     /// Reads it.
     pub read: fn(&Activity) -> u64,
@@ -111,12 +111,12 @@ pub struct Counter {
 
 macro_rules! activity {
     ({} $($by:ident { $($(#[$about:meta])* $name:ident: $help:literal,)* })*) => {
-        /// What was done on a node, or on all, since the cache was made: in all lives of a node.
+        /// The counters of one node or of all, since the cache was created. They survive a node's restart.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Activity {
-            /// Reads that found a value; of a node, its value.
+            /// Reads that found a value. For a node: reads that returned its value.
             pub hits: u64,
-            /// Reads that found none, for each [`Miss`]; of a node, reads that asked it first.
+            /// Misses, for each [`Miss`]. For a node: misses of reads that asked it first.
             pub misses: [u64; Miss::ALL.len()],
             $($($(#[$about])* pub $name: u64,)*)*
         }
@@ -132,7 +132,7 @@ macro_rules! activity {
                 },)*)*
             ];
 
-            /// Adds what was done elsewhere.
+            /// Adds other counters.
             pub fn add(&mut self, other: &Self) {
                 self.hits = self.hits.wrapping_add(other.hits);
                 for (sum, misses) in self.misses.iter_mut().zip(other.misses) {
@@ -146,17 +146,17 @@ macro_rules! activity {
 each_counter! { activity! {} }
 
 impl Activity {
-    /// Reads that found none.
+    /// The number of misses.
     pub fn misses_in_all(&self) -> u64 {
         self.misses.iter().sum()
     }
 
-    /// Reads that found none for this reason.
+    /// The number of misses with this reason.
     pub const fn missed(&self, why: Miss) -> u64 {
         self.misses[why as usize]
     }
 
-    /// The part of reads that found a value; 0 when there were none.
+    /// The share of reads that found a value; 0 without reads.
     pub fn hit_rate(&self) -> f64 {
         let reads = self.hits + self.misses_in_all();
         if reads == 0 { 0.0 } else { self.hits as f64 / reads as f64 }
@@ -166,17 +166,17 @@ impl Activity {
 /// One or more numbers of a report.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Figure {
-    /// So many.
+    /// A count.
     Count(u64),
-    /// A part of something, or of how many times it is more.
+    /// A fraction or a ratio.
     Share(f64),
-    /// So many of each.
+    /// A count for each name.
     Counts(Vec<(&'static str, u64)>),
-    /// A word or two, or none.
+    /// A short text, or `None`.
     Text(Option<String>),
 }
 
-/// What was done and is held, on a node or on all, by the names that programs know it by, and in their order.
+/// The counters and contents of one node or of all, with their public names and in their public order.
 pub fn figures(done: &Activity, holds: &NodeStats, reasons: &[Miss]) -> Vec<(&'static str, Figure)> {
     let by_reason = reasons.iter().map(|why| (why.name(), done.missed(*why))).collect();
     let by_kind = KINDS.into_iter().zip(holds.bytes_by_kind()).collect();
@@ -201,39 +201,39 @@ pub fn figures(done: &Activity, holds: &NodeStats, reasons: &[Miss]) -> Vec<(&'s
 /// One node in a report, or one server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeReport {
-    /// Which.
+    /// Its id.
     pub node: NodeId,
-    /// How it is.
+    /// Its state.
     pub state: &'static str,
     /// Whether it answers.
     pub is_live: bool,
     /// What it holds.
     pub holds: NodeStats,
-    /// What was done on it.
+    /// Its counters.
     pub activity: Activity,
-    /// What there is to say of it as a server, if it is one.
+    /// Its server statistics, if it is a server.
     pub server: Option<ServerReport>,
 }
 
 impl NodeReport {
-    /// Why reads that ask it first may find nothing.
+    /// Why reads that ask this node first may miss.
     pub const fn reasons(&self) -> &'static [Miss] {
         if self.server.is_some() { Miss::OF_SERVERS } else { Miss::OF_NODES }
     }
 }
 
-/// What a cache has done and holds.
+/// A cache's counters and contents.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Statistics {
-    /// Changes with the nodes.
+    /// Changes when the membership changes.
     pub epoch: u64,
     /// The nodes that belong to the cache.
     pub nodes: Vec<NodeReport>,
     /// What they hold together.
     pub holds: NodeStats,
-    /// What was done in all, also on nodes that left.
+    /// The total counters, including those of nodes that have left.
     pub total: Activity,
-    /// Bytes of what was cleared, whose memory has yet to be given back.
+    /// Bytes of cleared entries that have not been freed yet.
     pub bytes_to_free: u64,
     /// Rounds of gossip.
     pub gossip_rounds: u64,
@@ -243,73 +243,73 @@ pub struct Statistics {
     pub gossip_bytes: u64,
     /// How long gets, puts and removes took.
     pub latency: [Latency; 3],
-    /// What was done beside calls, if the nodes are servers.
+    /// Retries and repairs, if the nodes are servers.
     pub fleet: Option<FleetReport>,
-    /// What this process keeps of what it read from servers.
+    /// The near cache, if there is one.
     pub near: Option<NearReport>,
 }
 
 impl Statistics {
-    /// Why reads may find nothing.
+    /// Why reads may miss.
     pub const fn reasons(&self) -> &'static [Miss] {
         if self.fleet.is_some() { Miss::OF_SERVERS } else { Miss::OF_NODES }
     }
 }
 
-/// How long calls of one kind took, in seconds, of those that were timed.
+/// The latency of one kind of call in seconds, from a sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
 pub struct Latency {
-    /// How many were timed.
+    /// The number of timed calls.
     pub count: u64,
     /// Their mean.
     pub mean: f64,
-    /// Half of them took at most so long.
+    /// The median.
     pub p50: f64,
-    /// Nine in ten.
+    /// The 90th percentile.
     pub p90: f64,
-    /// 99 in 100.
+    /// The 99th percentile.
     pub p99: f64,
-    /// 999 in 1,000.
+    /// The 99.9th percentile.
     pub p999: f64,
-    /// The longest.
+    /// The maximum.
     pub max: f64,
 }
 
-/// What became of values on their way to the nodes and back.
+/// Statistics of compression and signing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ValueStats {
-    /// How values are made smaller. Zstandard alone, when the nodes are too small for a dictionary.
+    /// The compression in use. It is Zstandard without a dictionary if the nodes are too small for one.
     pub compression: Compression,
-    /// Values that were tried.
+    /// Values for which compression was tried.
     pub tried: u64,
-    /// Those of them that became smaller, and went to the nodes so.
+    /// Tried values that became smaller, and were stored compressed.
     pub packed: u64,
     /// Bytes of the values that were tried.
     pub bytes_in: u64,
-    /// Bytes of the same values as they went to the nodes.
+    /// Bytes of the same values as stored.
     pub bytes_out: u64,
-    /// How far it is with a dictionary.
+    /// The state of dictionary training.
     pub dictionary: DictionaryState,
-    /// Values that were looked at for a dictionary.
+    /// Values that were sampled for a dictionary.
     pub samples: u64,
     /// Dictionaries that were trained here, or adopted, and are kept.
     pub dictionaries: u64,
-    /// Dictionaries that were trained, those included that were no better.
+    /// Dictionaries that were trained, including those that were no better.
     pub trainings: u64,
-    /// Values that could not be unpacked: corrupt, or their dictionary is gone.
+    /// Values that could not be decompressed: they are corrupt, or their dictionary is gone.
     pub corrupt: u64,
-    /// Values that were not signed as this cache asks for.
+    /// Values that lacked the signature that this cache requires.
     pub refused: u64,
 }
 
 impl ValueStats {
-    /// How many times smaller the values that were tried became; 1 when there are none.
+    /// The compression ratio of the tried values; 1 if there are none.
     pub fn ratio(&self) -> f64 {
         if self.bytes_out == 0 { 1.0 } else { self.bytes_in as f64 / self.bytes_out as f64 }
     }
 
-    /// All of it, by the names that programs know it by, and in their order.
+    /// All figures, with their public names and in their public order.
     pub fn figures(&self) -> Vec<(&'static str, Figure)> {
         vec![
             ("compression", Figure::Text(self.compression.name().map(str::to_owned))),
@@ -328,18 +328,18 @@ impl ValueStats {
     }
 }
 
-/// How far it is with a dictionary.
+/// The state of dictionary training.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DictionaryState {
-    /// None is asked for.
+    /// Dictionaries are turned off.
     Off,
-    /// There is none yet: so many percent of the samples for one are there.
+    /// There is no dictionary yet. This percentage of the samples has been collected.
     Collecting(u8),
-    /// There is none yet: one is being trained.
+    /// The first dictionary is being trained.
     Training,
-    /// One is in use.
+    /// A dictionary is in use.
     InUse,
-    /// One is in use and does less than it did: so many percent of the samples for the next are there.
+    /// A dictionary is in use, but its ratio has dropped. This percentage of the samples for the next has been collected.
     Renewing(u8),
 }
 
@@ -358,13 +358,13 @@ impl fmt::Display for DictionaryState {
 /// What rounds of gossip moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct SyncReport {
-    /// Rounds: in each, every live node compares notes with one other, or with all of them.
+    /// Rounds. In each, every live node reconciles with one other node, or with all.
     pub rounds: u64,
     /// Entries and markers that were sent.
     pub items: u64,
     /// Bytes that were sent, fingerprints and clocks included.
     pub bytes: u64,
-    /// All live owners have seen the same, and nobody waits for a hand-over.
+    /// All live replicas agree, and no rebalancing is pending.
     pub converged: bool,
     /// How long it took, in seconds.
     pub seconds: f64,
@@ -378,12 +378,12 @@ impl SyncReport {
     }
 }
 
-/// What a snapshot was written of.
+/// The result of saving a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct SaveReport {
     /// Keys with their values.
     pub entries: u64,
-    /// Keys that were removed, and are remembered so that older puts stay refused.
+    /// Tombstones, which keep older puts rejected.
     pub removes: u64,
     /// Bytes of the file.
     pub bytes: u64,
@@ -391,21 +391,21 @@ pub struct SaveReport {
     pub seconds: f64,
 }
 
-/// What a snapshot was found to hold, and what became of it in a cache.
+/// The contents of a snapshot, and the result of restoring it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RestoreReport {
     /// Keys with their values in the snapshot.
     pub entries: u64,
     /// Removed keys in the snapshot.
     pub removes: u64,
-    /// Of both: written, and now the newest known, or in place already. Those that were used least recently may have been
-    /// evicted since, by the others.
+    /// Records that were written or already present, and are the newest known. The least recently used may since have been
+    /// evicted by the others.
     pub applied: u64,
-    /// Of both: the newest known, and not live any more, as their lifetime has ended.
+    /// Records that are the newest known, but have expired.
     pub expired: u64,
-    /// Of both: refused, because something newer is known.
+    /// Records that were rejected because a newer version is known.
     pub superseded: u64,
-    /// Of both: refused, because they fit in no node.
+    /// Records that were rejected because they fit in no node.
     pub too_large: u64,
     /// Bytes of the file.
     pub bytes: u64,
@@ -413,14 +413,14 @@ pub struct RestoreReport {
     pub seconds: f64,
 }
 
-/// How well a cache keeps its promises at a moment.
+/// The state of replication at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gauges {
     /// Keys of which an owner holds the newest value.
     pub keys: u64,
-    /// Copies of these values on live owners.
+    /// Replicas of these values on live owners.
     pub copies: u64,
-    /// Markers that live nodes must keep, because an owner may not have seen what they stand for.
+    /// Markers that live nodes must keep, because an owner may not have seen the write or remove.
     pub unstable_markers: u64,
     /// Entries and markers that not every live owner has seen.
     pub unseen_writes: u64,
@@ -429,12 +429,12 @@ pub struct Gauges {
 }
 
 impl Gauges {
-    /// Copies for each key, on average: the replicas, when nothing is missing. 0 when there is no key.
+    /// The mean number of replicas per key. It equals `replicas` when none is missing, and is 0 without keys.
     pub fn effective_copies(&self) -> f64 {
         if self.keys == 0 { 0.0 } else { self.copies as f64 / self.keys as f64 }
     }
 
-    /// Both together.
+    /// Combines two sets of gauges.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
