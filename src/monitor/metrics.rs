@@ -1,11 +1,7 @@
-//! ```text
-//!   Statistics + Gauges + times   ->   # TYPE dcc_hits counter
-//!                                      dcc_hits_total{node="0"} 1234
-//! ```
-//! What a cache has done and holds, as [OpenMetrics](https://prometheus.io/docs/specs/om/open_metrics_spec/) text, and as
-//! the older text of Prometheus.
+//! A cache's metrics, as [OpenMetrics](https://prometheus.io/docs/specs/om/open_metrics_spec/) text and in the older
+//! Prometheus text format.
 //!
-//! Promise: names begin with `dcc_`, units are seconds and bytes, counters only grow while a node belongs to the cache.
+//! Invariant: names begin with `dcc_`, units are seconds and bytes, and counters only grow while a node belongs to the cache.
 
 use std::fmt::{Error, Write};
 use std::time::Duration;
@@ -28,7 +24,7 @@ pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; char
 /// The content type of [`prometheus`].
 pub const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Bounds of the histograms, in nanoseconds: a read takes some hundred, a call that waits some thousand and more.
+/// Bounds of the histograms, in nanoseconds. A read takes hundreds, and a call that waits takes thousands or more.
 const BOUNDS: [u64; 16] = [
     100,
     250,
@@ -48,7 +44,7 @@ const BOUNDS: [u64; 16] = [
     1_000_000_000,
 ];
 
-/// Everything that is said, as it was at a moment.
+/// A snapshot of all metrics.
 #[derive(Debug)]
 struct Moment {
     report: Statistics,
@@ -75,17 +71,17 @@ impl Moment {
     }
 }
 
-/// The metrics of a cache as OpenMetrics text. The gauges that look at every key are given: they take long to count.
+/// The metrics of a cache as OpenMetrics text. The caller passes the gauges, which are slow because they scan every key.
 pub fn openmetrics(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: ValueStats) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Moment::of(engine, gauges, values)));
     let mut text = String::new();
-    // A string takes everything that is written to it.
+    // Writing to a string cannot fail.
     let _ = encode(&mut text, &registry);
     text
 }
 
-/// The same in the older text of Prometheus, whose counters have their `_total` also where they are described.
+/// Converts OpenMetrics text to the older Prometheus format, in which a counter's description also has the `_total`.
 pub fn prometheus(openmetrics: &str) -> String {
     let mut text = String::with_capacity(openmetrics.len() + 1024);
     let mut lines = openmetrics.lines().peekable();
@@ -129,16 +125,16 @@ fn version(to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
     info.encode_info(&[("version", env!("CARGO_PKG_VERSION"))])
 }
 
-/// What is read of a node.
+/// Reads one figure of a node.
 type Read<T> = fn(&T) -> u64;
 
-/// What a node is called: its number, or where it is if it is a server.
+/// A node's label: its number, or a server's address.
 fn label(node: &NodeReport) -> String {
     node.server.as_ref().map_or_else(|| node.node.to_string(), |server| server.address.clone())
 }
 
 impl Moment {
-    /// What calls did.
+    /// The metrics of calls.
     fn calls(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         self.count(to, "hits", "Reads that found a value on this node", |done| done.hits)?;
         let are_nodes = self.report.fleet.is_none();
@@ -184,7 +180,7 @@ impl Moment {
         Ok(())
     }
 
-    /// One counter of each node. The unit of what counts bytes ends its name.
+    /// One counter for each node. The name of a byte counter ends with its unit.
     fn count(&self, to: &mut DescriptorEncoder<'_>, name: &str, help: &str, read: Read<Activity>) -> Result<(), Error> {
         let (name, unit) = name.strip_suffix("_bytes").map_or((name, None), |name| (name, Some(&Unit::Bytes)));
         let name = format!("dcc_{name}");
@@ -210,7 +206,7 @@ impl Moment {
         Ok(())
     }
 
-    /// What nodes hold.
+    /// The metrics of the nodes' contents.
     fn nodes(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let gauges: [(&str, &str, Read<NodeStats>); 5] = [
             ("dcc_entries", "Live entries, counting each replica", |holds| holds.entries),
@@ -241,7 +237,7 @@ impl Moment {
         for node in nodes {
             let by_kind = match node.server {
                 None => KINDS.into_iter().zip(node.holds.bytes_by_kind()).collect(),
-                // All that it holds, also for others.
+                // All of the server's memory, including other programs' keys.
                 Some(_) => vec![("all", node.holds.bytes_used)],
             };
             for (kind, bytes) in by_kind {
@@ -252,7 +248,7 @@ impl Moment {
         Ok(())
     }
 
-    /// How well the cache keeps its promises.
+    /// The metrics of the whole cache.
     fn cache(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let live = self.report.nodes.iter().filter(|node| node.is_live).count();
         let mut one = |name: &str, help: &str, unit: Option<Unit>, value: f64| {

@@ -1,9 +1,10 @@
+//! The JSON routes of the monitoring server. Field names are those of the Python classes.
+//!
 //! ```text
-//!   /api/stats.json      what `Cache.stats().as_dict()` says, and more
-//!   /api/explain.json    what `Cache.explain(key).as_dict()` says
-//!   /api/ring.json       who is there, and how much of the hash space is whose
+//!   /api/stats.json      `Cache.stats().as_dict()`, and more
+//!   /api/explain.json    `Cache.explain(key).as_dict()`
+//!   /api/ring.json       the members, and each one's share of the hash space
 //! ```
-//! What is known of a cache, as JSON: the names are those of the Python classes.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::telemetry::near::{NearReport, Staleness};
 use crate::telemetry::servers::{FleetReport, JournalReport, ServerReport};
 use crate::telemetry::stats::{Figure, Gauges, Latency, NodeReport, ValueStats, figures};
 
-/// What has a name each, such as what was done and is held on a node.
+/// Named figures, such as a node's counters and contents.
 struct Figures(Vec<(&'static str, Figure)>);
 
 impl Serialize for Figures {
@@ -83,25 +84,25 @@ struct Stats {
     /// How long ago these four were counted, in seconds.
     counted_ago: Option<f64>,
     latency: ByCall<Latency>,
-    /// What became of values.
+    /// Statistics of compression and signing.
     values: Figures,
-    /// How many of the timed calls took at most so many seconds, for each bound; the last is all of them.
+    /// For each bound in seconds, the number of timed calls within it. The last is the total.
     latency_bounds: Vec<f64>,
     latency_below: ByCall<Vec<u64>>,
-    /// Changes with the nodes.
+    /// Changes when the membership changes.
     epoch: u64,
     replicas: u8,
-    /// Whose cache it is: each process has its own.
+    /// The process that owns the cache: each has its own.
     process: Process,
-    /// What was done beside calls for a cache on servers.
+    /// Background work of a cache on servers.
     journal: Option<JournalReport>,
     fleet: Option<FleetReport>,
-    /// What this process keeps of what it read from them, and how stale its answers were.
+    /// The near cache, and its measured staleness.
     near: Option<NearReport>,
     staleness: Option<Staleness>,
 }
 
-/// Bounds for those who draw latencies over time, in nanoseconds: a quarter more each, from 50 ns to a minute.
+/// Bucket bounds for the dashboard's latency chart, in nanoseconds: from 50 ns to a minute, each a quarter above the last.
 fn bounds() -> Vec<u64> {
     let mut bounds: Vec<u64> =
         std::iter::successors(Some(50.0_f64), |bound| Some(bound * 1.25).filter(|bound| *bound < 6e10))
@@ -111,7 +112,7 @@ fn bounds() -> Vec<u64> {
     bounds
 }
 
-/// What the cache has done and holds.
+/// The cache's counters and contents.
 pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &ValueStats) -> impl Serialize + use<> {
     let (report, bounds) = (engine.statistics(), bounds());
     let node = |node: &NodeReport| Node {

@@ -1,9 +1,6 @@
-//! ```text
-//!   ServerReport, FleetReport   ->   dcc_server_state{node="valkey://10.0.0.1",state="live"} 1
-//! ```
-//! The metrics that only a cache on servers has. What every cache has is in `metrics.rs`.
+//! The metrics that only a cache on servers has. The others are in `metrics.rs`.
 //!
-//! Promise: a server is named by its address, without user and password.
+//! Invariant: a server is named by its address, without user and password.
 
 use std::fmt::Error;
 
@@ -15,13 +12,13 @@ use crate::telemetry::near::{NearReport, STALE_BOUNDS_MS, Staleness};
 use crate::telemetry::servers::{FleetReport, JournalReport, ServerReport};
 use crate::telemetry::stats::Statistics;
 
-/// How a server can be.
+/// The states of a server.
 const STATES: [&str; 5] = ["live", "behind", "cold", "unheard", "down"];
 
-/// What is read of a server, if it is known.
+/// Reads one figure of a server, if it is known.
 type Read = fn(&ServerReport) -> Option<f64>;
 
-/// What is read of all.
+/// Reads one figure of the whole fleet.
 type ReadAll = fn(&FleetReport) -> u64;
 
 pub(super) fn encode(report: &Statistics, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {

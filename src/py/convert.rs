@@ -1,5 +1,5 @@
-//! Arguments as Python gives them, turned into what the core takes. What is wrong is said by name, with its value and what
-//! it must be, and nothing was done.
+//! Converts Python arguments to the core's types. An error names the argument, its value and what it must be, and says that
+//! nothing was done.
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -32,17 +32,17 @@ pub(super) fn key<'a>(key: &'a Bound<'_, PyAny>) -> PyResult<Key<'a>> {
     Key::new(text.to_str().map_err(|error| no_utf8(key, error))?.as_bytes()).map_err(raise)
 }
 
-/// What Python says of a key that UTF-8 cannot encode, and what became of the cache.
+/// Python's error for a key that UTF-8 cannot encode, extended by what happened to the cache.
 #[cold]
 fn no_utf8(key: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
     if error.is_instance_of::<PyUnicodeEncodeError>(key.py()) {
-        // Without its reason the error is still the error.
+        // If the reason cannot be set, the error is raised without it.
         let _ = error.value(key.py()).setattr("reason", "surrogates not allowed in a key; nothing was done");
     }
     error
 }
 
-/// The same, to be hashed later.
+/// A key's text, to be hashed later.
 pub(super) fn text_of_key(key: Bound<'_, PyAny>) -> PyResult<Bound<'_, PyString>> {
     let text = key.cast_into::<PyString>().map_err(|error| wrong_type("key", "str", &error.into_inner()))?;
     match text.to_str().map_err(|error| no_utf8(text.as_any(), error))?.len() {
@@ -62,7 +62,7 @@ pub(super) fn timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
     unusual_timestamp(given)
 }
 
-/// What was seen of a key: the timestamp that `get` returned, -1 for a miss.
+/// An expected timestamp: the one that `get` returned, or -1 for a miss.
 pub(super) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
     let Some(number) = index(given)? else { return Err(wrong_type("expected", "int", given)) };
     match number.extract::<i64>() {
@@ -93,7 +93,7 @@ pub(super) fn path(given: &Bound<'_, PyAny>) -> PyResult<PathBuf> {
     if !is_path && !given.hasattr("__fspath__")? {
         return Err(wrong_type("path", "str, bytes or os.PathLike", given));
     }
-    // As the system's file names are decoded: any bytes come through.
+    // Decode as the system's file names are decoded, so that any bytes are accepted.
     let text = os.run_method("fsdecode", (given,))?;
     let path: PathBuf = text.extract::<OsString>()?.into();
     if path.as_os_str().as_encoded_bytes().contains(&0) {
@@ -167,7 +167,7 @@ pub(super) fn quorum(argument: &'static str, quorum: &Bound<'_, PyAny>, replicas
     whole(argument, &quorum, range, &format!("from 1 to {replicas}")).map(|count| Quorum::Count(count as u8))
 }
 
-/// An argument as it was given, `None` included; or nothing, when it was not given.
+/// An optional argument that tells an explicit `None` from an omitted one.
 pub(super) struct Given<'py>(pub(super) Option<Bound<'py, PyAny>>);
 
 impl<'py> FromPyObject<'_, 'py> for Given<'py> {
@@ -198,7 +198,7 @@ pub(super) fn interval(given: &Bound<'_, PyAny>) -> PyResult<Option<Duration>> {
     Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| wrong())
 }
 
-/// How values are made smaller: a name, or `None`.
+/// A compression method: a name, or `None`.
 pub(super) fn compression(name: &Bound<'_, PyAny>) -> PyResult<Compression> {
     if name.is_none() {
         return Ok(Compression::None);
@@ -214,7 +214,7 @@ pub(super) fn compression(name: &Bound<'_, PyAny>) -> PyResult<Compression> {
     }
 }
 
-/// Keys to sign with: `bytes` or `str`, a list or tuple of one or two, or `None`. What they are is never repeated in a message.
+/// Signing keys: `bytes` or `str`, a list or tuple of one or two, or `None`. They never appear in a message.
 pub(super) fn signing_keys(given: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>> {
     let key = |given: &Bound<'_, PyAny>| {
         let kind = type_name(given);
@@ -251,16 +251,16 @@ pub(super) fn signing_keys(given: &Bound<'_, PyAny>) -> PyResult<Vec<SigningKey>
     Ok(keys)
 }
 
-/// What a time to live must be.
+/// The valid TTLs, for messages.
 const TTL_EXPECTED: &str = "above 0 and at most 3153600000 seconds (100 years), or math.inf for no expiry";
 
-/// A time to live in seconds: a number or a `timedelta`, infinity for ever, or `None` for the cache's own.
+/// A TTL in seconds: a number or a `timedelta`, infinity for no expiry, or `None` for the cache's default.
 #[inline]
 pub(super) fn ttl(given: Option<&Bound<'_, PyAny>>) -> PyResult<Ttl> {
     given.map_or(Ok(Ttl::OfCache), |given| given_ttl("ttl", given))
 }
 
-/// A time to live that is not `None`.
+/// A TTL that is not `None`.
 pub(super) fn given_ttl(argument: &'static str, given: &Bound<'_, PyAny>) -> PyResult<Ttl> {
     let Some((number, given)) = seconds(given)? else {
         return Err(wrong_type(argument, "float, int, timedelta or None", given));
@@ -268,7 +268,7 @@ pub(super) fn given_ttl(argument: &'static str, given: &Bound<'_, PyAny>) -> PyR
     if number == f64::INFINITY {
         return Ok(Ttl::Forever);
     }
-    // Less than a nanosecond is more than nothing.
+    // A positive TTL below a nanosecond must not become 0.
     let ttl = Duration::try_from_secs_f64(number).ok().filter(|_| number > 0.0);
     let ttl = ttl.map(|ttl| ttl.max(Duration::from_nanos(1))).filter(|&ttl| check_ttl(argument, ttl).is_ok());
     ttl.map(Ttl::For).ok_or_else(|| out_of_range(argument, &given, TTL_EXPECTED))
@@ -291,7 +291,7 @@ pub(super) fn keys<'py>(keys: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyItera
     keys.iterate().map(|keys| keys.0)
 }
 
-/// Whether something can be iterated over. What that raises is another thing.
+/// Checks that an argument is iterable. Errors during the iteration are not handled here.
 pub(super) fn check_iterable(argument: &str, expected: &str, given: &Bound<'_, PyAny>) -> PyResult<()> {
     let class = given.get_type();
     let is_iterable = match class.getattr_opt("__iter__")? {
@@ -301,12 +301,12 @@ pub(super) fn check_iterable(argument: &str, expected: &str, given: &Bound<'_, P
     if is_iterable { Ok(()) } else { Err(wrong_type(argument, expected, given)) }
 }
 
-/// An int: one of Python's own, or what has `__index__`; no `bool`.
+/// An int: an `int` or an object with `__index__`, but not a `bool`.
 fn int<'py>(argument: &str, given: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     index(given)?.ok_or_else(|| wrong_type(argument, "int", given))
 }
 
-/// The same, as one of Python's own; `None` when it is no int.
+/// An int argument as an exact `int`; `None` if it is not an int.
 fn index<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> {
     if given.is_exact_instance_of::<PyInt>() {
         return Ok(Some(given.clone()));
@@ -316,16 +316,16 @@ fn index<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> 
     }
     let py = given.py();
     let index = match py.import("operator")?.run_method("index", (given,)) {
-        // As an array of two numbers does.
+        // An array of two numbers raises this.
         Err(error) if error.is_instance_of::<PyTypeError>(py) => return Ok(None),
         index => index?,
     };
-    // One of a class of the user's own may say what it likes of itself.
+    // A user's subclass could override its conversions.
     py.get_type::<PyInt>().run_method("__int__", (index,)).map(Some)
 }
 
-/// A number, whole or not, and what to show of it; `None` when it is none. One beyond every float, or that is no float,
-/// is not a number, which is out of every range.
+/// A number, and the object to show in a message; `None` if it is not a number. One that no float can represent becomes NaN,
+/// which is out of every range.
 fn number<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, PyAny>)>> {
     if let Ok(float) = given.cast_exact::<PyFloat>() {
         return Ok(Some((float.value(), given.clone())));
@@ -345,7 +345,7 @@ fn number<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, Py
         float => {
             let float = float?;
             let number: f64 = float.extract()?;
-            // A `Decimal` beyond every float becomes infinity without a word. What cannot be compared is what it says.
+            // A `Decimal` beyond the range of floats silently becomes infinity. A value that cannot be compared is trusted.
             let is = |inside: PyResult<bool>| inside.unwrap_or(false);
             let is_beyond = number.is_infinite() && (is(given.lt(&float)) || is(given.gt(&float)));
             Ok(Some(if is_beyond { (f64::NAN, given.clone()) } else { (number, float) }))
@@ -361,7 +361,7 @@ fn seconds<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, P
     let py = given.py();
     let class = py.import("datetime")?.getattr("timedelta")?;
     let item = if is_of_numpy(given, &["timedelta64"]) {
-        // Without a unit it is a number of nobody knows what.
+        // Without a unit, the number has no meaning.
         if given.getattr("dtype")?.getattr("name")?.eq("timedelta64")? {
             return Ok(None);
         }
@@ -376,8 +376,8 @@ fn seconds<'py>(given: &Bound<'py, PyAny>) -> PyResult<Option<(f64, Bound<'py, P
     Ok(Some((seconds.extract()?, seconds)))
 }
 
-/// What can be turned into a number and is none: a `bool`, text of numpy's, and what numpy turns into one with a warning, or
-/// without its unit.
+/// Whether a value converts to a number but is not one: a `bool`, numpy text, or a value that numpy converts with a warning or
+/// by dropping its unit.
 fn is_none_of_ours(given: &Bound<'_, PyAny>) -> bool {
     const OF_NUMPY: [&str; 7] =
         ["bool", "bool_", "timedelta64", "datetime64", "complex64", "complex128", "clongdouble"];

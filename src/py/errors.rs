@@ -11,7 +11,7 @@
 //! ```
 //! A `MemoryError` is Python's own: there was no memory, and nothing was changed.
 //!
-//! The one table from what can go wrong to what Python raises.
+//! This is the only mapping from the core's errors to Python exceptions.
 
 use pyo3::exceptions::{
     PyAttributeError, PyBufferError, PyEOFError, PyException, PyImportError, PyLookupError, PyMemoryError,
@@ -32,7 +32,7 @@ use crate::model::shown::{Shown, ShownWhole};
 /// The module that users see.
 const MODULE: &str = "distributed_consistent_cache";
 
-/// No system has longer names of files, and few have so long ones.
+/// No system allows longer paths, and few allow this length.
 const PATH_BYTES_MAX: usize = 1024;
 
 struct Kind {
@@ -163,11 +163,11 @@ pub(super) fn add_to(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("InternalError", internal_error(module.py())?)
 }
 
-/// What Python raises for a panic, wherever it happened: pyo3 catches every one, and raises an exception of a class of its own
-/// that is no `Exception`. That class, which is this module's alone, becomes a `CacheError`.
+/// The exception for a panic. pyo3 catches every panic, and raises a class of its own that is not an `Exception`. That class is
+/// private to this module, and is made a `CacheError`.
 fn internal_error(py: Python<'_>) -> PyResult<Bound<'_, PyType>> {
     let class = py.get_type::<PanicException>();
-    // Python lets a class have other bases when its instances look the same in memory, which those of the first must.
+    // Python lets a class change its bases if the instances have the same memory layout, which the first base must have.
     class.setattr("__bases__", (py.get_type::<PyRuntimeError>(), CACHE_ERROR.class(py)?))?;
     for name in ["__name__", "__qualname__"] {
         class.setattr(name, "InternalError")?;
@@ -200,15 +200,15 @@ pub(super) fn break_down(py: Python<'_>, detached: bool) {
     if detached { py.detach(fail) } else { fail() }
 }
 
-/// An error as one that was raised before. pyo3 makes any other when it is first looked at, and asks for the GIL anew to do
-/// it, which nobody is given any more when the interpreter ends and only what it takes apart still runs.
+/// An error that is already instantiated. pyo3 creates any other lazily and takes the GIL again for that, which fails during
+/// interpreter shutdown, when only finalizers still run.
 #[cold]
 pub(super) fn made(py: Python<'_>, error: PyErr) -> PyErr {
     error.restore(py);
     PyErr::fetch(py)
 }
 
-/// What Python raises for an error of the core.
+/// The Python exception for an error of the core.
 #[cold]
 pub(super) fn raise(error: Error) -> PyErr {
     let message = error.to_string();
@@ -231,14 +231,14 @@ pub(super) fn raise(error: Error) -> PyErr {
         Error::Quorum { .. } => &QUORUM,
         Error::Serialization(_) => &SERIALIZATION,
         Error::Snapshot { .. } => &SNAPSHOT,
-        // A restore is not within another.
+        // Restores are not nested.
         Error::BrokenOff { .. } | Error::Server { .. } => &CACHE_ERROR,
         Error::Closed => &CLOSED,
     };
     Python::attach(|py| kind.error(py, message))
 }
 
-/// What the operating system says of a file, as the class that Python has for it; a note says what became of the cache.
+/// A file error, as the matching subclass of `OSError`. A note says what happened to the cache.
 fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> PyErr {
     Python::attach(|py| {
         let path = path.as_os_str();
@@ -253,7 +253,7 @@ fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> 
             Some(number) => {
                 let said = py.import("os").and_then(|os| os.run_method("strerror", (number,)));
                 let said = said.and_then(|said| said.extract::<String>()).unwrap_or_else(|_| why.to_owned());
-                // A name that is longer names no file: it need not come back whole.
+                // A longer path cannot name a file, so it need not be returned whole.
                 if path.len() > PATH_BYTES_MAX {
                     PyOSError::new_err((number, said, Shown(&path.to_string_lossy()).to_string()))
                 } else {
@@ -266,14 +266,14 @@ fn os_error_of(path: &Path, os_error: Option<i32>, why: &str, error: &Error) -> 
     })
 }
 
-/// An error with a note: what else became of the cache. Without its note the error is still the error.
+/// Adds a note on what happened to the cache. If that fails, the error is returned without it.
 pub(super) fn noted(py: Python<'_>, error: PyErr, note: impl AsRef<str>) -> PyErr {
     let error = made(py, error);
     let _ = error.value(py).run_method("add_note", (note.as_ref(),));
     error
 }
 
-/// A `SerializationError` raised from an error that says something about the value. Any other error goes through as it is.
+/// A `SerializationError` caused by an error that concerns the value. Any other error passes unchanged.
 #[cold]
 pub(super) fn serialization(py: Python<'_>, what: &str, cause: PyErr) -> PyErr {
     let cause = made(py, cause);
@@ -291,7 +291,7 @@ pub(super) fn is_serialization(py: Python<'_>, error: &PyErr) -> bool {
     SERIALIZATION.class(py).is_ok_and(|class| error.is_instance(py, class))
 }
 
-/// Whether an error is one of a cache.
+/// Whether an error is a `CacheError`.
 pub(super) fn is_cache_error(py: Python<'_>, error: &PyErr) -> bool {
     CACHE_ERROR.class(py).is_ok_and(|class| error.is_instance(py, class))
 }
@@ -301,11 +301,10 @@ pub(super) fn is_unreadable(py: Python<'_>, error: &PyErr) -> bool {
     [&SERIALIZATION, &QUORUM].iter().any(|kind| kind.class(py).is_ok_and(|class| error.is_instance(py, class)))
 }
 
-/// Whether an error that was raised while a value was pickled or unpickled says that this value cannot be. Those are the
-/// errors of the pickle module and the kinds of errors that it raises, whoever raised them. Another one comes from
-/// somewhere else and only met a value that was being pickled: a time limit, Ctrl-C, memory that ran out.
+/// Whether an error during pickling or unpickling is about the value. Those are the errors of the pickle module and the types
+/// that it raises, from any source. Others only interrupted the pickling: a time limit, Ctrl-C, or a lack of memory.
 fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
-    // Pickle raises it of a value that changes meanwhile. Python code raises it for any reason, and then there is a traceback.
+    // Pickle raises it for a value that changes meanwhile. Python code raises it for any reason, and then it has a traceback.
     let is_of_pickle_itself =
         || error.get_type(py).is(py.get_type::<PyRuntimeError>()) && error.traceback(py).is_none();
     let is_a_pickle_error = || {
@@ -326,7 +325,7 @@ fn is_about_the_value(py: Python<'_>, error: &PyErr) -> bool {
         || is_a_pickle_error()
 }
 
-/// Text that may come from outside, as a message shows it; all of it.
+/// Escapes untrusted text for a message, without shortening it.
 pub(super) fn printable(text: &str) -> String {
     ShownWhole(text).to_string()
 }
@@ -339,7 +338,7 @@ pub(super) fn forked() -> PyErr {
     )
 }
 
-/// What only nodes in this process can do was asked of servers.
+/// The error for an operation of in-process nodes that was called on servers.
 #[cold]
 pub(super) fn not_for_servers() -> PyErr {
     Python::attach(|py| {
@@ -352,7 +351,7 @@ pub(super) fn not_for_servers() -> PyErr {
     })
 }
 
-/// What only servers can do was asked of nodes in this process.
+/// The error for an operation of servers that was called on in-process nodes.
 #[cold]
 pub(super) fn not_for_nodes() -> PyErr {
     let why =
@@ -366,7 +365,7 @@ pub(super) fn closed(message: &str) -> PyErr {
     Python::attach(|py| CLOSED.error(py, message.to_owned()))
 }
 
-/// For what needs a Unix socket.
+/// The error for a feature that needs a Unix socket.
 #[cold]
 pub(super) fn not_on_windows(py: Python<'_>, what: &str) -> PyErr {
     let message = format!(

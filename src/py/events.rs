@@ -1,11 +1,8 @@
-//! ```text
-//!   cluster: something happened -> queue -> Feed.next -> a thread of Python's own: each callback, one after the other
-//! ```
-//! Callbacks for what happens to a cache. One thread for each cache that has any; it holds no lock and, while it waits, no
-//! GIL. It is Python's own and runs `_threads.listen`, so that no Rust is on its stack while a callback runs: Python may end
-//! such a thread anywhere when the process ends.
+//! Event callbacks. Each cache that has any has one thread, which calls them in order. It holds no lock and, while it waits, no
+//! GIL. It is a Python thread that runs `_threads.listen`, so that no Rust is on its stack while a callback runs: Python may stop
+//! such a thread anywhere when the process exits.
 //!
-//! Promise: a callback may do anything that any thread may, the cache's own calls included. What it raises is logged.
+//! Invariant: a callback may do anything that a thread may, including calls of the cache. Its exceptions are logged.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -27,7 +24,7 @@ use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::signals::held_back;
 use crate::telemetry::events::{self, Became, Events, What};
 
-/// Evictions are told of so often, at most.
+/// The shortest time between two reports of evictions.
 const EVICTIONS_EVERY: Duration = Duration::from_millis(250);
 
 /// An event that `Cache.on_event` reports.
@@ -115,7 +112,7 @@ impl Event {
     }
 }
 
-/// Who is called.
+/// The registered callbacks.
 #[derive(Default)]
 pub(super) struct Listeners {
     callbacks: Mutex<Vec<Py<PyAny>>>,
@@ -125,10 +122,10 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Calls this from now on, too.
+    /// Registers a callback.
     ///
     /// # Errors
-    /// `OSError` when there can be no more threads; then it is not called.
+    /// `OSError` if no thread can be started. The callback is then not called.
     pub(super) fn add(self: &Arc<Self>, py: Python<'_>, engine: &Engine, callback: Py<PyAny>) -> PyResult<()> {
         self.run(py, engine).map_err(|error| {
             let message = format!("cannot start the callback thread: {}; nothing was done", error.value(py));
@@ -164,7 +161,7 @@ impl Listeners {
         start().inspect_err(|_| self.is_running.store(false, Ordering::Release))
     }
 
-    /// In a forked child, at the first call: callbacks are called here, too.
+    /// Restarts the thread in a forked child, at its first call, so that callbacks run there too.
     pub(super) fn begin_anew(self: &Arc<Self>, py: Python<'_>, engine: &Engine) {
         if self.callbacks.lock().is_empty() {
             return;
@@ -180,29 +177,29 @@ impl Listeners {
         self.is_calling.store(false, Ordering::Relaxed);
     }
 
-    /// The cache is closed: whoever calls them gives them back when all was heard. Where nobody does, that is now.
+    /// The cache is closed. The thread releases the callbacks after the last event. Without a thread, that happens now.
     pub(super) fn end(&self) {
         if !self.is_running.load(Ordering::Acquire) {
             self.clear();
         }
     }
 
-    /// Its lock.
+    /// The lock that `fork` must hold.
     pub(super) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.callbacks));
     }
 
-    /// True while something was told that is not heard yet.
+    /// Whether an event has not been delivered yet.
     pub(super) fn is_behind(&self, events: &Events) -> bool {
         let is_running = self.is_running.load(Ordering::Acquire);
         is_running && (!events.is_empty() || self.is_calling.load(Ordering::Acquire))
     }
 
-    /// Calls this no more; false if it was not called.
+    /// Unregisters a callback. Returns false if it was not registered.
     pub(super) fn remove(&self, callback: &Bound<'_, PyAny>) -> PyResult<bool> {
         let all = self.all(callback.py());
         for (place, one) in all.iter().enumerate() {
-            // Two methods of one object are equal, and not the same.
+            // Two bound methods of one object are equal, but not identical.
             if one.bind(callback.py()).eq(callback)? {
                 let mut callbacks = self.callbacks.lock();
                 let is_there = callbacks.get(place).is_some_and(|there| there.is(one));
@@ -224,7 +221,7 @@ impl Listeners {
         callbacks.iter().try_for_each(|callback| visit.call(callback))
     }
 
-    /// Gives the callbacks back.
+    /// Releases the callbacks.
     pub(super) fn clear(&self) {
         let callbacks = std::mem::take(&mut *self.callbacks.lock());
         drop(callbacks);
@@ -248,7 +245,7 @@ impl Feed {
     fn next(&self, py: Python<'_>) -> PyResult<Option<Vec<Event>>> {
         self.listeners.is_calling.store(false, Ordering::Release);
         let heard = py.detach(|| {
-            // What a callback starts takes signals: they are held back only while this waits.
+            // Signals are blocked only during this wait, so that what a callback starts can receive them.
             let _signals = held_back();
             loop {
                 let heard = self.events.next(EVICTIONS_EVERY)?;
@@ -262,7 +259,7 @@ impl Feed {
             }
         });
         if heard.is_none() {
-            // They are not called any more, and may keep something that others wait for.
+            // They are no longer called, and may keep an object alive that other code waits for.
             self.listeners.clear();
         }
         heard.map(|heard| heard.iter().map(|event| Event::new(py, event)).collect()).transpose()
@@ -274,7 +271,7 @@ impl Feed {
     }
 }
 
-/// Tells what fell off since the last time.
+/// Reports the evictions since the last call.
 fn tell_evictions(cluster: &Cluster<Embedded>, before: &mut Vec<(NodeId, u64, u64)>) {
     let now = cluster.evicted();
     for &(node, entries, bytes) in &now {

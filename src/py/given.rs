@@ -1,10 +1,10 @@
+//! Formats a Python argument for an error message.
+//!
 //! ```text
 //!   3.5 -> 3.5      'text' -> 'text'      10**5000 -> an int of 16610 bits      an object -> a Thing
 //! ```
-//! What Python gave, as a message shows it.
 //!
-//! Promise: no code of the user's runs, nothing can fail, and the text is short and has no control characters, whatever
-//! was given.
+//! Invariant: for any argument, no user code runs, nothing can fail, and the text is short and has no control characters.
 
 use std::borrow::Cow;
 
@@ -18,7 +18,7 @@ use crate::model::tokens;
 /// An int of more bits is not written out: that takes time with the square of its length, and Python refuses it.
 const BITS_MAX: usize = 4096;
 
-/// How much of a text, and this many parts of a list.
+/// The most characters of a text, and the most items of a list, that are shown.
 const LETTERS_MAX: isize = 80;
 const PARTS_MAX: usize = 4;
 
@@ -48,17 +48,17 @@ fn named(value: &Bound<'_, PyAny>) -> String {
     format!("a {}", type_name(value))
 }
 
-/// A type's name for a message; a type that cannot tell it is called what it is.
+/// A type's name for a message, or "unknown" if that cannot be read.
 pub(super) fn type_name(value: &Bound<'_, PyAny>) -> String {
     value.get_type().name().map_or_else(|_| "unknown".to_owned(), |name| Shown(&name.to_string_lossy()).to_string())
 }
 
-/// What somebody else's error says; its class, where it says nothing that can be read.
+/// The message of a foreign exception, or its class name if the message cannot be read.
 pub(super) fn text_of(error: &Bound<'_, PyAny>) -> String {
     error.text().map_or_else(|_| type_name(error), |text| Shown(&text.to_string_lossy()).to_string())
 }
 
-/// A value of Python's own types, or of one that is made of them, by the methods of Python's own types.
+/// The `repr` of a value of a built-in type or a subclass, using only the built-in type's methods.
 fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
     let py = value.py();
     let of = |class: &Bound<'py, PyType>, method: &str| class.run_method(method, (value,));
@@ -108,7 +108,7 @@ fn plain<'py>(value: &Bound<'py, PyAny>, depth: usize) -> Option<String> {
     None
 }
 
-/// The beginning of a text as Python writes it, and how long all of it is.
+/// The `repr` of the start of a text, and the length of the whole.
 fn cut(value: &Bound<'_, PyAny>, class: &Bound<'_, PyType>, unit: &str) -> Option<String> {
     let length: isize = class.run_method("__len__", (value,)).ok()?.extract().ok()?;
     let begun = class.run_method("__getitem__", (value, PySlice::new(value.py(), 0, LETTERS_MAX, 1))).ok()?;

@@ -1,8 +1,5 @@
-//! ```text
-//!   len, iter, clear:  some partitions without the GIL  ->  signals, others' turn  ->  some more
-//! ```
-//! All keys of a cache, as Python sees them: how many, which, and gone. Nobody is held up: what is looked over without the GIL
-//! are some partitions at a time, and what is handed out is counted.
+//! `len`, iteration and `clear` over all keys. They do not hold up other threads: partitions are scanned a few at a time
+//! without the GIL, signals are checked in between, and the iterator yields the GIL after a fixed number of keys.
 
 use std::collections::VecDeque;
 
@@ -21,7 +18,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 use pyo3::{PyTraverseError, PyVisit};
 
-/// After so many keys whoever waits for the GIL has a turn: a part of a millisecond.
+/// Other threads get the GIL after this many keys, which take a fraction of a millisecond.
 const KEYS_A_TURN: u32 = 2048;
 
 /// How many live keys there are.
@@ -29,7 +26,7 @@ pub(super) fn len(py: Python<'_>, store: &dyn Store) -> PyResult<usize> {
     interruptible(py, |go_on| store.count_keys(go_on))?.map_err(raise)?.ok_or_else(|| raise(Error::Closed))
 }
 
-/// Removes all that is not newer than this. What ends it early says how much was removed.
+/// Removes all entries that are not newer than this. An error that stops it early says how many were removed.
 pub(super) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestamp) -> PyResult<usize> {
     store.check_open().map_err(raise)?;
     let call = Call::begin(&CLEAR);
@@ -48,19 +45,19 @@ pub(super) fn clear_older(py: Python<'_>, store: &dyn Store, timestamp: Timestam
 /// appear.
 #[pyclass(frozen, weakref, module = "distributed_consistent_cache")]
 pub(super) struct KeyIterator {
-    /// Nothing once it is at its end.
+    /// `None` once the iterator is exhausted.
     cache: Mutex<Option<Py<Cache>>>,
     place: Mutex<IterState>,
 }
 
 /// The iterator's position.
 struct IterState {
-    /// Where nobody has looked yet.
+    /// The first position that has not been scanned.
     next: u64,
-    /// Keys that were found and not handed out, and how many of the first were.
+    /// Batches of keys that were found but not returned yet, and how many of the first batch were returned.
     found: VecDeque<Keys>,
     handed_out: usize,
-    /// Keys since others had a turn.
+    /// Keys returned since the GIL was last yielded.
     since_turn: u32,
 }
 
@@ -96,7 +93,7 @@ impl KeyIterator {
 
     fn __next__<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyString>>> {
         loop {
-            // No lock is held while the GIL is let go of: who waits for one may have the other.
+            // No lock is held while the GIL is released: a thread that waits for one may hold the other.
             let from = {
                 let mut place = self.place.lock();
                 if place.since_turn < KEYS_A_TURN
@@ -121,7 +118,7 @@ impl KeyIterator {
                 return Ok(None);
             };
             let mut place = self.place.lock();
-            // Another thread may have looked over the same partitions: they are handed out once.
+            // Another thread may have scanned the same partitions. Their keys are returned only once.
             if place.next == from {
                 place.next = next;
                 place.found.extend(keys);
@@ -130,7 +127,7 @@ impl KeyIterator {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        // Whoever has it locked is in the middle of a call, and is a reference that is not counted here.
+        // A thread that holds the lock is inside a call, and has a reference that is not counted here.
         self.cache.try_lock().map_or(Ok(()), |cache| visit.call(&*cache))
     }
 

@@ -1,22 +1,23 @@
+//! The miss-ratio curve: estimates from a sample how the hit rate would change with the size of the cache.
+//!
+//! It derives the average eviction time of an LRU list from reuse times (Hu, Wang, Li, Zhou, Luo, Ding, Jiang and Wang, 2016),
+//! with entries weighted by their bytes. Reuse times are sampled by use, not by key, so popular keys have the same share in the
+//! sample as in the stream.
+//!
 //! ```text
-//!   one use of an entry in some is watched:   o---------------x           when is the same key asked for again?
+//!   a sampled use is watched:                 o---------------x           when is the same key read again?
 //!                                             |  37 uses of   |
 //!                                             |  other keys   |
 //!
-//!   still waiting after t uses                      hit rate of a cache of so many bytes
-//!   |\                                              |       ________      = watched uses whose keys were asked for again
-//!   | \___                                          |   ___/                before so many bytes of others were used
+//!   still waiting after t uses                      hit rate of a cache of that size
+//!   |\                                              |       ________      = watched uses whose keys were read again
+//!   | \___                                          |   ___/                before that many bytes of others were used
 //!   |     \______   its integral: bytes used        |__/
 //!   +-------------> t                               +--------------> bytes
 //! ```
-//! How the hit rate would change with the size of the cache, from a sample of what is used.
 //!
-//! Promise: a call that is not sampled and whose key is not watched counts down one number and looks at one bit. What the
-//! sample takes is bounded, a call never waits for it, and it holds hashes, no keys and no values.
-//!
-//! The average eviction time of a least-recently-used list from reuse times (Hu, Wang, Li, Zhou, Luo, Ding, Jiang and Wang, 2016),
-//! with entries weighed by their bytes. Reuse times are sampled by use, not by key: which keys are popular is then in the
-//! sample as it is in the stream.
+//! Invariant: a call that is not sampled, and whose key is not watched, decrements one number and tests one bit. The sample's
+//! memory is bounded, no call waits for it, and it holds only hashes, no keys or values.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -28,13 +29,13 @@ use crate::system::stripes::{STRIPES, Striped, stripe};
 use crate::model::hash::KeyHash;
 use crate::telemetry::counters::ON;
 
-/// One use in so many is watched: first many, for a quick first answer, then fewer.
+/// One use in this many is watched. The first rate is high, for a quick first estimate.
 const EVERY_FIRST: u32 = 16;
 const EVERY: u32 = 128;
-/// So many are watched at the first rate.
+/// The number of uses that are watched at the first rate.
 const FIRST: u64 = 16 * 1024;
-/// Keys that are watched at a time. When there are more, every second one is let go, the others stand for it, and fewer are
-/// watched from then on.
+/// The most keys that are watched at a time. Beyond that, every second one is dropped, the others get its weight, and the
+/// sampling rate is lowered.
 const WATCHED_MAX: usize = 1024;
 /// A bit for each key that is watched, by its hash: 8 KiB, of which one bit in 64 is set at most. One key for each bit.
 const BITS: usize = 1 << 16;
@@ -44,17 +45,17 @@ const STEPS: usize = 32;
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// It was found. Its entry is used from here on.
+    /// It was found. Its reuse time starts now.
     Hit,
     /// It was not found, and a larger cache might have had it.
     Miss,
-    /// It was written. Its entry is used from here on.
+    /// It was written. Its reuse time starts now.
     Put,
     /// It was removed, or not found because it had been, or had expired, or its nodes were down.
     RemovalReason,
 }
 
-/// A sample of what happens.
+/// A sample of the uses of keys.
 pub struct Sample {
     /// Uses until the next that is watched.
     left: Striped<AtomicU32>,
@@ -71,21 +72,20 @@ impl Default for Sample {
 }
 
 impl Sample {
-    /// A key is used: it was found or written. Whether that is to be told: it is watched, or this is the use in some that
-    /// will be.
+    /// Counts a hit or a put. Returns whether it must be recorded, because its key is watched or this use is sampled.
     #[inline(always)]
     pub fn uses(&self, key: KeyHash) -> bool {
         if !ON {
             return false;
         }
-        // Two threads at once may count one use: then it is one in 17.
+        // Two concurrent uses may be counted as one. The rate is then one in 17.
         let countdown = self.left.own();
         let left = countdown.load(Ordering::Relaxed).wrapping_sub(1);
         countdown.store(left, Ordering::Relaxed);
         is_due(left) || self.watches(key)
     }
 
-    /// Whether what else happens to this key is to be told.
+    /// Whether other events of this key must be recorded.
     #[inline(always)]
     pub fn watches(&self, key: KeyHash) -> bool {
         if !ON {
@@ -95,8 +95,8 @@ impl Sample {
         self.bits[bit / 64].load(Ordering::Relaxed) >> (bit % 64) & 1 == 1
     }
 
-    /// Tells what happened to a key whose entry takes so many bytes; what happens to [`Use::RemovalReason`] takes none. It never
-    /// waits: when another thread tells something at this moment, this is lost.
+    /// Records an event of a key whose entry has this size; [`Use::RemovalReason`] has none. It never waits: the event is lost if
+    /// another thread is recording one.
     #[cold]
     pub fn tell(&self, key: KeyHash, happened: Use, bytes: impl FnOnce() -> u64) {
         let stripe = stripe();
@@ -122,7 +122,7 @@ impl Sample {
         if watch.watched.len() > WATCHED_MAX {
             watch.thin(|key| self.mark(key, false));
         }
-        // No rhythm of a program falls in step with it.
+        // A random gap, so that no periodic workload falls in step with the sampling.
         let next = 1 + crate::model::hash::point(&[key.0, watch.now]) % (2 * watch.every() - 1);
         watch.left[stripe] = next as u32;
         countdown.store(next as u32, Ordering::Relaxed);
@@ -138,12 +138,12 @@ impl Sample {
         };
     }
 
-    /// Its lock.
+    /// The lock that `fork` must hold.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.watch));
     }
 
-    /// The curve as it is, for a cache with so many uses (hits and puts) and gets in all.
+    /// The current curve, for a cache with these totals of uses (hits and puts) and gets.
     pub fn curve(&self, uses: u64, gets: u64) -> Curve {
         let mut watch = self.watch.lock();
         for (stripe, countdown) in self.left.all().enumerate() {
@@ -153,7 +153,7 @@ impl Sample {
     }
 }
 
-/// Also beyond 0, when another thread had the use that was to be watched and lost it.
+/// Also true below 0, when another thread had the sampled use and lost it.
 const fn is_due(left: u32) -> bool {
     left as i32 <= 0
 }
@@ -168,11 +168,11 @@ struct Watched {
     key: KeyHash,
     since: u64,
     bytes: f64,
-    /// So many uses it stands for.
+    /// The number of uses that it represents.
     weight: f64,
 }
 
-/// What is watched, and what became of what was.
+/// The watched uses, and the results of the finished ones.
 struct Watch {
     /// The time, counted in uses.
     now: u64,
@@ -181,13 +181,13 @@ struct Watch {
     begun: u64,
     /// By the bit of the key.
     watched: HashMap<usize, Watched>,
-    /// So many times fewer are watched than at first.
+    /// The factor by which the sampling rate has been lowered.
     thinned: u64,
-    /// Uses by how long it took until the key was asked for again; each counted for all it stands for.
+    /// The weighted histogram of reuse times.
     asked: Vec<f64>,
     /// Bytes by how long they were not used.
     moved: Vec<f64>,
-    /// All uses, counted so.
+    /// The weighted total of uses.
     uses: f64,
 }
 
@@ -213,7 +213,7 @@ impl Watch {
         self.now += u64::from(std::mem::replace(&mut self.left[stripe], left) - left);
     }
 
-    /// One use in so many is watched.
+    /// One use in this many is watched.
     fn every(&self) -> u64 {
         let every = if self.begun < FIRST { EVERY_FIRST } else { EVERY };
         (u64::from(every) * self.thinned).min(1 << 30)
@@ -229,7 +229,7 @@ impl Watch {
         true
     }
 
-    /// What was watched of this key, if anything, is over.
+    /// Stops watching this key, if it is watched.
     fn end(&mut self, key: KeyHash, happened: Use) -> bool {
         let Entry::Occupied(place) = self.watched.entry(bit_of(key)) else { return false };
         if place.get().key != key {
@@ -244,7 +244,7 @@ impl Watch {
         true
     }
 
-    /// Lets go of every second one.
+    /// Drops every second watched key.
     fn thin(&mut self, mut let_go: impl FnMut(KeyHash)) {
         self.thinned *= 2;
         // Half of all keys, each time another half.
@@ -260,7 +260,7 @@ impl Watch {
     }
 
     fn curve(&self, uses: u64, gets: u64) -> Curve {
-        // Of what is still watched it is known that it waits for so long already (Kaplan and Meier, 1958).
+        // A key that is still watched has waited at least this long (Kaplan and Meier, 1958).
         let mut waits = vec![0.0; self.moved.len()];
         let mut at_risk: f64 = self.moved.iter().sum();
         for watched in self.watched.values() {
@@ -303,18 +303,18 @@ fn start_of(step: usize) -> f64 {
 /// How the hit rate depends on the bytes that a cache has for entries, each counted once.
 #[derive(Clone, Debug)]
 pub struct Curve {
-    /// Bytes, and the part of gets that so many find.
+    /// Sizes in bytes, each with its hit rate.
     points: Vec<(f64, f64)>,
     watched: u64,
 }
 
 impl Curve {
-    /// The part of gets that a cache of so many bytes would have found, 0 to 1.
+    /// The hit rate that a cache of this size would have had, 0 to 1.
     pub fn hit_rate(&self, bytes: u64) -> f64 {
         let bytes = bytes as f64;
         let after = self.points.partition_point(|(used, _)| *used <= bytes);
         let (from, found) = if after == 0 { (0.0, 0.0) } else { self.points[after - 1] };
-        // Within a step as far as the bytes go.
+        // Interpolate within a step.
         let more =
             self.points.get(after).map_or(0.0, |(to, all)| (all - found) * (bytes - from) / (to - from).max(1.0));
         (found + more).clamp(0.0, 1.0)
@@ -330,7 +330,7 @@ impl Curve {
 mod tests {
     use super::*;
 
-    /// Has an unbounded cache asked for these keys, all of them of 100 bytes.
+    /// Reads these keys from an unbounded cache. Each entry has 100 bytes.
     fn run(sample: &Sample, keys: impl Iterator<Item = u64>) -> Curve {
         let (mut gets, mut seen) = (0, std::collections::HashSet::new());
         for key in keys {
@@ -385,7 +385,7 @@ mod tests {
         let mut chance = 1_u64;
         let mut next = move || {
             chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            // Small numbers much more often: the logarithm is even.
+            // Log-uniform, so that small numbers are much more frequent.
             (40_000_f64.powf((chance >> 11) as f64 / (1_u64 << 53) as f64)) as u64
         };
         let asked: Vec<u64> = std::iter::repeat_with(&mut next).take(400_000).collect();

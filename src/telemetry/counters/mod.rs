@@ -1,15 +1,14 @@
-//! ```text
-//!   under a node's lock     hits, evictions, repairs ..      plain numbers in the node: they cost nothing
-//!   beside it               misses by reason, writes ..      atomic numbers here, one set a node, on lines of their own
-//!   one call in some 64     how long it took                 a histogram for each kind of call
-//!   what was forgotten      key -> why                       a table of marks, the newest win
-//! ```
-//! What is counted of calls, as long as the cache lives: it outlives the nodes it is about. What there is to count is said in
-//! `declared.rs`.
+//! The counters of a cache. They outlive the nodes that they describe. `declared.rs` lists them.
 //!
-//! Promise: a read that finds its value where it is asked first changes nothing here but a countdown. Nothing here is waited
-//! for. Without the feature `statistics` neither calls nor gossip are counted; what nodes count under their locks is kept, as
-//! events need it.
+//! ```text
+//!   under a node's lock     hits, evictions, repairs ..      plain numbers in the node, at no extra cost
+//!   outside it              misses by reason, writes ..      atomics here, one set per node, on separate cache lines
+//!   about one call in 64    its latency                      a histogram for each kind of call
+//!   recent removals         key -> reason                    a table of marks, in which the newest stay
+//! ```
+//!
+//! Invariant: a hit on the first node changes only a countdown here, and no call waits. Without the feature `statistics`,
+//! neither calls nor gossip are counted. What nodes count under their locks is kept, because events need it.
 //!
 //! Latencies are kept in histograms of two significant digits (Tene, HdrHistogram, 2012).
 
@@ -33,11 +32,11 @@ pub use removal_log::{RemovalLog, RemovalReason};
 
 macro_rules! of_node {
     ({} by_calls { $($(#[$about:meta])* $name:ident: $help:literal,)* } $($others:tt)*) => {
-        /// What is counted of one node beside its lock.
+        /// One node's counters that are outside its lock.
         #[derive(Default)]
         #[repr(align(128))]
         pub struct OfNode {
-            /// Reads that ended with its value, and reads of it that did not, among those that asked others too.
+            /// Corrections for reads that asked several nodes: those that returned this node's value, and those that did not.
             hits_more: AtomicU64,
             hits_less: AtomicU64,
             misses: [AtomicU64; Miss::ALL.len()],
@@ -47,7 +46,7 @@ macro_rules! of_node {
         impl OfNode {
             fn add_to(&self, done: &mut Activity) {
                 let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-                // What was taken back is read first: what is still to come is never taken back before it is there.
+                // Read the subtrahend first, so that it never includes a hit that the other counts lack.
                 let less = load(&self.hits_less);
                 done.hits = done.hits.wrapping_add(load(&self.hits_more)).wrapping_sub(less);
                 done.misses = std::array::from_fn(|why| load(&self.misses[why]));
@@ -66,31 +65,30 @@ struct Gossip {
     bytes: AtomicU64,
 }
 
-/// A countdown to the next call whose time is taken, and the times.
+/// A countdown to the next timed call, and the latencies.
 struct Clocked {
     left: Striped<AtomicU32>,
     times: Mutex<Histogram<u32>>,
 }
 
-/// One call in so many is timed, on average; how many come between is chosen at random, so that no rhythm of a program
-/// falls in step with it.
+/// On average, one call in this many is timed. The gap is random, so that no periodic workload falls in step with it.
 const TIMED_EVERY: u32 = 64;
 
-/// Longer calls count as so long: an hour, in nanoseconds.
+/// Longer calls are recorded as this long: an hour, in nanoseconds.
 const NANOSECONDS_MAX: u64 = 3_600_000_000_000;
 
-/// What a cache counts.
+/// The counters of a cache.
 pub struct Counters {
     nodes: Box<[OfNode]>,
     gossip: Gossip,
     clocked: [Clocked; Call::ALL.len()],
     forgotten: Arc<RemovalLog>,
-    /// What nodes counted in lives that are over.
+    /// What nodes counted before their last restart.
     past: Mutex<Box<[NodeStats]>>,
 }
 
 impl Counters {
-    /// Nothing yet, for nodes of so many bytes together.
+    /// Zeroed counters, for nodes with this total capacity.
     pub fn new(bytes: u64) -> Self {
         let clocked =
             || Clocked { left: Striped::from_fn(|| AtomicU32::new(TIMED_EVERY / 2)), times: Mutex::new(histogram()) };
@@ -103,13 +101,13 @@ impl Counters {
         }
     }
 
-    /// Its locks.
+    /// The locks that `fork` must hold.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         self.clocked.iter().for_each(|clocked| each(raw(&clocked.times)));
         each(raw(&self.past));
     }
 
-    /// Where nodes mark what they forget.
+    /// The log in which nodes record their removals.
     pub const fn forgotten(&self) -> &Arc<RemovalLog> {
         &self.forgotten
     }
@@ -118,7 +116,7 @@ impl Counters {
         &self.nodes[usize::from(node).min(self.nodes.len() - 1)]
     }
 
-    /// Counts one more of a node, such as `|of| &of.puts`.
+    /// Increments a node's counter, such as `|of| &of.puts`.
     #[inline]
     pub fn count(&self, node: NodeId, counter: impl FnOnce(&OfNode) -> &AtomicU64) {
         if ON {
@@ -138,13 +136,13 @@ impl Counters {
         self.count(node, |of| &of.hits_more);
     }
 
-    /// A read found nothing; the node is the one that was asked first.
+    /// Counts a miss for the node that was asked first.
     #[inline]
     pub fn miss(&self, node: NodeId, why: Miss) {
         self.count(node, |of| &of.misses[why as usize]);
     }
 
-    /// A read was answered by too few.
+    /// Counts a read that missed its quorum.
     pub fn unanswered(&self, node: NodeId) {
         self.count(node, |of| &of.unanswered);
     }
@@ -160,7 +158,7 @@ impl Counters {
         });
     }
 
-    /// Gossip went on by so much.
+    /// Adds to the gossip counters.
     pub fn gossiped(&self, rounds: u64, items: u64, bytes: u64) {
         if ON {
             self.gossip.rounds.fetch_add(rounds, Ordering::Relaxed);
@@ -174,19 +172,19 @@ impl Counters {
         [&self.gossip.rounds, &self.gossip.items, &self.gossip.bytes].map(|counter| counter.load(Ordering::Relaxed))
     }
 
-    /// A node's life is over.
+    /// Keeps the counts of a node that has failed or left.
     pub fn ended(&self, node: NodeId, stats: &NodeStats) {
         if let Some(past) = self.past.lock().get_mut(usize::from(node)) {
             past.count(stats);
         }
     }
 
-    /// What a node counted in lives that are over.
+    /// What a node counted before its last restart.
     pub fn past(&self, node: NodeId) -> NodeStats {
         self.past.lock().get(usize::from(node)).copied().unwrap_or_default()
     }
 
-    /// What was done on a node in all its lives: what it counted in the present one is given.
+    /// A node's counters across restarts, given its current ones.
     pub fn activity(&self, node: NodeId, now: &NodeStats) -> Activity {
         let mut counted = self.past(node);
         counted.count(now);
@@ -195,20 +193,20 @@ impl Counters {
         done
     }
 
-    /// Whether the time of the call that begins is to be taken, by [`Counters::timed`].
+    /// Whether the starting call is to be timed, by [`Counters::timed`].
     #[inline(always)]
     pub fn is_timed(&self, call: Call) -> bool {
         if !ON {
             return false;
         }
         let left = self.clocked[call as usize].left.own();
-        // Two threads at once may count one call: then it is one call in 65.
+        // Two concurrent calls may be counted as one. The rate is then one in 65.
         let now = left.load(Ordering::Relaxed);
         left.store(now.wrapping_sub(1), Ordering::Relaxed);
         now == 0
     }
 
-    /// Takes the time of a call.
+    /// Times a call.
     #[cold]
     #[inline(never)]
     pub fn timed<T>(&self, call: Call, run: impl FnOnce() -> T) -> T {
@@ -218,19 +216,19 @@ impl Counters {
         done
     }
 
-    /// Notes how long a call took of which it was said that it is timed. It is to be said, whatever became of the call.
+    /// Records the latency of a call that was chosen for timing. It must be called whatever the call's outcome.
     #[cold]
     pub fn took(&self, call: Call, time: Duration) {
         let clocked = &self.clocked[call as usize];
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(NANOSECONDS_MAX);
         let mut times = clocked.times.lock();
         times.saturating_record(nanoseconds.min(NANOSECONDS_MAX));
-        // The lowest bits of a clock are as good as chance here.
+        // The lowest bits of a clock are random enough here.
         let chance = crate::model::hash::point(&[nanoseconds, times.len()]);
         clocked.left.own().store(chance as u32 % (2 * TIMED_EVERY - 1), Ordering::Relaxed);
     }
 
-    /// The times until now. A copy is made quickly: calls wait for nothing else.
+    /// A copy of the histogram. Calls wait only for the copying, which is quick.
     fn times(&self, call: Call) -> Histogram<u32> {
         self.clocked[call as usize].times.lock().clone()
     }
@@ -250,7 +248,7 @@ impl Counters {
         }
     }
 
-    /// How many of the timed calls took at most so many nanoseconds, for each bound, and the sum of all times.
+    /// For each bound in nanoseconds, the number of timed calls within it; and the sum of all latencies.
     pub fn latency_below(&self, call: Call, bounds: &[u64]) -> (Vec<u64>, f64) {
         let times = self.times(call);
         let below = bounds.iter().map(|&bound| times.count_between(0, bound)).collect();

@@ -1,43 +1,39 @@
-//! ```text
-//!   a node forgets a key  ->  | mark | mark | mark | mark |  ->  a read that finds nothing asks why
-//!                             the newest first, the oldest falls off
-//! ```
-//! What was forgotten lately, and why.
+//! Records why keys were recently dropped, so that a miss can name its reason.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::declared::ON;
 use crate::model::hash::KeyHash;
 
-/// Why nothing is left of a key.
+/// Why a key's entry is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum RemovalReason {
-    /// It fell off the end.
+    /// It was evicted.
     Evicted = 1,
-    /// Its lifetime ended.
+    /// It expired.
     Expired = 2,
     /// It was removed, which every owner has seen.
     Removed = 3,
 }
 
-/// What was forgotten lately, and why: a mark of 16 bits for each key, four in a word, of which the newest stay. One key in
-/// 4,096 is taken for another.
+/// Recent removals and their reasons: a mark of 16 bits for each key, four in a word, of which the newest stay. One key in
+/// 4,096 is mistaken for another.
 pub struct RemovalLog(Box<[AtomicU64]>);
 
-/// A mark for so many bytes of the nodes: 3 % of them, beside them.
+/// One mark for this many bytes of capacity. That is 3 %, in addition to the capacity.
 const BYTES_A_MARK: u64 = 64;
 const MARKS: std::ops::RangeInclusive<u64> = 4096..=1 << 23;
-/// Bits of a mark: 14 of the key's hash, and two of why.
+/// Bits of a mark: 14 of the key's hash, and two for the reason.
 const MARK_BITS: u32 = 16;
 const MARKS_A_WORD: u64 = 4;
 
 impl RemovalLog {
-    /// For nodes of so many bytes together.
+    /// For nodes with this total capacity.
     pub fn new(bytes: u64) -> Self {
         let marks = if ON { (bytes / BYTES_A_MARK).clamp(*MARKS.start(), *MARKS.end()) } else { MARKS_A_WORD };
         let (mut words, mut room) = ((marks / MARKS_A_WORD) as usize, Vec::new());
-        // Where there is no memory for all, fewer keys are told why they are gone.
+        // If memory is short, use a smaller table: fewer misses then have a reason.
         while room.try_reserve_exact(words).is_err() && words > 1 {
             words /= 2;
         }
@@ -45,7 +41,7 @@ impl RemovalLog {
         Self(room.into_boxed_slice())
     }
 
-    /// Marks a key of which a node forgot the last it knew. Two threads at once may lose one mark.
+    /// Marks a key of which a node has dropped its last trace. Two concurrent calls may lose one mark.
     #[inline]
     pub fn note(&self, hash: KeyHash, why: RemovalReason) {
         let (place, tag) = self.place(hash);
@@ -57,7 +53,7 @@ impl RemovalLog {
         place.store(word & !moved | (word << MARK_BITS | newest) & moved, Ordering::Relaxed);
     }
 
-    /// Why a key was forgotten, if it was, lately.
+    /// Why a key was dropped, if that was recent.
     pub fn why(&self, hash: KeyHash) -> Option<RemovalReason> {
         let (place, tag) = self.place(hash);
         let word = place.load(Ordering::Relaxed);
@@ -72,7 +68,7 @@ impl RemovalLog {
 
     #[inline]
     fn place(&self, hash: KeyHash) -> (&AtomicU64, u16) {
-        // Other bits than those that say where the key lives.
+        // Use other bits than those that place the key.
         let at = (u128::from(hash.0.rotate_left(24)) * self.0.len() as u128) >> 64;
         (&self.0[at as usize], (hash.0 >> 4) as u16 & !3)
     }
