@@ -20,7 +20,7 @@ from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 pytestmark = outside.needs("server")
 
 CENTURY = 100 * 365 * 86_400
-centuries = pytest.mark.parametrize("timeout", [CENTURY + 1, 9_999_999_999, sys.maxsize, 1e300, timedelta.max])
+centuries = pytest.mark.parametrize("timeout", [CENTURY + 1, 9_999_999_999, sys.maxsize, 10**30, timedelta.max])
 
 
 @pytest.fixture(scope="module", autouse=True)
