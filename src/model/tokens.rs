@@ -23,6 +23,12 @@ const TOKEN_BYTES_MIN: usize = 16;
 /// This many bytes of a token are in pieces that look random. Its other pieces may look like words by chance.
 const RANDOM_BYTES_MIN: usize = 8;
 
+/// With this many random bytes, a shorter stretch of a long run is a token too: the words next to it may be the rest.
+const SURELY_RANDOM_BYTES: usize = 12;
+
+/// No word has this many consonants in a row.
+const CONSONANTS_UNREADABLE: usize = 6;
+
 /// A word or number of this length counts as random. A Unix time in nanoseconds has 19 digits.
 const UNREADABLE_BYTES: usize = 20;
 
@@ -83,15 +89,24 @@ fn token_in(text: &[u8], stretch: &[Range<usize>]) -> Option<Range<usize>> {
     let last = stretch.iter().rfind(|piece| !is_word(bytes(piece)))?;
     let random: usize = stretch.iter().map(bytes).filter(|piece| looks_random(piece)).map(<[u8]>::len).sum();
     let label = &bytes(first)[..first.len().saturating_sub(SESSION_ID_BYTES)];
-    let start = first.start + if is_word(label) { label.len() } else { 0 };
-    (last.end - start >= TOKEN_BYTES_MIN && random >= RANDOM_BYTES_MIN).then_some(start..last.end)
+    let start = first.start + if is_word(label) && label[0].is_ascii_lowercase() { label.len() } else { 0 };
+    let random_min = if last.end - start >= TOKEN_BYTES_MIN { RANDOM_BYTES_MIN } else { SURELY_RANDOM_BYTES };
+    (random >= random_min).then_some(start..last.end)
 }
 
 /// Whether it is one word, in lower case, in upper case or capitalized.
 fn is_word(piece: &[u8]) -> bool {
     let [first, rest @ ..] = piece else { return false };
     let is_lower = first.is_ascii_alphabetic() && rest.iter().all(u8::is_ascii_lowercase);
-    (2..UNREADABLE_BYTES).contains(&piece.len()) && (is_lower || piece.iter().all(u8::is_ascii_uppercase))
+    !rest.is_empty() && (is_lower || piece.iter().all(u8::is_ascii_uppercase)) && is_pronounceable(piece)
+}
+
+fn is_pronounceable(word: &[u8]) -> bool {
+    word.len() < UNREADABLE_BYTES && word.split(is_vowel).all(|consonants| consonants.len() < CONSONANTS_UNREADABLE)
+}
+
+fn is_vowel(letter: &u8) -> bool {
+    b"aeiouy".contains(&letter.to_ascii_lowercase())
 }
 
 /// False for a name, a number, a name with a number after it, a date with a time, and padding.
@@ -107,13 +122,13 @@ fn looks_random(piece: &[u8]) -> bool {
 /// Whether letters read as one word or as camel case, in which one word may be an abbreviation.
 fn is_name(letters: &[u8]) -> bool {
     let words = || letters.chunk_by(|one, next| one.is_ascii_uppercase() || next.is_ascii_lowercase());
-    let has_vowel = |word: &&[u8]| word.iter().any(|letter| b"aeiouy".contains(&letter.to_ascii_lowercase()));
     let capitals = letters.iter().filter(|letter| letter.is_ascii_uppercase()).count();
     letters.len() <= 1
         || is_word(letters)
         || 3 * capitals <= letters.len()
-            && words().all(|word| word.len() < UNREADABLE_BYTES)
-            && words().filter(|word| !has_vowel(word)).count() <= 1
+            && 4 * letters.iter().filter(|letter| is_vowel(letter)).count() >= letters.len()
+            && words().all(is_pronounceable)
+            && words().filter(|word| !word.iter().any(is_vowel)).count() <= 1
 }
 
 #[cfg(test)]
