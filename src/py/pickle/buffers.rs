@@ -1,14 +1,16 @@
+//! Pickles values with out-of-band buffers (protocol 5, PEP 574), such as those of numpy arrays. It also pickles `memoryview`,
+//! which pickle itself refuses.
+//!
 //! ```text
 //!   put   value -> pickler -> [ pickle ]  and buffers of 16 KiB and more, copied when the pickler meets them
 //!                     stored: [ tag | kind | buffer | buffer .. | pickle | lengths ]
 //!   get   each buffer is copied once, from the node's memory into one of its own -> pickle.loads(.., buffers)
 //! ```
-//! Pickling, with large buffers beside the pickle instead of in it (protocol 5, PEP 574): what numpy arrays and their like
-//! are made of. And `memoryview`, which pickle itself refuses.
 //!
-//! Promise: what the pickler hands over by reference, in a buffer or in a piece of the pickle, is copied before anything else
-//! runs: it may be changed before the value is pickled to its end. What is stored begins with a byte that no pickle begins with exactly when there are buffers beside the pickle.
-//! What comes out has memory of its own, writable if it was; bytes that were not written here are an error.
+//! Invariant: memory that the pickler passes by reference, as a buffer or as a piece of the pickle, is copied before any other
+//! code runs, because it may change before pickling ends. The stored bytes start with a byte that no pickle starts with exactly
+//! when there are out-of-band buffers. A decoded value owns its memory, which is writable if the original was. Bytes that were
+//! not written here are an error.
 
 use crate::system::lock::Mutex;
 use crate::system::stripes::{FREE_THREADED, Padded, STRIPES, Striped};
@@ -26,7 +28,7 @@ use crate::py::errors::raise;
 use crate::py::runtime::unwinding::{Run, call};
 use crate::system::shortage;
 
-/// The first byte of a pickle with buffers beside it: no pickle begins with it.
+/// The first byte of a pickle with out-of-band buffers. No pickle begins with it.
 pub(super) const TAG: u8 = 0;
 pub(super) const READ_ONLY: u64 = 1 << 63;
 
@@ -35,21 +37,21 @@ const PICKLERS_KEPT: usize = 4;
 /// A pickler that wrote more than this is not kept: its memo has grown, and is cleared as a whole.
 const KEPT_AFTER_BYTES: usize = 16 * 1024;
 
-/// What the pickle beside the buffers describes.
+/// The kind of value that a tagged body holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A value whose buffers these are. Their lengths and the pickle come first.
     Value = 0,
-    /// Format and shape of a `memoryview`. The same order.
+    /// Format and shape of a `memoryview`, in the same order as `Value`.
     View = 1,
     /// A value whose buffers these are. They come first, because they are copied before the pickle is there.
     Met = 2,
 }
 
-/// What tells buffers and pickle apart: the number of the first, and the length of the second.
+/// The size of the trailer that separates the buffers from the pickle: the number of buffers, and the pickle's length.
 const COUNTS_BYTES: usize = 4 + 8;
 
-/// What pickling gave.
+/// The result of pickling.
 pub(crate) enum Pickled<'py> {
     Pickle(Bound<'py, PyBytes>),
     /// A pickle of several pieces, or a tagged body with buffers.
@@ -66,7 +68,7 @@ impl Pickled<'_> {
     }
 }
 
-/// Pickles a value, its large buffers beside the pickle.
+/// Pickles a value, with its large buffers out of band.
 ///
 /// # Errors
 /// What pickle raises.
@@ -82,7 +84,7 @@ pub(crate) fn pickle<'py>(value: &Bound<'py, PyAny>) -> PyResult<Pickled<'py>> {
     if met.lengths.is_empty() { Ok(pickled) } else { met.join(pickle).map(Pickled::Joined) }
 }
 
-/// A pickler that is used again and again: making one takes longer than pickling a small dict.
+/// A reusable pickler. Creating one takes longer than pickling a small dict.
 struct Pickler {
     dump: Py<PyAny>,
     clear_memo: Py<PyAny>,
@@ -117,7 +119,7 @@ impl Met {
 
     fn join(mut self, pickle: &[u8]) -> PyResult<Vec<u8>> {
         let more = pickle.len() + 8 * self.lengths.len() + COUNTS_BYTES;
-        // The last there is to come: not twice as much.
+        // This is the last part, so do not double the capacity.
         self.bytes.try_reserve_exact(more).map_err(|_| PyMemoryError::new_err(()))?;
         self.bytes.extend_from_slice(pickle);
         self.lengths.iter().for_each(|length| self.bytes.extend_from_slice(&length.to_le_bytes()));
@@ -127,7 +129,7 @@ impl Met {
     }
 }
 
-/// Called with every buffer that offers itself: copies the large ones.
+/// The pickler's `buffer_callback`: copies the large buffers.
 #[pyclass(frozen)]
 struct Aside(Mutex<Met>);
 
@@ -150,7 +152,7 @@ impl Aside {
     }
 }
 
-/// What was written and could change, as it was then. Its memory is not the C library's, which keeps what is long.
+/// A copy of mutable data that the pickler wrote. It is not allocated by the C library, which would retain large blocks.
 #[pyclass(frozen)]
 struct Piece(Vec<u8>);
 
@@ -161,7 +163,7 @@ impl Piece {
     /// An object that is alive, with Python's state attached.
     #[expect(unsafe_code, reason = "called by a function of C")]
     unsafe fn of(object: *mut ffi::PyObject) -> *mut ffi::PyObject {
-        // Safety: as the caller says.
+        // Safety: the caller guarantees it.
         let (py, object) = unsafe {
             let py = Python::assume_attached();
             (py, Bound::from_borrowed_ptr(py, object))
@@ -177,7 +179,7 @@ impl Piece {
     }
 }
 
-/// What a pickler wrote, as one.
+/// Joins the pieces that a pickler wrote.
 fn joined(written: &Bound<'_, PyList>) -> PyResult<Vec<u8>> {
     fn bytes_of<'a>(piece: &'a Bound<'_, PyAny>) -> PyResult<&'a [u8]> {
         match piece.cast_exact::<PyBytes>() {
@@ -190,8 +192,8 @@ fn joined(written: &Bound<'_, PyList>) -> PyResult<Vec<u8>> {
     shortage::joined(Need::Value, &pieces).map_err(raise)
 }
 
-/// `write` of the file that a pickler writes to, bound to a list. Pickle hands over what is long as it is, and a `bytearray`,
-/// or what else can change, is copied here, before the pickler goes on to run somebody's code.
+/// The `write` method of the pickler's file, bound to a list. Pickle passes long data by reference, so a `bytearray` or other
+/// mutable object is copied here, before the pickler runs any user code.
 ///
 /// # Safety
 /// Called by Python with a list and any object.
@@ -235,7 +237,7 @@ static WRITE: Definition = Definition(ffi::PyMethodDef {
 });
 
 impl Pickler {
-    /// One that nobody uses. Pickling may run code that pickles: it takes another one.
+    /// Takes an idle pickler. Pickling may run code that pickles, which then takes another.
     #[inline]
     fn take(py: Python<'_>) -> PyResult<Self> {
         match PICKLERS.try_lock().and_then(|mut kept| kept.pop()) {
@@ -274,7 +276,7 @@ impl Pickler {
         })
     }
 
-    /// The pickle, and what is beside it. After an error this is not to be used again.
+    /// The pickle and its out-of-band buffers. After an error, this pickler must not be used again.
     #[inline]
     fn dump<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<(Pickled<'py>, Met)> {
         let py = value.py();
@@ -377,12 +379,12 @@ fn join_view(pickle: &[u8], memory: Memory) -> PyResult<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Format, shape and contents of a view, in the order of C whatever it was.
+/// The format, shape and contents of a view, always in C order.
 fn pickle_view<'py>(view: &Bound<'py, PyMemoryView>) -> PyResult<Pickled<'py>> {
     let py = view.py();
     let (format, shape) = (view.getattr("format")?, view.getattr("shape")?);
     let buffer = PyUntypedBuffer::get(view)?;
-    // What `cast` refuses cannot be given back: formats of several fields, or of another byte order.
+    // A format that `cast` refuses cannot be restored: one with several fields, or with another byte order.
     let sample = PyMemoryView::from(&PyBytes::new(py, &vec![0; buffer.item_size()]))?;
     sample.run_method("cast", (&format,))?;
     if buffer.len_bytes() == 0 && buffer.dimensions() != 1 {

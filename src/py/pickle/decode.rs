@@ -1,10 +1,12 @@
-//! ```text
-//!   what a node lends  -> Taken: an object at once, if it is plain  ->  the value
-//!                      -> else its bytes, unpacked without the GIL, then read: here, in plain, or by C pickle
-//! ```
-//! Bytes to values. What `encode` writes without pickle is read without it; containers of plain values are read in `plain`.
+//! Decodes stored bytes to values. What `encode` writes without pickle is read without it. `plain` reads containers of plain
+//! values.
 //!
-//! Promise: while a node lends, no Python code can run; with `decode="plain"` no pickle is ever run.
+//! ```text
+//!   bytes borrowed from a node  -> an object at once, if it is plain  ->  the value
+//!                               -> else a copy, unpacked without the GIL, then read: here, in plain, or by C pickle
+//! ```
+//!
+//! Invariant: no Python code runs while bytes are borrowed from a node. With `decode="plain"`, no pickle is ever run.
 
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
@@ -38,7 +40,7 @@ pub(crate) enum FetchedValue {
     Nothing,
     /// It was plain, and is a Python object already.
     Object(Py<PyAny>),
-    /// The bytes of a pickle, or what else was stored, as a Python object.
+    /// The bytes of a pickle or of another stored format, as a Python object.
     Bytes(Py<PyBytes>),
     /// Not yet a Python object, and its version.
     Owned(Box<(OwnedValue, Version)>),
@@ -46,7 +48,7 @@ pub(crate) enum FetchedValue {
     Broken(Box<Error>),
 }
 
-/// What unpacks the values of a cache.
+/// Decompresses and verifies the values of a cache.
 #[derive(Clone, Copy)]
 pub(crate) struct Unpacker<'a> {
     pub(crate) codec: &'a ValueCodec,
@@ -55,8 +57,8 @@ pub(crate) struct Unpacker<'a> {
 }
 
 impl FetchedValue {
-    /// Takes what a node lends, while it lends it, with the GIL: makes only objects that the garbage collector does not
-    /// track, so that no Python code can run meanwhile. What is packed or signed is only copied.
+    /// Takes a value that is borrowed from a node, with the GIL. It creates only objects that the garbage collector does not
+    /// track, so that no Python code can run meanwhile. A compressed or signed value is only copied.
     #[inline]
     pub(crate) fn take(py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> Self {
         let value = match lent {
@@ -66,15 +68,15 @@ impl FetchedValue {
         if let Some(object) = decode_plain(py, value.bytes()) {
             return Self::Object(object.unbind());
         }
-        // The node is held: the GIL is not let go of here. A failure to make bytes means that memory is exhausted; the
-        // next attempt, with no node held, will say so.
+        // The node is locked, so the GIL is not released here. A failure to create bytes means that memory is exhausted. The
+        // next attempt, with no node locked, reports that.
         match whole(py, value, Copying::Attached) {
             Ok(bytes) => Self::Bytes(bytes.unbind()),
             Err(_) => Self::keep(read, BorrowedValue::Now(value)),
         }
     }
 
-    /// Takes what a node lends without the GIL.
+    /// Copies a value that is borrowed from a node, without the GIL.
     pub(crate) fn keep(read: Read, lent: BorrowedValue<'_>) -> Self {
         // Only a value that is live is lent, under its version.
         read.known.version().map_or(Self::Nothing, |version| Self::Owned(Box::new((lent.keep(), version))))
@@ -116,7 +118,7 @@ impl FetchedValue {
         }
     }
 
-    /// What is to be unpacked or to be verified, and its version.
+    /// A value that still has to be decompressed or verified, and its version.
     #[inline]
     fn closed(&self, codec: &ValueCodec) -> Option<(Value<'_>, Version)> {
         match self {
@@ -132,7 +134,7 @@ impl FetchedValue {
         parts.map_or(0, |parts| parts.bytes)
     }
 
-    /// Unpacks many, by all cores and without the GIL.
+    /// Unpacks many values, on all cores and without the GIL.
     pub(crate) fn unpack_all(py: Python<'_>, unpacker: Unpacker<'_>, keys: &[Key<'_>], all: &mut [Self]) {
         let Unpacker { codec, library } = unpacker;
         let closed = |(at, taken): (usize, _)| FetchedValue::closed(taken, codec).map(|found| (at, found));
@@ -147,7 +149,7 @@ impl FetchedValue {
         let (mut rooms, mut broken) = (Vec::new(), Vec::new());
         for (at, opened) in opened {
             match opened {
-                // Where there is no memory for it, who reads it will say so.
+                // If there is no memory for it, the later read reports that.
                 Ok(opened) => rooms.extend(Room::new(py, opened).map(|room| (at, room))),
                 Err(error) => broken.push((at, error)),
             }
@@ -173,7 +175,7 @@ impl FetchedValue {
         }
     }
 
-    /// The Python object, with no node held, of what is not packed.
+    /// The Python object of an unpacked value. No node may be locked.
     ///
     /// # Errors
     /// What pickle raised; with `plain_only`, a `ValueError` for what is not plain data.
@@ -207,7 +209,7 @@ impl FetchedValue {
     }
 }
 
-/// Reads what needs no unpickler: nothing when it is for one.
+/// Reads a value that needs no unpickler; `None` if it needs one.
 #[inline]
 fn decode<'py>(py: Python<'py>, bytes: &[u8], plain_only: bool) -> Option<PyResult<Bound<'py, PyAny>>> {
     if let Some(&tag) = bytes.first()
@@ -240,7 +242,7 @@ fn not_plain(py: Python<'_>, pickle: &[u8]) -> PyErr {
     PyValueError::new_err(format!("{}, and this cache has decode=\"plain\"", plain::refusal(py, pickle)))
 }
 
-/// An opened value, and Python bytes for it, which nobody else has.
+/// An opened value, and the unshared Python bytes that it is unpacked into.
 struct Room<'a> {
     opened: Opened<'a>,
     bytes: Py<PyBytes>,
@@ -266,8 +268,8 @@ impl<'a> Room<'a> {
     }
 
     fn fill(&mut self, codec: &ValueCodec) {
-        // Safety: the object is fresh, of this length, initialized, alive, and nobody else knows it, so that it may be
-        // written to, with or without the GIL.
+        // Safety: the object is fresh, of this length, initialized, alive, and not shared, so it may be written to with or
+        // without the GIL.
         #[expect(unsafe_code, reason = "bytes that are filled by another thread")]
         let bytes = unsafe { std::slice::from_raw_parts_mut(self.start as *mut u8, self.len) };
         let body = &mut bytes[self.len - self.opened.bytes()..];
@@ -282,7 +284,7 @@ impl<'a> Room<'a> {
     }
 }
 
-/// A value that is packed or signed, unpacked: a pickle without its frame, or what else was stored. Without the GIL when it
+/// Unpacks a compressed or signed value to a pickle without its frame, or to another stored format. It releases the GIL if that
 /// takes long.
 fn unpack(
     py: Python<'_>,
@@ -314,12 +316,12 @@ fn unpack(
     Ok(FetchedValue::Bytes(bytes.unbind()))
 }
 
-/// Whether the unpickler reads a value's bytes where they are: a copy that is Python's would stay with the C library.
+/// Whether the unpickler reads a value's bytes in place. The C library would retain the memory of a Python copy.
 fn is_lent(form: Form, bytes: usize) -> bool {
     form != Form::Unframed && bytes >= LARGE_BYTES
 }
 
-/// A value's pickle as Python bytes. The frame that was taken off stays off: it only told a length.
+/// A value's pickle as Python bytes. The frame is not restored: it only held a length.
 fn whole<'py>(py: Python<'py>, value: Value<'_>, copying: Copying) -> PyResult<Bound<'py, PyBytes>> {
     let proto = if value.is_unframed() { &PROTO_5[..] } else { &[] };
     bytes_of(py, &[proto, value.bytes()], copying)

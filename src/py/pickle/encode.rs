@@ -6,7 +6,7 @@
 //! Values to bytes. Plain values of exactly these types are written here, without a call into Python, byte for byte as pickle
 //! would; subclasses, integers beyond 64 bits and strings that are no UTF-8 are left to pickle.
 //!
-//! Promise: what is stored is always a plain protocol 5 pickle, unless its first byte is a tag that says what else it is.
+//! Invariant: the stored bytes are an ordinary protocol 5 pickle, unless the first byte is a tag that names another format.
 
 use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
@@ -35,16 +35,16 @@ const SHORT_BYTES: usize = 192;
 pub(crate) enum Encoded<'py> {
     /// The body of a one-frame pickle, or a whole pickle that needs no frame.
     Short { bytes: [u8; SHORT_BYTES], len: u8, framed: bool },
-    /// The same, longer.
+    /// Like `Short`, on the heap.
     Long { bytes: Vec<u8>, framed: bool },
     /// The body of a one-frame pickle of a small record.
     Small(records::Body),
-    /// What pickle gave.
+    /// The pickler's output.
     Pickle(Bound<'py, PyBytes>),
 }
 
 impl Encoded<'_> {
-    /// What a serializer wrote.
+    /// A serializer's output, with a tag.
     ///
     /// # Errors
     /// [`Error::OutOfMemory`].
@@ -68,7 +68,7 @@ impl Encoded<'_> {
         self.as_value().map_err(crate::py::errors::raise)
     }
 
-    /// The same without Python.
+    /// The value as nodes take it, with an error that needs no Python.
     #[inline]
     pub(crate) fn as_value(&self) -> Result<Value<'_>, Error> {
         match self {
@@ -108,7 +108,7 @@ pub(crate) fn encode<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
     encode_object(value)
 }
 
-// Not inlined: what is written without it is faster so.
+// Not inlined: that makes the paths that do not call it faster.
 #[inline(never)]
 fn encode_object<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
     if let Some(body) = records::encode(value) {
@@ -120,9 +120,9 @@ fn encode_object<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
     }
 }
 
-/// `bytearray`: copied once, and meanwhile nobody can resize it.
+/// Encodes a `bytearray`. It is copied once, and cannot be resized meanwhile.
 fn encode_byte_array<'py>(array: &Bound<'py, PyByteArray>) -> PyResult<Encoded<'py>> {
-    // What comes before it is written when the length of what was copied is known.
+    // The header is written once the length of the copy is known.
     const HEAD: usize = PROTO_5.len() + 1 + 8;
     let mut bytes = shortage::vector(Need::Value, HEAD + array.len() + 2).map_err(raise)?;
     bytes.resize(HEAD, 0);
@@ -166,7 +166,7 @@ pub(crate) struct Later<'a> {
 }
 
 impl<'a> Later<'a> {
-    /// Nothing for what is to be encoded now.
+    /// `None` for a value that must be encoded now.
     #[inline]
     pub(crate) fn of(value: &'a Bound<'_, PyAny>) -> Option<Self> {
         let (text, short, long) = if let Ok(bytes) = value.cast_exact::<PyBytes>() {

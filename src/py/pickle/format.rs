@@ -2,10 +2,10 @@
 //!   put  value -> dumps -> bytes, bytearray or str  -> [ which of them | its bytes ]
 //!   get  [ which of them | its bytes ] -> the same again -> loads -> value
 //! ```
-//! What a cache turns values into: pickles, pickles of plain data only, or what a serializer of the user's own makes, as
-//! the modules `json` and `msgpack` are.
+//! The format of a cache's values: pickles, pickles of plain data only, or the output of the user's serializer, such as the
+//! module `json` or `msgpack`.
 //!
-//! Promise: `loads` is given what `dumps` returned, byte for byte and of the same kind.
+//! Invariant: `loads` gets what `dumps` returned, byte for byte and with the same type.
 
 use pyo3::exceptions::{PyMemoryError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
@@ -33,7 +33,7 @@ pub(crate) enum Format {
     Pickle,
     /// Written as pickles; only those of plain data are read.
     Plain,
-    /// As somebody else reads and writes them.
+    /// As the user's serializer reads and writes them.
     Own(Own),
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Own {
     loads: Py<PyAny>,
 }
 
-/// What `dumps` returned: the first byte of what is stored.
+/// The type that `dumps` returned, as the first stored byte.
 const BYTES: u8 = 1;
 const BYTE_ARRAY: u8 = 2;
 const TEXT: u8 = 3;
@@ -52,7 +52,7 @@ impl Format {
     /// From the arguments of `Cache`.
     ///
     /// # Errors
-    /// `ValueError` or `TypeError` that says what would do.
+    /// `ValueError` or `TypeError`, which names the valid arguments.
     pub(crate) fn new(serializer: Option<&Bound<'_, PyAny>>, decode: Option<&Bound<'_, PyAny>>) -> PyResult<Self> {
         let plain = match decode {
             None => false,
@@ -88,20 +88,20 @@ impl Format {
         Ok(Self::Own(Own { dumps: dumps.unbind(), loads: loads.unbind() }))
     }
 
-    /// For Python's garbage collector: a serializer may keep the cache that it serves. It is not cleared here: in such a
-    /// cycle there is what keeps the cache, which came later and can let go of it.
+    /// For Python's garbage collector: a serializer may refer to its cache. It is not cleared here, because such a cycle has a
+    /// later object that refers to the cache, and clearing that breaks the cycle.
     pub(crate) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
         let Self::Own(own) = self else { return Ok(()) };
         visit.call(&own.dumps)?;
         visit.call(&own.loads)
     }
 
-    /// True when a serializer of the user's own does it.
+    /// Whether the user's serializer is used.
     pub(crate) const fn is_own(&self) -> bool {
         matches!(self, Self::Own(_))
     }
 
-    /// True when reading a value may run what its bytes say.
+    /// Whether reading a value may run code that its bytes name.
     pub(crate) const fn runs_pickles(&self) -> bool {
         matches!(self, Self::Pickle)
     }
@@ -119,7 +119,7 @@ impl Format {
         }
     }
 
-    /// Takes what a node lends, while it lends it, with the GIL: see `Taken::take`.
+    /// Takes a value that is borrowed from a node, with the GIL: see `FetchedValue::take`.
     #[inline]
     pub(crate) fn take(&self, py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> FetchedValue {
         match self {
@@ -228,14 +228,14 @@ impl Own {
             FetchedValue::Object(written) => written.bind(py).clone(),
             FetchedValue::Bytes(bytes) => written(py, bytes.bind(py).as_bytes())?,
             FetchedValue::Owned(kept) => written(py, kept.0.value().bytes())?,
-            // What is broken was told before.
+            // A broken value was reported earlier.
             FetchedValue::Nothing | FetchedValue::Broken(_) => written(py, &[])?,
         };
         call(self.loads.bind(py), &[written.as_ptr()])
     }
 }
 
-/// What `loads` is to be given: none of it is tracked by the garbage collector, so that no Python code can run.
+/// The argument for `loads`. The garbage collector tracks none of it, so no Python code can run.
 #[inline(never)]
 fn take_written(py: Python<'_>, codec: &ValueCodec, read: Read, lent: BorrowedValue<'_>) -> FetchedValue {
     match lent {

@@ -1,10 +1,7 @@
-//! ```text
-//!   the bytes of a dict's key  ->  one of 1,024 places  ->  the same `str` as last time, or a new one
-//! ```
-//! The short strings that dicts have for keys. Records of one kind have the same keys again and again: a `str` that is
-//! there already takes no memory, and knows its hash.
+//! Interns the short string keys of dicts. Records of one kind repeat the same keys, and an existing `str` needs no new memory
+//! and has its hash cached.
 //!
-//! Promise: at most 1,024 strings of at most 31 bytes are kept in each stripe. A thread that finds its table in use does
+//! Invariant: at most 1,024 strings of at most 31 bytes are kept in each stripe. A thread that finds its table in use works
 //! without it.
 
 use crate::system::lock::{Mutex, MutexGuard};

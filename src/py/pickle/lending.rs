@@ -1,7 +1,7 @@
 //! ```text
 //!   stored bytes  ->  is it tagged?  ->  pickle | lengths | buffers  ->  `loads`, with each buffer lent where it lies
 //! ```
-//! Values with large buffers on their way back. Who reads one gets a copy; the bytes that were stored are only looked at.
+//! Decodes values with out-of-band buffers. The caller gets a copy, and the stored bytes are only read.
 
 use super::buffers::{Kind, READ_ONLY, TAG};
 use super::objects::{Copying, byte_array, bytes_object, bytes_of};
@@ -15,13 +15,13 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyMemoryView, PyTuple};
 use std::ffi::{c_int, c_void};
 
-/// True when buffers are beside the pickle.
+/// Whether the stored bytes have out-of-band buffers.
 #[inline]
 pub(crate) fn is_tagged(stored: &[u8]) -> bool {
     stored.first() == Some(&TAG)
 }
 
-/// What was tagged, taken apart.
+/// The parts of a tagged body.
 struct Parts<'a> {
     kind: Kind,
     pickle: &'a [u8],
@@ -63,7 +63,7 @@ fn parts(rest: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((lengths, pickle, rest))
 }
 
-/// The same, in the order of `Kind::Met`.
+/// Lengths, pickle and buffers in the order of `Kind::Met`.
 fn met_parts(rest: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let (rest, pickle_len) = rest.split_last_chunk::<8>()?;
     let (rest, count) = rest.split_last_chunk::<4>()?;
@@ -75,7 +75,7 @@ fn met_parts(rest: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((lengths, pickle, rest))
 }
 
-/// The value of a tagged body. `load` reads a pickle with these buffers beside it.
+/// The value of a tagged body. `load` reads a pickle with these out-of-band buffers.
 ///
 /// # Errors
 /// A `ValueError` when the bytes are broken, and what `load` raises.
@@ -95,7 +95,7 @@ pub(crate) fn read<'py>(
     view.run_method("cast", about.ok_or_else(broken)?)
 }
 
-/// A value's bytes, lent to whoever reads them as a buffer. They do not change, and stay while somebody has that buffer.
+/// A value's bytes, exposed as a read-only buffer. They do not change, and stay alive while that buffer is held.
 #[pyclass(frozen)]
 pub(crate) struct Lending(pub(crate) OwnedValue);
 
@@ -116,7 +116,7 @@ impl Lending {
 
 static LOADS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
 
-/// `pickle.loads` with buffers beside the pickle.
+/// `pickle.loads` with out-of-band buffers.
 ///
 /// # Errors
 /// What pickle raises.

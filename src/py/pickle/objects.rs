@@ -1,15 +1,14 @@
-//! What `encode`, `decode` and their neighbours share: pickle's opcodes, and the plain objects they stand for.
+//! Shared by `encode`, `decode` and their neighbours: pickle's opcodes, and the plain objects that they stand for.
 
 use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
 
-/// Values of this many bytes are copied with the GIL released: a copy of 16 KiB takes about as long as letting go of
-/// it.
+/// Values of this many bytes are copied with the GIL released: a copy of 16 KiB takes about as long as releasing it.
 pub(crate) const LARGE_BYTES: usize = 16 * 1024;
 
-/// What is stored and is no pickle begins with a tag: 0 for buffers beside a pickle, the others for what a serializer wrote.
-/// No pickle begins with so small a byte.
+/// Stored bytes that are not a pickle begin with a tag: 0 for out-of-band buffers, the others for a serializer's output. No
+/// pickle begins with so small a byte.
 pub(crate) const TAG_MAX: u8 = 3;
 
 pub(crate) const PROTO_5: [u8; 2] = [0x80, 5];
@@ -22,7 +21,7 @@ pub(crate) const BINBYTES: u8 = b'B';
 pub(crate) const BYTEARRAY8: u8 = 0x96;
 pub(crate) const LONG1: u8 = 0x8a;
 
-/// Whether a long copy may let go of the GIL.
+/// Whether a long copy may release the GIL.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Copying {
     Attached,
@@ -33,8 +32,8 @@ pub(crate) enum Copying {
 #[inline]
 pub(crate) fn bytes_of<'py>(py: Python<'py>, parts: &[&[u8]], copying: Copying) -> PyResult<Bound<'py, PyBytes>> {
     let len: usize = parts.iter().map(|part| part.len()).sum();
-    // Safety: the object is fresh and nobody else knows it, so it may be filled, with or without the GIL; the parts
-    // together have the length it was made with. Made zeroed first, as the safe way does it, a get takes 5 % longer.
+    // Safety: the object is fresh and not shared, so it may be filled with or without the GIL. The parts add up to its
+    // length. Zeroing it first, as the safe API does, makes a get 5 % slower.
     #[expect(unsafe_code, reason = "bytes that are filled once")]
     unsafe {
         let object = ffi::PyBytes_FromStringAndSize(std::ptr::null(), len as ffi::Py_ssize_t);
@@ -67,7 +66,7 @@ pub(crate) fn bytes_object<'py>(py: Python<'py>, text: &[u8]) -> Option<Bound<'p
     if text.len() < LARGE_BYTES {
         return bytes_of(py, &[text], Copying::Attached).ok().map(Bound::into_any);
     }
-    // So long a value is a share: no node is held.
+    // A value this long is reference-counted, so no node is locked.
     bytes_of(py, &[text], Copying::Detached).ok().map(Bound::into_any)
 }
 
@@ -97,8 +96,8 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
     if bytes.len() < LARGE_BYTES {
         return Ok(PyByteArray::new(py, bytes).into_any());
     }
-    // Safety: the object is fresh and nobody else knows it, so it may be filled without the GIL; it has the length of the
-    // bytes. Zeroed first, as the safe way does it, a large array takes 1.5 times as long.
+    // Safety: the object is fresh and not shared, so it may be filled without the GIL. It has the length of the bytes.
+    // Zeroing it first, as the safe API does, makes a large array take 1.5 times as long.
     #[expect(unsafe_code, reason = "memory that is filled once")]
     unsafe {
         let object = ffi::PyByteArray_FromStringAndSize(std::ptr::null(), bytes.len() as ffi::Py_ssize_t);
@@ -160,7 +159,7 @@ pub(crate) fn tuple_object<'py>(
 /// Whether there is memory for some more small objects, of which Python takes a mebibyte at a time.
 #[cold]
 pub(crate) fn has_room(py: Python<'_>) -> bool {
-    // Safety: it makes bytes, which are written by nobody and read by nobody, or none with an exception set.
+    // Safety: it returns bytes, which are never written or read, or null with an exception set.
     #[expect(unsafe_code, reason = "what pyo3 makes it panics without memory for")]
     made(py, unsafe { ffi::PyBytes_FromStringAndSize(std::ptr::null(), 2 << 20) }).is_some()
 }

@@ -3,12 +3,12 @@
 //!      anything but plain data: not here; pickle itself reads it, or the cache refuses it
 //! ```
 //! Reads pickles of plain data: `dict`, `list`, `tuple`, `set` and `frozenset` of `None`, `bool`, `int`, `float`, `str`,
-//! `bytes`, `bytearray` and the classes in `plain_types`; references that are shared or go round in circles included. It
-//! does so without the objects that an unpickler is made of, which take longer than a small value.
+//! `bytes`, `bytearray` and the classes in `plain_types`, including shared and cyclic references. It creates no unpickler,
+//! which takes longer than reading a small value.
 //!
-//! Promise: what it returns is what `pickle.loads` returns. It imports nothing that the bytes name, calls nothing but the
-//! classes in `plain_types`, gives back none of them, does not recurse, and allocates nothing for a length or an index that
-//! the bytes do not have. It takes time in proportion to them (`plain_work` counts what a key may cost).
+//! Invariant: it returns what `pickle.loads` returns. It imports nothing that the bytes name, calls only the classes in
+//! `plain_types`, returns none of those classes, does not recurse, and allocates nothing for a length or an index that the
+//! bytes do not have. Its time is proportional to their length (`plain_work` limits what a key may cost).
 
 use crate::system::lock::MutexGuard;
 use pyo3::prelude::*;
@@ -61,7 +61,7 @@ fn found<T>(read: Result<T, Stop>) -> PyResult<Option<T>> {
     }
 }
 
-/// The same of a pickle with these buffers beside it: `bytearray`s, and `bytes` for those that may not be written to.
+/// Like `decode`, for a pickle with these out-of-band buffers: `bytearray`s, and `bytes` for the read-only ones.
 pub(crate) fn decode_beside<'py>(
     py: Python<'py>,
     pickle: &[u8],

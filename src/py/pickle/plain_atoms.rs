@@ -1,7 +1,7 @@
 //! ```text
 //!   bytes of a pickle  ->  an int of any length, a text with lone surrogates        or why there is none
 //! ```
-//! The parts of plain data that hold no others, where they are out of the ordinary; and what ends a read.
+//! The unusual atoms of plain data, and the reasons why a read stops.
 
 use super::objects::bytes_object;
 use crate::model::error::Need;
@@ -14,9 +14,9 @@ use pyo3::prelude::*;
 
 /// Why a value was not read.
 pub(super) enum Stop {
-    /// It shares references: what was met must be remembered.
+    /// It has shared references, so it must be read again with a memo.
     Shares,
-    /// It is not plain, or broken: pickle will tell.
+    /// It is not plain, or is malformed. Pickle decides which.
     NotPlain,
     /// There is no memory for it.
     Memory(PyErr),
@@ -85,7 +85,7 @@ pub(super) fn surrogates<'py>(py: Python<'py>, text: &[u8]) -> Result<Bound<'py,
     bytes.run_method("decode", ("utf-8", "surrogatepass")).map_err(drop_error)
 }
 
-/// An error on the way, as of a key that cannot be hashed: pickle will raise it. That there is no memory is told at once.
+/// An error while reading, such as an unhashable key, is left for pickle to raise. Only a lack of memory is reported at once.
 #[cold]
 pub(super) fn drop_error(error: PyErr) -> Stop {
     let is_memory = Python::attach(|py| error.is_instance_of::<PyMemoryError>(py));

@@ -1,9 +1,9 @@
 //! ```text
 //!   stack:  .. | container | mark | key value key value      SETITEMS  ->  .. | container
 //! ```
-//! What a pickle of plain data puts together: containers, and the few classes that are called.
+//! Builds the containers of a plain pickle, and calls the few allowed classes.
 //!
-//! Promise: a class is never part of a value; and keys cost no more time than the bytes justify.
+//! Invariant: a class is never part of a value, and keys cost no more time than the pickle's length justifies.
 
 use super::objects::tuple_object;
 use super::plain::Reader;
@@ -87,7 +87,7 @@ impl<'py> Reader<'py, '_> {
         let start = self.mark()?;
         self.check_values(start)?;
         self.share_texts(start, self.stack.len(), 1)?;
-        // It takes as long in a set, which tells of keys that are there twice.
+        // It takes as long in a set, which reveals duplicate keys.
         if self.stack.len() - start > 4 * KEYS_AT_ONCE {
             let set = PySet::empty(py).map_err(drop_error)?;
             self.add_items(&set, start)?;
@@ -155,7 +155,7 @@ impl<'py> Reader<'py, '_> {
         if self.work.keys(container, keys) { Ok(()) } else { Err(Stop::NotPlain) }
     }
 
-    /// Tells that those keys are in their container.
+    /// Records that those keys are in their container.
     #[inline]
     pub(super) fn check_put(&mut self, container: &Bound<'py, PyAny>) -> Result<(), Stop> {
         if self.work.put(container) { Ok(()) } else { Err(Stop::NotPlain) }

@@ -2,14 +2,14 @@
 //!   the hashes of a dict's or a set's keys, as they are put into it  ->  a bit for each slot that is taken
 //!      ->  how many taken slots were on the way to a free one
 //! ```
-//! Who chooses a number chooses its hash, and with it the slots that CPython looks at. Keys of different hashes can all be
-//! led through the slots of each other; each then takes as long as there are keys. Here the way of each is gone in a table
-//! of bits, which is known before it is gone in the container.
+//! Guards against hash flooding. An attacker who chooses a number chooses its hash, and so the slots that CPython probes. Keys
+//! with different hashes can all probe each other's slots, and each insertion then takes linear time. Here each probe sequence
+//! is followed in a bitmap first, so its cost is known before the key is put into the container.
 //!
-//! Promise: the table has the size that CPython's has after the same keys, and each key has its slot there, as long as none
-//! is put twice. No call goes on far beyond the number of slots it is allowed.
+//! Invariant: the table has the size that CPython's has after the same keys, and each key has the same slot, as long as none is
+//! inserted twice. No call probes far more slots than it is allowed.
 
-/// How a way goes on: `PERTURB_SHIFT` and `LINEAR_PROBES` of CPython.
+/// The probe sequence: `PERTURB_SHIFT` and `LINEAR_PROBES` of CPython.
 const SHIFT: u32 = 5;
 const IN_A_ROW: usize = 9;
 
@@ -40,7 +40,7 @@ impl Slots {
         self.hashes.len()
     }
 
-    /// Adds a key: how many taken slots were on its way, and on those of all keys if the table grows.
+    /// Adds a key. Returns the number of taken slots that it probed, plus those of all keys if the table grows.
     #[inline]
     pub(crate) fn add(&mut self, hash: isize, is_text: bool, allowed: usize) -> usize {
         let hash = hash.cast_unsigned();
@@ -80,7 +80,7 @@ impl Slots {
         met
     }
 
-    /// Takes the first free slot on the way of a hash.
+    /// Takes the first free slot in the probe sequence of a hash.
     #[inline]
     fn place(&mut self, hash: usize) -> usize {
         let mut at = hash & self.mask;

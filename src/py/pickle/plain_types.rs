@@ -4,9 +4,9 @@
 //! The few classes whose objects count as plain data: `date`, `time`, `datetime`, `timedelta`, `timezone`, `complex` and
 //! `Decimal`. A pickle names a class and the arguments it is called with.
 //!
-//! Promise: a name is looked for in a list that is written here, never imported as it was read; a class is called with
-//! nothing but what pickle writes for it, of the same types and in the same ranges, so that no call takes longer than
-//! its arguments, and none makes an object that the class itself would not.
+//! Invariant: a name is looked up in a fixed list, and never imported as it was read. A class is called only with arguments of
+//! the types and ranges that pickle writes for it. So a call's time is bounded by its arguments, and no call creates an object
+//! that the class itself would not.
 
 use crate::py::runtime::unwinding::Run;
 use pyo3::prelude::*;
@@ -49,7 +49,7 @@ static PLAIN: [Plain; 7] = [
 const DECIMAL_BYTES_MAX: usize = 4300;
 
 impl Plain {
-    /// The class, found at its first use. Nothing while something else is in its place, as tests of time do it.
+    /// The class, looked up at its first use. `None` while it is replaced, as libraries that freeze time do.
     fn class<'py>(&'static self, py: Python<'py>) -> Option<&'py Bound<'py, PyType>> {
         if let Some(class) = self.class.get(py) {
             return Some(class.bind(py));
@@ -102,7 +102,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
             arguments.len() == 1 && text.len().is_ok_and(|length| length <= DECIMAL_BYTES_MAX)
         }
     };
-    // What goes wrong yet, as a timezone of more than a day, is told by pickle.
+    // Any remaining error, such as a timezone of more than a day, is left for pickle to raise.
     if is_written_by_pickle { callable.run(arguments).ok() } else { None }
 }
 

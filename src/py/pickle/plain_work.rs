@@ -4,11 +4,11 @@
 //!                      the way to its own (`plain_slots`)  ->  its cost
 //!   the length of the pickle  ->  what all keys together may cost
 //! ```
-//! A few bytes of a pickle can say "that long key once more", "twice what I said before", or "one more key of this hash":
-//! what takes no time to read may take hours to put into a dict or a set. Here that time is counted before it is spent.
+//! A few bytes of a pickle can repeat a long key, double a nested one, or add a key with a colliding hash. That is quick to
+//! read, but may take hours to put into a dict or a set. Here that time is counted before it is spent.
 //!
-//! Promise: the time that keys take is at most proportional to the length of their pickle. What pickle writes of a value that
-//! was a dict or a set before is far below.
+//! Invariant: the time that keys take is at most proportional to the length of their pickle. A real dict or set that pickle
+//! wrote is far below the limit.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -254,7 +254,7 @@ impl<'py> Work<'py> {
     {
         let Some((_, slots)) = self.slots.get_mut(&address) else { return true };
         for key in keys {
-            // What cannot be hashed is told where it is put into the container.
+            // An unhashable key is reported when it is put into the container.
             let Ok(hash) = key.hash() else { return true };
             let met = slots.add(hash, key.is_exact_instance_of::<PyString>(), self.visits);
             match self.visits.checked_sub(VISITS_PER_SLOT.saturating_mul(met)) {
@@ -278,7 +278,7 @@ impl<'py> Work<'py> {
         if self.numbers > numbers && keys.len() >= FROZEN_SLOTS_FROM {
             let mut slots = Slots::new(true);
             for key in keys {
-                // What cannot be hashed is told where the frozenset is made.
+                // An unhashable key is reported when the frozenset is made.
                 let Ok(hash) = key.hash() else { break };
                 let on_way = VISITS_PER_SLOT.saturating_mul(slots.add(hash, false, self.visits));
                 if !self.pay(on_way) {
@@ -324,7 +324,7 @@ impl<'py> Work<'py> {
         if is_cheap && !is_frozen && self.chosen <= TWINS_FROM {
             return true;
         }
-        // What cannot be hashed is told where it is put into the container.
+        // An unhashable key is reported when it is put into the container.
         let Ok(hash) = key.hash() else { return true };
         let twins = self.of_hash.entry((container, hash)).or_default();
         let compared = twins.keys.saturating_mul(cost.visits.max(VISITS_PER_TWIN));

@@ -5,7 +5,7 @@
 //! Writes small `dict`s, `list`s and `tuple`s of `None`, `bool`, `int`, `float`, `str` and `bytes`: what records are made of.
 //! It does so without the memo of a pickler, which takes longer than a small record.
 //!
-//! Promise: what it writes is what pickle writes, byte for byte, references that are shared or go round in circles included.
+//! Invariant: it writes what pickle writes, byte for byte, including shared and cyclic references.
 //! It runs no Python code, and gives up after a few dozen objects, or when another thread changes what it reads.
 
 use pyo3::ffi;
@@ -34,7 +34,7 @@ pub(crate) type Body = SmallVec<[u8; 128]>;
 
 struct Writer {
     body: Body,
-    /// Where the objects that were memoized are. They are alive, since who holds the value holds them.
+    /// The addresses of the memoized objects. They stay alive, because the value holds them.
     memo: SmallVec<[usize; MEMO]>,
     /// Without a GIL, another thread could take one of them out of the value, and a new object could get its address.
     #[cfg(Py_GIL_DISABLED)]
@@ -144,8 +144,8 @@ impl Writer {
         (items <= ITEMS_MAX && depth < DEPTH_MAX).then_some(())
     }
 
-    /// Of this many items that there were at the beginning, this many are left: it was changed meanwhile, and pickle
-    /// says so.
+    /// Ends a container that had `items` items at the start. If some are `left`, it has changed meanwhile, which pickle
+    /// reports.
     #[inline]
     fn end(&mut self, items: usize, left: usize, one: u8, many: u8) -> Option<()> {
         match items {
@@ -181,7 +181,7 @@ impl Writer {
         self.memoize(object)
     }
 
-    /// Says which object it is, if it was met before.
+    /// Writes a reference to an object that was met before.
     #[inline]
     fn again(&mut self, object: &Bound<'_, PyAny>) -> bool {
         match self.place_of(object) {
