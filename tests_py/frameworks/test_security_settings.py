@@ -102,6 +102,10 @@ class Connection(redis.SSLConnection):
         super().on_connect()
 
 
+class SiteSSLConnection(redis.SSLConnection):
+    pass
+
+
 class Provider(redis.CredentialProvider):
     def get_credentials(self):
         return (PASSWORD,)
@@ -115,6 +119,7 @@ class Provider(redis.CredentialProvider):
         {"connection_class": redis.SSLConnection, "ssl": False},
         {"connection_class": "redis.SSLConnection"},
         {"connection_class": Connection},
+        {"connection_class": SiteSSLConnection},
         {"connection_class": f"{__name__}.Connection"},
     ],
 )
@@ -171,6 +176,10 @@ class Pool(redis.ConnectionPool):
         super().__init__(**{**kwargs, "connection_class": redis.SSLConnection})
 
 
+class TLSPool(redis.ConnectionPool):
+    pass
+
+
 class InheritingPool(Pool):
     pass
 
@@ -207,6 +216,8 @@ def with_sentinel(**arguments):
         ({"pool_class": InheritingPool}, "POOL_CLASS may set up TLS"),
         ({"pool_class": PoolWithDefault}, "POOL_CLASS may set up TLS"),
         ({"pool_class": "not_installed.TlsPool"}, "POOL_CLASS may set up TLS"),
+        ({"pool_class": TLSPool}, "POOL_CLASS may set up TLS"),
+        ({"connection_class": "not_installed.Connection"}, "cannot be imported"),
         ({"connection_class": PinnedConnection}, "CONNECTION_CLASS may set up TLS"),
         ({"connection_class": functools.partial(redis.SSLConnection)}, "CONNECTION_CLASS may set up TLS"),
         ({"CONNECTION_FACTORY": f"{__name__}.Factory"}, "mentions 'rediss'"),

@@ -48,9 +48,17 @@ def is_sentinel_connection(value: Any) -> bool:
     return any(".SentinelManaged" in path_of(base) for base in _bases(value))
 
 
+def is_missing(value: Any) -> bool:
+    """Return whether it is the path of a site's class that cannot be imported."""
+    return not is_standard(value) and isinstance(_bases(value)[0], str)
+
+
 def security_word(value: Any) -> str | None:
     """Return a word for TLS or a login in the site's own code of a class, or None if it has none."""
-    texts = (text for base in _bases(value) if not is_standard(base) for text in _texts(base))
+    own = [base for base in _bases(value) if not is_standard(base)]
+    # The name of a TLS connection class asks for nothing but TLS, which is applied.
+    names = [base.__name__ for base in own if inspect.isclass(base) and not is_tls_connection(base)]
+    texts = [*names, *(text for base in own for text in _texts(base))]
     words = (word.lower() for text in texts for word in _WORD.findall(text))
     return next((word for word in words if word in _SECURITY_WORDS), None)
 

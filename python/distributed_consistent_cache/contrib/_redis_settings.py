@@ -10,7 +10,7 @@ import ssl
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode
 
-from ._redis_classes import is_tls_connection, security_word
+from ._redis_classes import is_missing, is_tls_connection, security_word
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -33,6 +33,8 @@ def security_query(settings: Mapping[str, Any], source: str) -> dict[str, Any]:
     for name in _OPAQUE:
         if settings.get(name) is not None:
             raise ValueError(f"{name} in {source} is not supported: replace it with username, password and ssl options")
+    if is_missing(settings.get("connection_class")):
+        raise ValueError(f"connection_class in {source} cannot be imported, and may ask for TLS: replace it with ssl")
     query = {name: value for name, value in settings.items() if _TLS_OR_LOGIN.fullmatch(name)}
     if "ssl_cert_reqs" in query and not isinstance(query["ssl_cert_reqs"], str):
         query["ssl_cert_reqs"] = ssl.VerifyMode(query["ssl_cert_reqs"] or 0).name

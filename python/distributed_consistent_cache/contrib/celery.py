@@ -8,6 +8,7 @@ If no server accepts a result, the worker retries for 20 seconds and then raises
 from __future__ import annotations
 
 import logging
+import pkgutil
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -19,7 +20,6 @@ from celery.canvas import maybe_signature
 from celery.exceptions import BackendStoreError, ChordError, ImproperlyConfigured
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
-from kombu.utils.imports import symbol_by_name
 
 from .. import _core
 from .._core import NoLiveNodeError, QuorumError
@@ -106,7 +106,7 @@ class Backend(KeyValueStoreBackend):
         if _core.urls_use_network(url):
             location = " ".join(_with_redis_settings(one, app.conf) for one in _core.split_urls(url))
             if provider := app.conf.get("redis_backend_credential_provider"):
-                provider = symbol_by_name(provider)() if isinstance(provider, str) else provider
+                provider = pkgutil.resolve_name(provider)() if isinstance(provider, str) else provider
                 options.setdefault("credentials", credentials_of(provider))
         self._shared = Shared.of(location, options)
 
