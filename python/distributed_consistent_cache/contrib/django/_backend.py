@@ -6,12 +6,10 @@ Most methods describe their operation as a `_Call`. `set` runs it on the `Cache`
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import inspect
 import time
 from datetime import datetime
-from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from asgiref.sync import sync_to_async
@@ -23,12 +21,12 @@ from ..._compute.get_or_compute import resume, unwrap
 from ..._compute.sync_driver import SyncDriver, run_sync
 from ..._core import CacheError, SerializationError, _NoHit
 from ..._keys.key_function import expect_made_keys, record, recording
-from ..._transactions.changes import Applied
-from ..._transactions.state import has_written, open_for, repeat_at_end
-from ..._transactions.view import deferred_keys, own_put
+from ..._transactions.state import has_written
+from ..._transactions.view import own_put
 from .._shared import as_ttl
 from . import _operations as operations
 from ._patterns import compile_pattern, escape
+from ._scans import delete_matching, scan
 from ._settings import TrackedShared, shared_cache
 from ._transactions import watch_connections
 
@@ -39,8 +37,6 @@ if TYPE_CHECKING:
     from ..._compute.driver import Driver
     from .lock import Lock
 
-# How many matching keys are read or deleted in one round trip.
-_BATCH_KEYS: Final = 500
 # Django's own `get_or_set` never waits, and web servers end a request after about 30 s.
 _TAKEOVER_SECONDS: Final = 10.0
 # Stands for the key in a call of KEY_FUNCTION, to find out what that puts around it.
@@ -371,7 +367,7 @@ class Cache(BaseCache):
         reverse = self._reverse_key_function
         reverse = import_string(reverse) if isinstance(reverse, str) else reverse
         head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
-        for batch in self._scan(self._matcher(search, version, self.key_prefix)):
+        for batch in scan(self._shared, self._matcher(search, version, self.key_prefix)):
             for key in self._run(_Call(operations.present, (batch,), ())):
                 yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
 
@@ -380,43 +376,12 @@ class Cache(BaseCache):
     ) -> int:
         """Delete the keys that `keys` would find, and return their number. prefix: replaces KEY_PREFIX."""
         matches = self._matcher(pattern, version, self.key_prefix if prefix is None else prefix)
-        # The scan reports a cache that cannot be opened.
-        with contextlib.suppress(CacheError):
-            self._repeat_after_transaction(matches)
-        return self._delete_matching(matches)
-
-    def _repeat_after_transaction(self, matches: Callable[[str], object]) -> None:
-        """Scan again when a tracked transaction ends: until then, other workers store values from the old rows."""
-        cache = self._shared.cache()
-        all_changes = [transaction.changes_of(cache) for transaction in open_for(cache)]
-
-        def is_outdated(key: str) -> bool:
-            return bool(matches(key)) and not any(changes.last(key) is Applied.FINAL for changes in all_changes)
-
-        async def delete(driver: Driver) -> None:
-            await driver.in_thread(lambda: self._delete_matching(is_outdated))
-
-        repeat_at_end(cache, matches, delete, only_if_written=True)
-
-    def _delete_matching(self, matches: Callable[[str], object]) -> int:
-        return sum(self._run(_Call(operations.delete_many, (batch,), 0)) for batch in self._scan(matches))
+        return delete_matching(self._shared, matches, lambda keys: self._run(_Call(operations.delete_many, (keys,), 0)))
 
     def _matcher(self, pattern: str, version: int | None, prefix: str) -> Callable[[str], object]:
         """Return a function that tests a full key against a glob pattern."""
         full_pattern = self.key_func(pattern, escape(prefix), self.version if version is None else version)
         return compile_pattern(full_pattern).fullmatch
-
-    def _scan(self, matches: Callable[[str], object]) -> Iterator[list[str]]:
-        """Yield batches of the full keys that match. The scan ends early if the cache fails."""
-        try:
-            cache = self._shared.cache()
-            # A deferred put is not in the cache yet.
-            own = deferred_keys(cache)
-            keys = filter(matches, chain(own, (key for key in cache if key not in own)) if own else cache)
-            while batch := list(islice(keys, _BATCH_KEYS)):
-                yield batch
-        except CacheError as error:
-            self._shared.record_failure(error)
 
     def lock(
         self,
