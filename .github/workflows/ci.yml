@@ -18,6 +18,9 @@ jobs:
         python: ["3.11", "3.14"]
     runs-on: ${{ matrix.system }}
     timeout-minutes: 90
+    env:
+      # Each crate is built once.
+      CARGO_INCREMENTAL: "0"
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
@@ -32,4 +35,5 @@ jobs:
       - if: runner.os == 'macOS'
         run: brew install valkey
       - run: make test PYTHON=python
+      - run: make test-full PYTHON=python
       - run: make docs PYTHON=python
