@@ -80,6 +80,8 @@ class Server:
         if not saved:
             Path(self.folder.name, "dump.rdb").unlink(missing_ok=True)
         own = ("--port", "0", "--unixsocket", self.socket, "--dir", self.folder.name, "--save", "", "--daemonize", "no")
+        # Without `--bind`, a TCP port among the options would be open on every interface.
+        own += ("--bind", "127.0.0.1")
         advised = ("--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru", *_client_limit(self.executable))
         self.process = subprocess.Popen([self.executable, *own, *advised, *self.options], stdout=subprocess.DEVNULL)
         began = time.monotonic()

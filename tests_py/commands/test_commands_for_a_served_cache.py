@@ -158,13 +158,6 @@ def answering(body: bytes, reason: str | None = None, **headers: str) -> Iterato
         server.shutdown()
 
 
-def can_resolve(name: str) -> bool:
-    """Names below "localhost" are this machine (RFC 6761), which not every resolver knows."""
-    with contextlib.suppress(OSError):
-        return bool(socket.getaddrinfo(name, 80, family=socket.AF_INET))
-    return False
-
-
 @pytest.mark.parametrize("command", [["status"], ["explain", "key 7"], ["metrics"], ["top", "--count", "1"]], ids=str)
 @pytest.mark.parametrize("name", ["http_proxy", "HTTP_PROXY", "all_proxy"])
 def test_this_machine_is_asked_without_a_proxy(
@@ -173,10 +166,12 @@ def test_this_machine_is_asked_without_a_proxy(
     for variable in [variable for variable in os.environ if "proxy" in variable.lower()]:
         monkeypatch.delenv(variable)
     monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
-    # What listens everywhere is asked at 0.0.0.0 by some.
-    names = ["localhost", "localhost.", "cache.localhost"] if can_resolve("cache.localhost") else ["localhost"]
-    for there in (url, *(url.replace("127.0.0.1", name) for name in [*names, "0.0.0.0"])):
-        done = run(*command, "--url", there)
+    # Names below "localhost" mean this machine (RFC 6761), but some resolvers would ask a name server for them.
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *args: resolve("127.0.0.1", *args))
+    # The command replaces the wildcard address with loopback.
+    for host in ("127.0.0.1", "localhost", "localhost.", "cache.localhost", "0.0.0.0"):
+        done = run(*command, "--url", url.replace("127.0.0.1", host))
         assert (done.returncode, done.stderr) == (0, "")
 
 

@@ -15,6 +15,8 @@ from helpers import wait_until
 
 pytestmark = outside.needs("server")
 
+ABSENT_PRIMARY_PORT = str(servers.free_port())
+
 RULE = block("servers", "text").partition("~shop:* ")[2].strip()
 RIGHTS = ["~shop:*", *RULE.split()]
 
@@ -130,7 +132,7 @@ def test_who_may_not_ask_for_the_memory_has_a_cache_all_the_same(start: Start) -
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        (("--replicaof", "127.0.0.1", "1"), "name the primary"),
+        (("--replicaof", "127.0.0.1", ABSENT_PRIMARY_PORT), "name the primary"),
         (("--cluster-enabled", "yes"), "cluster-enabled no"),
     ],
 )
@@ -147,7 +149,7 @@ def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(options: tuple[str, ...
 def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(start: Start) -> None:
     server = start()
     with Cache.connect(server.url, timeout=20) as cache:
-        ask(server, "REPLICAOF", "127.0.0.1", "1")
+        ask(server, "REPLICAOF", "127.0.0.1", ABSENT_PRIMARY_PORT)
         wait_until(lambda: any("name the primary" in advice for advice in cache.servers()[0].advice))
         # A refused write gives the advice at once. The state follows with the next heartbeat.
         wait_until(lambda: cache.servers()[0].state == "down")

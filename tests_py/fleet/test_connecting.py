@@ -1,6 +1,7 @@
 """What cannot be connected is refused at once, in words that say what to do and name no password."""
 
 import json
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -100,6 +101,8 @@ def test_what_is_no_valkey_and_no_redis_is_told(scheme: str, says: str, caplog: 
     ],
 )
 def test_a_url_that_makes_no_sense_is_refused_and_not_repeated(url: str) -> None:
+    # Keeps the test away from the default port, should one of these URLs become valid.
+    url = re.sub(r"localhost(?!:)", f"localhost:{free_port()}", url)
     with pytest.raises(ValueError, match=r"invalid URL.*; nothing was connected") as raised:
         Cache.connect(["unix:///nowhere", url], unsigned=True)
     assert "sesame" not in str(raised.value)
@@ -107,7 +110,7 @@ def test_a_url_that_makes_no_sense_is_refused_and_not_repeated(url: str) -> None
 
 def test_a_wrong_url_is_told_before_what_else_is_missing() -> None:
     with pytest.raises(ValueError, match="invalid URL"):
-        Cache.connect("localhost:6379")
+        Cache.connect(f"localhost:{free_port()}")
 
 
 def test_several_urls_may_be_words_of_one_text() -> None:

@@ -32,7 +32,7 @@ CALLS = {
 @pytest.mark.parametrize("loss", ["closed", "dropped silently"])
 def test_the_first_call_after_a_freeze_works_and_is_not_stale(loss):
     port = free_port()
-    server = servers.Server("--bind", "127.0.0.1", "--port", str(port))
+    server = servers.Server("--port", str(port))
     with TcpProxy(port) as proxy:
         url = f"redis://127.0.0.1:{proxy.port}"
         command = [sys.executable, "-c", WORKER, url]

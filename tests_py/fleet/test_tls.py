@@ -39,7 +39,7 @@ def serve():
         port = free_port()
         files = ("--tls-cert-file", str(certificate), "--tls-key-file", str(certificate.with_suffix(".key")))
         options = options or ("--tls-auth-clients", "no")
-        started.append(servers.Server("--bind", "127.0.0.1", "--tls-port", str(port), *files, *options))
+        started.append(servers.Server("--tls-port", str(port), *files, *options))
         return port
 
     yield run

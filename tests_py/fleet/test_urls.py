@@ -25,7 +25,7 @@ def start():
 
     def run(*options):
         port = free_port()
-        server = servers.Server("--bind", "127.0.0.1", "--port", str(port), *options)
+        server = servers.Server("--port", str(port), *options)
         started.append(server)
         return server, f"127.0.0.1:{port}"
 

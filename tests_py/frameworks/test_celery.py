@@ -177,9 +177,10 @@ def test_results_may_be_compressed_by_celery() -> None:
 
 
 def test_a_backend_tells_no_password_and_can_be_sent_to_another_process() -> None:
-    url = "valkey://shop:secret@10.0.0.1:6379,valkey://:another@10.0.0.2"
+    one, two = (f"127.0.0.1:{servers.free_port()}" for _ in range(2))
+    url = f"valkey://shop:secret@{one},valkey://:another@{two}"
     results = backend(url)
-    assert results.as_uri() == "valkey://shop:**@10.0.0.1:6379,valkey://:**@10.0.0.2"
+    assert results.as_uri() == f"valkey://shop:**@{one},valkey://:**@{two}"
     again = pickle.loads(pickle.dumps(results))
     assert (again.url, again.expires) == (url, results.expires)
 

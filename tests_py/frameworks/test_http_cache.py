@@ -75,6 +75,13 @@ const sign = test => determineTestResult(tests, test.id, results)[2]
 console.log(JSON.stringify(must.map(test => [test.id, sign(test), results[test.id]])))
 process.exit()
 """
+# The suite's origin server has no option for its address, and would listen on every interface.
+ORIGIN = """
+import { Server } from 'node:net'
+const listen = Server.prototype.listen
+Server.prototype.listen = function (port, ...rest) { return listen.call(this, port, '127.0.0.1', ...rest) }
+await import('./server/server.mjs')
+"""
 PASSED, FAILED = "✅", "⛔️"
 
 # These tests follow a draft of RFC 9111. test_http_rules.py checks the final rule for Age.
@@ -112,7 +119,7 @@ def test_the_middleware_does_what_a_cache_must(suite: Path, tmp_path: Path, monk
     monkeypatch.setenv("ORIGIN", f"http://127.0.0.1:{origin}")
     options = f"--port {port} --timeout-keep-alive 60 --no-date-header --no-server-header --log-level critical"
     uvicorn = [sys.executable, "-m", "uvicorn", *options.split(), "--app-dir", str(HERE), "http_cases:application"]
-    with runs(["node", "server/server.mjs"], suite), runs(uvicorn, tmp_path):
+    with runs(["node", "--input-type=module", "--eval", ORIGIN], suite), runs(uvicorn, tmp_path):
         wait_until(lambda: ask(port, "package.json") is not None, seconds=60)
         run = subprocess.run(
             ["node", "--no-warnings", "--input-type=module", "--eval", RUN],
