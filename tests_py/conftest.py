@@ -6,6 +6,7 @@ import faulthandler
 import gc
 import logging
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -18,12 +19,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from outside import LEFT_OUT
 
-# A shared machine may be slow at any moment: no example fails for its time. A failure prints what brings it back.
-settings.register_profile("tests", deadline=None, print_blob=True)
+# Every run tries the same examples, and none fails because the machine is slow.
+settings.register_profile(
+    "tests", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
+)
 settings.load_profile("tests")
 
 # Here Ctrl-C is pressed. Who runs the tests may have told them to ignore it, as a shell tells what it runs in the
@@ -47,6 +50,12 @@ def pytest_collection() -> Iterator[None]:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: not item.nodeid.startswith(START_FIRST))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Seed `random`, so that a test gets the same numbers whichever tests ran before it."""
+    random.seed(item.nodeid)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

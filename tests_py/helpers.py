@@ -1,5 +1,4 @@
-"""What several files of tests need: the whole visible state of a cache, for "nothing was done" and "all agree"; and
-to wait for what comes to pass by itself."""
+"""Helpers for several test files: the visible state of an in-process cache, and a wait with a hang guard."""
 
 import time
 from collections.abc import Callable
@@ -27,9 +26,9 @@ def owners_hold(cache: Cache, key: str) -> list[tuple[Any, int]]:
     return [cache.node(owner).get(key) for owner in cache.owners(key)]
 
 
-def wait_until(is_so: Callable[[], bool], *, seconds: float = 20.0) -> None:
-    """Wait, a few milliseconds at a time, until it is so."""
+def wait_until(condition: Callable[[], bool], *, seconds: float = 20.0) -> None:
+    """Poll every few milliseconds until the condition is true. The test fails after `seconds`."""
     deadline = time.monotonic() + seconds
-    while not is_so():
-        assert time.monotonic() < deadline, "it did not come to pass"
+    while not condition():
+        assert time.monotonic() < deadline, f"waited {seconds:g} s for {condition!r}"
         time.sleep(0.005)

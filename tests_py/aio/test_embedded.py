@@ -24,8 +24,8 @@ def test_no_call_for_some_keys_sleeps() -> None:
     assert at_once(cache.put("key", 1, timestamp=1, ttl=60))
     assert at_once(cache.get("key")) == (1, 1)
     assert at_once(cache.contains("key"))
-    assert at_once(cache.touch("key", 10))
-    assert 0 < at_once(cache.ttl("key")) <= 10
+    assert at_once(cache.touch("key", 30))
+    assert 0 < at_once(cache.ttl("key")) <= 30
     assert at_once(cache.put_many({"other": 2}, 1)) == []
     assert at_once(cache.get_many(["key", "other", "none"])) == {"key": (1, 1), "other": (2, 1)}
     assert at_once(cache.remove("key", timestamp=2))

@@ -127,6 +127,7 @@ def test_a_put_whose_task_is_cancelled_is_on_all_owners_or_on_none(run: Any) -> 
     run(main())
 
 
+@pytest.mark.timing
 def test_a_server_that_says_nothing_ends_calls_in_time_and_others_answer(run: Any) -> None:
     async def main() -> None:
         three = [servers.Server() for _ in range(3)]

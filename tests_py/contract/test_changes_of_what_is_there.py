@@ -88,9 +88,9 @@ def test_pop_gives_a_value_once(cache: Cache[Any]) -> None:
 
 
 def test_get_and_touch_has_a_value_live_on(cache: Cache[Any]) -> None:
-    cache.put("session", "Ada", timestamp=1, ttl=5)
-    assert cache.get_and_touch("session", 60) == ("Ada", 1)
-    assert (cache.ttl("session") or 0) > 5
+    cache.put("session", "Ada", timestamp=1, ttl=60)
+    assert cache.get_and_touch("session", 600) == ("Ada", 1)
+    assert (cache.ttl("session") or 0) > 60
     assert cache.get_and_touch("nobody", 60, "nothing") == ("nothing", -1)
 
 

@@ -64,7 +64,7 @@ def shape(value: Any) -> str:
 
 # One cache has them all, one after the other.
 @pytest.mark.slow
-@settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(value=trees)
 def test_any_tree_comes_back_as_pickle_gives_it(through: Through, value: Any) -> None:
     assert shape(through(value)) == shape(pickle.loads(pickle.dumps(value, 5)))

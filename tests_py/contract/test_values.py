@@ -134,7 +134,7 @@ nested = st.recursive(
 
 # One cache has them all, one after the other.
 @pytest.mark.slow
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(value=nested)
 def test_any_value_comes_back(round_trip: RoundTrip, value: Any) -> None:
     assert is_same(round_trip(value), value)

@@ -5,7 +5,7 @@ import pytest
 import outside
 from deployment import scenarios
 
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = [outside.needs("server"), pytest.mark.slow, pytest.mark.timing]
 
 
 def test_every_call_is_answered_correctly_while_slots_move():

@@ -2,7 +2,7 @@
 
 import gc
 import logging
-import os
+import random
 import threading
 import time
 import weakref
@@ -66,7 +66,7 @@ def test_a_value_that_is_too_large_is_told() -> None:
     with Cache(1, node_capacity="64KiB", gossip_interval=None) as cache:
         cache.on_event(heard.append)
         with pytest.raises(ValueTooLargeError):
-            cache.put("big", os.urandom(100_000))
+            cache.put("big", random.randbytes(100_000))
         wait_until(lambda: len(heard) == 1)
         assert (heard[0].kind, heard[0].details["key"]) == ("value_too_large", "big")
         assert heard[0].details["bytes"] > heard[0].details["bytes_max"] > 0
@@ -135,7 +135,7 @@ def test_a_slow_callback_loses_events_and_is_told_how_many() -> None:
         def refuse(count: int) -> None:
             for _ in range(count):
                 with pytest.raises(ValueTooLargeError):
-                    cache.put("big", os.urandom(100_000))
+                    cache.put("big", random.randbytes(100_000))
 
         refuse(1)
         time.sleep(0.1)

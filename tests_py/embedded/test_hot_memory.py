@@ -2,6 +2,7 @@
 
 import gc
 import os
+import random
 import tracemalloc
 import weakref
 
@@ -44,14 +45,14 @@ def test_decoded_values_stay_within_their_share_and_are_counted():
 
 def test_reads_of_a_full_cache_evict_nothing_and_later_writes_make_room():
     with Cache(nodes=1, node_capacity=CAPACITY, gossip_interval=None) as cache:
-        cache.put_many({f"key:{number}": os.urandom(2000) for number in range(3000)})
+        cache.put_many({f"key:{number}": random.randbytes(2000) for number in range(3000)})
         cache.put("page", page(1))
         keys, evictions = list(cache), cache.stats().evictions
         for key in keys:
             assert all(cache.get(key)[1] >= 0 for _ in range(3))
         assert cache.stats().evictions == evictions
         for number in range(400):
-            cache.put(f"new:{number}", os.urandom(2000))
+            cache.put(f"new:{number}", random.randbytes(2000))
             assert cache.get("page")[0] == page(1)
             assert cache.stats().bytes_used <= CAPACITY
         assert cache.get("page")[0] is cache.get("page")[0]

@@ -6,6 +6,7 @@ import json
 import logging
 import math
 import os
+import random
 import re
 import signal
 import subprocess
@@ -52,7 +53,7 @@ VALUES: dict[str, Any] = {
     "empty bytes": b"",
     "bytes": bytes(range(256)),
     "a pickle": b"\x80\x05\x95\x04\x00\x00\x00\x00\x00\x00\x00K\x01K.",
-    "a megabyte": os.urandom(1 << 20),
+    "a megabyte": random.Random(1).randbytes(1 << 20),
     "zeros": bytes(1 << 20),
     "list": [1, [2, (3, {4})]],
     "dict": {"a": 1, 2: {"b": None}},
@@ -488,6 +489,7 @@ def test_a_broken_file_is_a_clear_error_and_changes_nothing(what: str, path: Pat
 # ---- the process, threads, signals
 
 
+@pytest.mark.timing
 def test_other_threads_run_while_a_cache_is_saved_and_restored(path: Path) -> None:
     cache = filled(200_000, node_capacity="64MiB")
     steps = 0

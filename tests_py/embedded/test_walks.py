@@ -54,6 +54,7 @@ def is_ended_by_ctrl_c(call: Callable[[], Any]) -> KeyboardInterrupt | None:
     return None
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_that_looks_at_every_key_hears_ctrl_c(filled: Cache, tmp_path: Path, name: str) -> None:
     for _ in range(20):

@@ -17,7 +17,7 @@ from face.manual import block, commands, dccache
 @pytest.fixture
 def url() -> Iterator[str]:
     server = servers.Server()
-    yield server.url
+    yield f"{server.url}?socket_timeout=20"
     server.kill()
 
 

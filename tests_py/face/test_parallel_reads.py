@@ -41,7 +41,11 @@ def test_import_leaves_the_gil_off(run_program):
 def test_eviction_follows_the_exact_order_of_reads_across_threads(capacity, value_bytes):
     with Cache(nodes=1, node_capacity=capacity, gossip_interval=None) as cache, ExitStack() as stack:
         threads = [stack.enter_context(ThreadPoolExecutor(1)) for _ in range(3)]
-        keys, value, chance = [f"old:{number:02}" for number in range(60)], os.urandom(value_bytes), random.Random(1)
+        keys, value, chance = (
+            [f"old:{number:02}" for number in range(60)],
+            random.randbytes(value_bytes),
+            random.Random(1),
+        )
         cache.put_many(dict.fromkeys(keys, value))
         reads = keys + chance.choices(keys, k=200)
         for key in reads:

@@ -104,15 +104,16 @@ def example(block: Block) -> Any:
 @pytest.mark.parametrize("block", [example(block) for block in BLOCKS])
 def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    # A cache that all processes of the host share is this example's alone.
-    source = block.source.replace("local:shop", f"local:{tmp_path}").replace('local("shop"', f'local("{tmp_path}"')
+    # Each example has a local server of its own, and a timeout that a busy machine does not reach.
+    source = block.source.replace("local:shop", f"local://{tmp_path.name}?timeout=20")
+    source = source.replace('local("shop"', f'local("{tmp_path.name}", timeout=20')
     monkeypatch.setenv("CACHE_KEY", "a secret of 16 to 64 bytes")
     with ExitStack() as stack:
         urls = {}
         for name in set(SERVER.findall(source)):
             server = servers.Server()
             stack.callback(server.kill)
-            urls[name] = server.url
+            urls[name] = f"{server.url}?socket_timeout=20"
         if "REDIS_URL" in urls:
             monkeypatch.setenv("REDIS_URL", urls.pop("REDIS_URL"))
         source = SERVER.sub(lambda name: urls.get(name[0], name[0]), source)

@@ -1,7 +1,7 @@
 """A server that is set up wrongly is told of: once in the log, and in `Cache.servers` for as long as it is so."""
 
 import logging
-import os
+import random
 import socket
 from collections.abc import Callable, Iterator
 
@@ -129,6 +129,7 @@ def test_who_may_not_ask_for_the_memory_has_a_cache_all_the_same(start: Start) -
         assert status.advice == []
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
@@ -162,7 +163,7 @@ def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(sta
 def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start: Start) -> None:
     server = start("--maxmemory-policy", "noeviction")
     with Cache.connect(server.url, timeout=20) as cache:
-        assert cache.put_many((f"key {number}", os.urandom(100_000)) for number in range(100)) == []
+        assert cache.put_many((f"key {number}", random.randbytes(100_000)) for number in range(100)) == []
         server.ask("CONFIG", "SET", "maxmemory", "8mb")
         cache.clear()
         assert (cache.get("key 1"), cache.servers()[0].state) == ((None, -1), "live")

@@ -18,6 +18,7 @@ RATE = 50
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 @outside.needs("server")
 @pytest.mark.parametrize("seed", DAYS)
 def test_a_bad_day_breaks_no_promise(seed: int) -> None:

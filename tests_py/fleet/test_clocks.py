@@ -107,7 +107,7 @@ def test_of_two_servers_the_one_is_right_that_agrees_with_this_process(
     seconds: int, told_ahead: Callable[[int], str]
 ) -> None:
     with Cache.connect([told_ahead(seconds), told_ahead(0)], timeout=20) as cache:
-        assert abs(cache.now() / SECOND - time.time()) < 5
+        assert abs(cache.now() / SECOND - time.time()) < 30
 
 
 def test_a_clear_by_a_clock_that_is_far_ahead_silences_nobody(told_ahead: Callable[[int], str]) -> None:

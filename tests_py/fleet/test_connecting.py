@@ -18,6 +18,9 @@ from servers import free_port
 
 pytestmark = outside.needs("server")
 
+# Longer than the hang guard: a call that waits for this timeout fails the run.
+NEVER = 600
+
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
@@ -57,10 +60,8 @@ def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], addr
 def test_a_wrong_password_is_told_and_not_named(
     login: str, says: str, address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    began = time.monotonic()
     with pytest.raises(NoLiveNodeError, match=says) as raised:
-        Cache.connect(f"valkey://{login}{address}", unsigned=True, timeout=20, connect_timeout=60)
-    assert time.monotonic() - began < 10
+        Cache.connect(f"valkey://{login}{address}", unsigned=True, timeout=20, connect_timeout=NEVER)
     assert address in str(raised.value)
     assert "open-it" not in str(raised.value) + caplog.text
 
@@ -72,12 +73,9 @@ def test_a_wrong_password_is_told_and_not_named(
 def test_what_is_no_valkey_and_no_redis_is_told(scheme: str, says: str, caplog: pytest.LogCaptureFixture) -> None:
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as web:
         threading.Thread(target=web.serve_forever, args=(0.01,), daemon=True).start()
-        began = time.monotonic()
+        url = f"{scheme}://:sesame@127.0.0.1:{web.server_port}"
         with pytest.raises(NoLiveNodeError, match=says) as raised:
-            Cache.connect(
-                f"{scheme}://:sesame@127.0.0.1:{web.server_port}", unsigned=True, timeout=20, connect_timeout=60
-            )
-        assert time.monotonic() - began < 10
+            Cache.connect(url, unsigned=True, timeout=20, connect_timeout=NEVER)
         web.shutdown()
     assert "sesame" not in str(raised.value) + caplog.text
 

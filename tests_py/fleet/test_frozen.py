@@ -29,6 +29,7 @@ CALLS = {
 }
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("loss", ["closed", "dropped silently"])
 def test_the_first_call_after_a_freeze_works_and_is_not_stale(loss):
     port = free_port()

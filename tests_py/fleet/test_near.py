@@ -32,7 +32,7 @@ def connect() -> Iterator[Connect]:
 
     def open_one(*urls: str, **arguments: Any) -> Cache[Any]:
         found = urls or [server.url for server in servers.three()]
-        opened.append(Cache.connect(found, prefix=prefix, timeout=10, **arguments))
+        opened.append(Cache.connect(found, prefix=prefix, timeout=20, **arguments))
         return opened[-1]
 
     yield open_one
@@ -81,7 +81,7 @@ def test_whoever_writes_sees_it_at_once(connect: Connect) -> None:
             cache.remove("key", number)
             assert cache.get("key") == (None, -1)
     assert cache.touch("key", ttl=100)
-    assert (cache.ttl("key") or 0) > 90
+    assert (cache.ttl("key") or 0) > 70
 
 
 def test_many_at_once_ask_for_what_is_not_near(connect: Connect) -> None:

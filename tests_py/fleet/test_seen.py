@@ -33,8 +33,9 @@ def servers() -> Iterator[list[Server]]:
 
 
 @pytest.fixture
-def cache(servers: list[Server]) -> Iterator[Cache]:
-    with Cache.connect([server.url for server in servers], timeout=2) as cache:
+def cache(servers: list[Server], request: pytest.FixtureRequest) -> Iterator[Cache]:
+    """A test that waits for the timeout passes a shorter one as the fixture's parameter."""
+    with Cache.connect([server.url for server in servers], timeout=getattr(request, "param", 20)) as cache:
         wait_until(lambda: [server.state for server in cache.servers()] == ["live"] * 3)
         yield cache
 
@@ -75,6 +76,7 @@ def test_a_server_that_is_killed_and_comes_back_empty_is_told_of(cache: Cache, s
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("cache", [2], indirect=True)
 def test_a_server_that_missed_writes_is_told_of_until_it_has_them(cache: Cache, servers: list[Server]) -> None:
     heard: list[Event] = []
     cache.on_event(heard.append)

@@ -102,6 +102,7 @@ def test_backends_sign_values_unless_all_servers_are_sockets():
     assert wants_key(["unix:///a.sock", "redis://127.0.0.1:1"], {})
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("query", "arguments"), [("1.5", {}), ("600", {"timeout": 1.5})])
 def test_socket_timeout_applies_unless_timeout_is_given(query, arguments, start):
     server, host = start()
@@ -114,6 +115,7 @@ def test_socket_timeout_applies_unless_timeout_is_given(query, arguments, start)
         assert 0.5 < time.monotonic() - began < 60
 
 
+@pytest.mark.timing
 def test_socket_connect_timeout_applies_unless_connect_timeout_is_given():
     url = f"redis://127.0.0.1:{free_port()}?socket_connect_timeout="
     for query, arguments in [("0.2", {}), ("600", {"connect_timeout": 0.2})]:

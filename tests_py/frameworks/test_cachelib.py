@@ -3,7 +3,7 @@
 import contextlib
 import http.cookiejar
 import json
-import os
+import random
 import sys
 import urllib.request
 from datetime import timedelta
@@ -80,7 +80,7 @@ def test_a_timeout_of_0_is_for_ever_and_one_below_has_ended() -> None:
 def test_a_value_without_room_leaves_no_older_one_behind() -> None:
     cache = Cache("little", node_capacity="1MiB")
     assert cache.set("key", "small")
-    assert not cache.set("key", os.urandom(2_000_000))
+    assert not cache.set("key", random.randbytes(2_000_000))
     assert cache.get("key") is None
     with pytest.raises(TypeError, match="pickle"):
         cache.set("key", (one for one in "values"))
@@ -89,7 +89,7 @@ def test_a_value_without_room_leaves_no_older_one_behind() -> None:
 @outside.needs("server")
 def test_a_cache_that_nobody_can_reach_is_a_miss() -> None:
     server = servers.Server()
-    cache = Cache(server.url, timeout=2)
+    cache = Cache(server.url, timeout=20)
     assert cache.set("key", 1)
     server.kill()
     answers = [cache.get("none"), cache.get_many("none"), cache.has("none"), cache.add("none", 1), cache.inc("none")]
@@ -110,7 +110,9 @@ def test_what_flask_caching_has_on_a_network_is_signed_with_a_key_made_of_the_ap
         app = Flask("site")
         app.config.update(SECRET_KEY=secret, SECRET_KEY_FALLBACKS=list(older))
         kind = "distributed_consistent_cache.contrib.flask.cache"
-        return FlaskCaching(app, config={"CACHE_TYPE": kind, "CACHE_ARGS": [f"valkey://127.0.0.1:{port}"]}).cache
+        return FlaskCaching(
+            app, config={"CACHE_TYPE": kind, "CACHE_ARGS": [f"valkey://127.0.0.1:{port}?socket_timeout=20"]}
+        ).cache
 
     cache("first").set("key", 1)
     assert cache("first").get("key") == 1

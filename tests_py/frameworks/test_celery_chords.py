@@ -78,7 +78,7 @@ def url(request):
         yield "memory://"
         return
     server = servers.Server()
-    yield server.url
+    yield f"{server.url}?socket_timeout=20"
     server.kill()
 
 

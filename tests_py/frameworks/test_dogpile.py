@@ -104,7 +104,7 @@ def test_a_region_has_the_arguments_of_a_cache() -> None:
 @outside.needs("server")
 def test_a_region_that_nobody_can_reach_creates() -> None:
     server = servers.Server()
-    one = region(server.url, arguments={"timeout": 2})
+    one = region(server.url, arguments={"timeout": 20})
     one.set("key", 1)
     assert one.get("key") == 1
     server.kill()

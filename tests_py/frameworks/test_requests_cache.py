@@ -1,6 +1,6 @@
 """requests-cache's own tests of a backend pass on this one, and a session goes on when the cache is out of order."""
 
-import os
+import random
 import threading
 import uuid
 from collections.abc import Iterator
@@ -40,7 +40,7 @@ class Page(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200)
         self.end_headers()
-        self.wfile.write(os.urandom(int(self.path[1:])))
+        self.wfile.write(random.randbytes(int(self.path[1:])))
 
     def log_message(self, *_: object) -> None: ...
 

@@ -27,7 +27,8 @@ from helpers import wait_until
 
 @pytest.fixture(params=["nodes", pytest.param("local", marks=outside.needs("server"))])
 def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
-    with Cache(nodes=1, node_capacity="8MiB") if request.param == "nodes" else Cache.local(uuid.uuid4().hex) as cache:
+    url = "memory://?node_capacity=8MiB" if request.param == "nodes" else f"local://{uuid.uuid4().hex}?timeout=20"
+    with Cache.from_url(url) as cache:
         yield cache
 
 

@@ -1,4 +1,4 @@
-"""The assertions of the scenario tests. Those are in several files, because pytest-xdist runs a file serially."""
+"""The assertions of the scenario tests. A test of the 2 s bound is also marked `timing`, so that it runs alone."""
 
 import pytest
 

@@ -52,10 +52,11 @@ def run(scenario, seconds, *, plain=False):
 
 
 def _inject_faults(fault, deadline):
+    chance = random.Random(1)
     time.sleep(WARM_UP_SECONDS)
     for number in itertools.count():
         fault(number)
-        calm = random.uniform(*CALM_SECONDS)
+        calm = chance.uniform(*CALM_SECONDS)
         if time.monotonic() + calm + SETTLE_SECONDS > deadline:
             break
         time.sleep(calm)

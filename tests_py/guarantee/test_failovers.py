@@ -7,6 +7,7 @@ from guarantee import checks, oracle
 pytestmark = checks.MARKS
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("topology", ["proxy", "sentinel", "cluster"])
 def test_no_old_row_is_read_after_a_lagging_failover(topology):
     checks.check_cache_gives_no_old_row(f"failover-{topology}")

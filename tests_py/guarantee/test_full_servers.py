@@ -8,6 +8,7 @@ from guarantee.scenarios import POLICIES
 pytestmark = checks.MARKS
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("policy", POLICIES)
 def test_no_old_row_is_read_on_a_full_server(policy):
     checks.check_cache_gives_no_old_row(f"full-{policy}")

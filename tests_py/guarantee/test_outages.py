@@ -7,6 +7,7 @@ from guarantee import checks, oracle
 pytestmark = checks.MARKS
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("scenario", ["stalls", "restarts", "fleet"])
 def test_no_old_row_is_read_after_an_outage(scenario):
     checks.check_cache_gives_no_old_row(scenario)

@@ -130,6 +130,7 @@ def _start_reads(running, start):
 
 
 def main(role, url, database_path, client):
+    random.seed(role)
     logging.basicConfig(format=f"%(asctime)s {role}: %(message)s", level=logging.INFO)
     worker = Worker(role, url, Database(Path(database_path)), PlainClient if client == "plain" else CacheClient)
     print("ready", flush=True)

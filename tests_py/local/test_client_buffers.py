@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -79,8 +80,8 @@ def test_a_stopped_process_is_disconnected_before_entries_are_evicted(history):
 def test_the_largest_value_can_be_put_and_read_after_the_memory_grew(memory):
     with Cache.local("shop", MEMORY, **OPTIONS), Cache.local("shop", memory, **OPTIONS) as cache:
         with pytest.raises(ValueTooLargeError):
-            cache.put("large", os.urandom(memory // 4 + 1))
-        value = os.urandom(memory // 4 - 1000)
+            cache.put("large", random.randbytes(memory // 4 + 1))
+        value = random.randbytes(memory // 4 - 1000)
         for _ in range(2):
             assert cache.put("large", value)
             assert cache.get("large")[0] == value

@@ -17,10 +17,10 @@ def test_memory_is_one_node_of_64_mib_unless_the_url_says_otherwise():
         assert cache.set("fits", bytes(8 << 20))
         with pytest.raises(ValueTooLargeError):
             cache.set("too large", bytes(64 << 20))
-    with Cache.from_url("memory://?nodes=3&replicas=2&default_ttl=5.5", **OPTIONS) as cache:
+    with Cache.from_url("memory://?nodes=3&replicas=2&default_ttl=55.5", **OPTIONS) as cache:
         cache.set("a", 1)
         assert (len(cache.nodes()), cache.replicas) == (3, 2)
-        assert cache.ttl("a") <= 5.5
+        assert cache.ttl("a") <= 55.5
 
 
 def test_async_cache_is_opened_by_awaiting():
@@ -42,14 +42,14 @@ def assert_shared(url):
 def test_server_url_is_shared():
     server = servers.Server()
     try:
-        assert_shared(server.url)
+        assert_shared(f"{server.url}?socket_timeout=20")
     finally:
         server.kill()
 
 
 @outside.needs("server")
 def test_local_url_is_shared():
-    assert_shared("local://shop?memory=16MiB")
+    assert_shared("local://shop?memory=16MiB&timeout=20")
 
 
 @pytest.mark.parametrize(

@@ -18,14 +18,14 @@ needs_server = outside.needs("server")
 
 def setting(name: str, what: str) -> str:
     """What the server of a name says of how it is set up."""
-    with Cache.local(name) as cache:
+    with Cache.local(name, timeout=20) as cache:
         told = supervisor.send_command(Path(cache.servers()[0].address.removeprefix("unix://")), "INFO")
     return dict(line.split(":", 1) for line in (told or "").splitlines() if ":" in line)[what]
 
 
 @needs_server
 def test_nobody_else_can_reach_it_and_it_saves_nothing(temporary: Path) -> None:
-    with Cache.local("shop") as cache:
+    with Cache.local("shop", timeout=20) as cache:
         cache.put("key", "value")
         (status,) = cache.servers()
         assert (status.policy, status.bytes_max, status.advice) == ("allkeys-lru", 256 << 20, [])
@@ -39,7 +39,7 @@ def test_nobody_else_can_reach_it_and_it_saves_nothing(temporary: Path) -> None:
 
 @needs_server
 def test_the_last_who_names_a_memory_sets_it() -> None:
-    with Cache.local("shop", "64MiB") as first:
+    with Cache.local("shop", "64MiB", timeout=20) as first:
         assert first.servers()[0].bytes_max == 64 << 20
         with Cache.local("shop"):
             assert setting("shop", "maxmemory") == str(64 << 20)
@@ -50,7 +50,7 @@ def test_the_last_who_names_a_memory_sets_it() -> None:
 @needs_server
 @pytest.mark.parametrize("name", ["", "a/../b", "\0", "sh op", "カート", "\udcff", "x" * 5000])
 def test_any_text_is_a_name(name: str) -> None:
-    with Cache.local(name) as cache, Cache.local(name) as again:
+    with Cache.local(name, timeout=20) as cache, Cache.local(name, timeout=20) as again:
         cache.put("name", name.encode(errors="surrogatepass"))
         assert again.get("name")[0] == name.encode(errors="surrogatepass")
 
@@ -61,7 +61,7 @@ def test_any_temporary_folder_will_do(folder: str, temporary: Path, monkeypatch:
     where = temporary / folder
     where.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(where))
-    with Cache.local("shop") as cache:
+    with Cache.local("shop", timeout=20) as cache:
         assert cache.put("key", 1)
     home = _local.home()
     assert home.parent == Path("/tmp")
@@ -116,7 +116,7 @@ def test_the_servers_of_the_system_come_before_that_of_the_extra(
     assert _local.program() == of_system
     monkeypatch.setenv("PATH", "")
     assert _local.program() == str(of_package)
-    with Cache.local("shop") as cache:
+    with Cache.local("shop", timeout=20) as cache:
         assert cache.put("key", 1, 1)
 
 
@@ -134,7 +134,7 @@ def test_a_program_that_has_python_in_it_finds_an_interpreter(
     executable: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", executable)
-    with Cache.local("shop") as cache:
+    with Cache.local("shop", timeout=20) as cache:
         assert cache.put("key", 1)
 
 
@@ -156,7 +156,8 @@ def test_a_wrong_argument_is_named_and_nothing_is_started(
 
 @needs_server
 def test_the_arguments_of_connect_are_taken() -> None:
-    with Cache.local("shop", decode="plain", default_ttl=100, prefix="a:", signing_key=b"0123456789abcdef") as cache:
+    key = b"0123456789abcdef"
+    with Cache.local("shop", decode="plain", default_ttl=100, prefix="a:", signing_key=key, timeout=20) as cache:
         cache.put("key", (1, "two"))
         assert cache.get("key")[0] == (1, "two")
         assert 0 < (cache.ttl("key") or 0) <= 100

@@ -62,7 +62,7 @@ def test_processes_that_begin_at_once_with_one_name_share_one_server() -> None:
     source = """
 from distributed_consistent_cache import Cache
 import os, sys
-cache = Cache.local("shop")
+cache = Cache.local("shop", timeout=20)
 cache.put(str(os.getpid()), 1)
 print("ready", flush=True)
 sys.stdin.read()
@@ -76,7 +76,7 @@ sys.stdin.read()
         for process in all_of_them:
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
-        with Cache.local("shop") as cache, Cache.local("another") as another:
+        with Cache.local("shop", timeout=20) as cache, Cache.local("another", timeout=20) as another:
             assert set(cache) == {str(process.pid) for process in all_of_them}
             assert list(another) == []
 
@@ -85,7 +85,7 @@ sys.stdin.read()
 def test_processes_of_multiprocessing_share_it(method: str, temporary: Path, run_program: RunProgram) -> None:
     (temporary / "work.py").write_text(
         "from distributed_consistent_cache import Cache\n"
-        "cache = Cache.local('shop')\n"
+        "cache = Cache.local('shop', timeout=20)\n"
         "def work(number):\n"
         "    cache.put(f'{number}', number)\n"
     )
@@ -174,7 +174,7 @@ def test_a_ctrl_c_that_ends_who_started_it_does_not_reach_the_server(run_program
     program = """
         import os, signal
         from distributed_consistent_cache import Cache
-        cache = Cache.local("shop")
+        cache = Cache.local("shop", timeout=20)
         cache.put("key", "value")
         try:
             os.killpg(0, signal.SIGINT)
@@ -184,7 +184,7 @@ def test_a_ctrl_c_that_ends_who_started_it_does_not_reach_the_server(run_program
     """
     # What it started holds none of its files: its output ends with it.
     assert run_program(program) == "interrupted\n"
-    with Cache.local("shop") as cache:
+    with Cache.local("shop", timeout=20) as cache:
         assert cache.get("key")[0] == "value"
 
 

@@ -1,7 +1,7 @@
 """Bulk calls during an outage and on full servers."""
 
 import contextlib
-import os
+import random
 import time
 
 import pytest
@@ -12,11 +12,11 @@ from helpers import wait_until
 
 from .conftest import wait_until_live
 
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = outside.needs("server")
 
 
 def churn(cache, name, count):
-    cache.put_many(((f"{name}:{number}", os.urandom(8000)) for number in range(count)), ttl=3600)
+    cache.put_many(((f"{name}:{number}", random.randbytes(8000)) for number in range(count)), ttl=3600)
 
 
 def test_failed_bulk_call_invalidates_the_keys_that_it_did_not_reach(site, style):
@@ -34,6 +34,7 @@ def test_failed_bulk_call_invalidates_the_keys_that_it_did_not_reach(site, style
     assert (len(reader.get_many(removed)), len(reader.get_many(put))) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random"])
 def test_server_that_only_evicts_is_not_reported_cold(start, policy):
     site = start(2, "--maxmemory", "6mb", "--maxmemory-policy", policy)

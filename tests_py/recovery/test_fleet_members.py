@@ -11,7 +11,7 @@ from helpers import wait_until
 
 from .conftest import wait_until_live
 
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = outside.needs("server")
 
 
 def replicate(replica, primary):

@@ -1,6 +1,6 @@
 """Eviction causes misses, never stale values, and takes the keys that callers use least."""
 
-import os
+import random
 import time
 
 import pytest
@@ -70,7 +70,7 @@ def test_invalidate_all_is_one_write_and_reaches_other_clients(site, style):
 def test_near_hits_count_as_use_and_background_work_does_not(site):
     cache = site.connect()
     shop = cache.namespace("shop")
-    cache.put_many(dict.fromkeys(map("unused {}".format, range(50)), os.urandom(50_000)))
+    cache.put_many(dict.fromkeys(map("unused {}".format, range(50)), random.randbytes(50_000)))
     site.ask("CONFIG", "RESETSTAT")
     until = time.monotonic() + 4
     while time.monotonic() < until:

@@ -8,7 +8,7 @@ from helpers import wait_until
 
 from .conftest import wait_until_live
 
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = outside.needs("server")
 
 
 def restart(site):
@@ -54,7 +54,7 @@ def test_clear_is_replayed(site):
     restart(site)
     wait_until(lambda: cache.stats().journal["replays"] > 0 or cache.get("row", read_quorum="one")[1] < 0)
     late = site.connect(near=None)
-    wait_until(lambda: late.get("row") == (None, -1), seconds=5)
+    wait_until(lambda: late.get("row") == (None, -1))
 
 
 def test_cache_is_cleared_when_the_journal_has_dropped_what_a_restart_lost(site):

@@ -8,7 +8,7 @@ from helpers import wait_until
 
 from .conftest import wait_until_live
 
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = outside.needs("server")
 
 
 def settle(writer, reader):
@@ -83,7 +83,7 @@ def test_failed_clear_is_retried(site, style):
     assert cache.get("row") == (None, -1)
     wait_until(lambda: cache.stats().journal["clears"] == 1)
     settle(cache, reader)
-    wait_until(lambda: reader.get("row") == (None, -1), seconds=5)
+    wait_until(lambda: reader.get("row") == (None, -1))
 
 
 def test_refused_put_hides_the_old_value_and_its_retry_spares_a_later_write(site):
@@ -127,4 +127,4 @@ def test_overflow_of_failed_invalidations_clears_the_cache(site):
         assert cache.stats().journal["overflows"] > 0
     wait_until(lambda: cache.stats().journal["clears"] == 1)
     settle(cache, reader)
-    wait_until(lambda: reader.get_many([keys[0], keys[-1]]) == {}, seconds=5)
+    wait_until(lambda: reader.get_many([keys[0], keys[-1]]) == {})

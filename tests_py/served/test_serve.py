@@ -534,6 +534,7 @@ def test_requests_that_are_under_way_at_its_end_are_answered(cache: Cache, run_t
         cache.serve(port=server.port).close()
 
 
+@pytest.mark.timing
 def test_it_ends_with_the_cache() -> None:
     cache = Cache()
     servers = [cache.serve() for _ in range(3)]
@@ -660,7 +661,7 @@ assert urllib.request.urlopen(server.url + "healthz").read() == b"ok\\n"
 server.close()
 # The child lives, and the port is free.
 try:
-    socket.create_connection(("127.0.0.1", port), timeout=5)
+    socket.create_connection(("127.0.0.1", port), timeout=20)
 except ConnectionRefusedError:
     print("free")
 cache.serve(port=port).close()

@@ -1,7 +1,7 @@
 """A server that lacks a feature, or refuses writes, still serves as much as it can."""
 
 import asyncio
-import os
+import random
 import threading
 from pathlib import Path
 
@@ -156,7 +156,7 @@ def test_reads_do_not_wait_behind_a_paused_write(start):
     with Cache.connect(server.url, timeout=60, near=None) as cache:
         assert cache.put("kept", "Ada")
         server.ask("CLIENT", "PAUSE", 60_000, "WRITE")
-        writer = threading.Thread(target=cache.put, args=("new", os.urandom(8)))
+        writer = threading.Thread(target=cache.put, args=("new", random.randbytes(8)))
         writer.start()
         wait_until(lambda: b"blocked_clients:0" not in server.ask("INFO", "clients"))
         assert (cache.get("kept")[0], asyncio.run(AsyncCache(cache).get("kept"))[0]) == ("Ada", "Ada")

@@ -1,7 +1,7 @@
 """A server's size limits fail only the call that exceeds them, and never turn entries into misses."""
 
 import asyncio
-import os
+import random
 
 import pytest
 
@@ -29,17 +29,17 @@ def test_value_above_the_servers_limit_is_too_large_and_harms_no_other_call(star
     with Cache.connect(server.url, timeout=20, near=None) as cache:
         assert cache.put("small", 1)
         with pytest.raises(ValueTooLargeError):
-            run(cache, "put", "large", os.urandom(3 * MIB), is_async=is_async)
+            run(cache, "put", "large", random.randbytes(3 * MIB), is_async=is_async)
         with pytest.raises(ValueTooLargeError):
-            run(cache, "put_many", {"before": 1, "larger": os.urandom(2 * MIB)}, is_async=is_async)
+            run(cache, "put_many", {"before": 1, "larger": random.randbytes(2 * MIB)}, is_async=is_async)
         assert [cache.get(key)[0] for key in ("small", "before", "large")] == [1, 1, None]
-        assert run(cache, "put", "fits", os.urandom(MIB // 2), is_async=is_async)
+        assert run(cache, "put", "fits", random.randbytes(MIB // 2), is_async=is_async)
         assert cache.servers()[0].state == "live"
 
 
 def test_bulk_write_is_cut_to_fit_the_query_buffer(start, is_async):
     server = start("--client-query-buffer-limit", "1mb")
-    values = {f"key {number}": os.urandom(100_000) for number in range(80)}
+    values = {f"key {number}": random.randbytes(100_000) for number in range(80)}
     with Cache.connect(server.url, timeout=20, near=None) as cache:
         assert run(cache, "put_many", values, is_async=is_async) == []
         assert {key: value for key, (value, _) in cache.get_many(values).items()} == values
@@ -49,7 +49,7 @@ def test_bulk_write_is_cut_to_fit_the_query_buffer(start, is_async):
 def test_bulk_read_finds_everything_despite_an_output_buffer_limit(start, small_first, is_async):
     server = start("--client-output-buffer-limit", "normal", "1mb", "0", "0")
     values = {f"small {number}": number for number in range(small_first)}
-    values |= {f"large {number}": os.urandom(15_000) for number in range(600)}
+    values |= {f"large {number}": random.randbytes(15_000) for number in range(600)}
     with Cache.connect(server.url, timeout=20, near=None) as cache:
         assert cache.put_many(values) == []
         for _ in range(4):
@@ -60,7 +60,7 @@ def test_bulk_read_finds_everything_despite_an_output_buffer_limit(start, small_
 
 @pytest.mark.slow
 def test_value_of_50_megabytes_is_stored(start, is_async):
-    value = os.urandom(50_000_000)
+    value = random.randbytes(50_000_000)
     with Cache.connect(start().url, timeout=20, near=None) as cache:
         assert run(cache, "put", "large", value, is_async=is_async)
         assert run(cache, "get", "large", is_async=is_async)[0] == value
