@@ -1,5 +1,4 @@
-"""What the tests share: many threads with a deadline, so that a deadlock is a failure and not a hang; and programs of
-their own, for what a process does when it forks, is interrupted or ends."""
+"""Fixtures for all tests: seeds, threads with a hang guard, and subprocesses for forks, signals and exits."""
 
 import contextlib
 import faulthandler
@@ -29,8 +28,7 @@ settings.register_profile(
 )
 settings.load_profile("tests")
 
-# Here Ctrl-C is pressed. Who runs the tests may have told them to ignore it, as a shell tells what it runs in the
-# background, and a program that is started inherits that.
+# Tests send SIGINT. A shell makes its background jobs ignore that signal, and their subprocesses would inherit this.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # These files take a minute or more each. In alphabetical order they would come last, and run while other workers idle.
@@ -167,7 +165,7 @@ def alarm() -> Iterator[Callable[[BaseException], None]]:
 
 @pytest.fixture
 def ignored(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
-    """What was raised where nobody could hear it."""
+    """The types of unraisable exceptions. The test fails if any are left at its end."""
     heard: list[Any] = []
     monkeypatch.setattr(sys, "unraisablehook", lambda what: heard.append(what.exc_type))
     yield heard

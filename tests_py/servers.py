@@ -22,7 +22,7 @@ from distributed_consistent_cache import _local
 
 @functools.cache
 def program() -> str | None:
-    """The server that is there, if there is one."""
+    """The path of the server program, or None."""
     if named := os.environ.get("DCC_SERVERS"):
         return named.split(os.pathsep)[0]
     return _local.program()
@@ -58,7 +58,7 @@ def _client_limit(executable: str) -> tuple[str, ...]:
 
 
 class Server:
-    """One that runs until `kill`, or until this process ends."""
+    """A server process that runs until `kill`, or until this process ends."""
 
     def __init__(self, *options: str, executable: str | None = None) -> None:
         """With these options, or as `docs/servers.md` advises."""
@@ -71,7 +71,7 @@ class Server:
 
     @property
     def url(self) -> str:
-        """Where it is."""
+        """The URL of its Unix socket."""
         return f"unix://{self.socket}"
 
     def start(self, *, saved: bool = False) -> None:
@@ -109,11 +109,11 @@ class Server:
                 return read_reply(answer)
 
     def stop(self) -> None:
-        """Stops it in the middle of what it does, until `go_on`."""
+        """Pauses it with SIGSTOP, until `go_on`."""
         self.process.send_signal(signal.SIGSTOP)
 
     def go_on(self) -> None:
-        """Has it go on."""
+        """Resumes it after `stop`."""
         self.process.send_signal(signal.SIGCONT)
 
 

@@ -1,4 +1,4 @@
-"""Many tasks on the connections of their event loop: each has its own answer, whoever is cancelled and what dies."""
+"""Many tasks share their event loop's connections. Each gets its own reply, despite cancellations and failures."""
 
 import asyncio
 import contextlib

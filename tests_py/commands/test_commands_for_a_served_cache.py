@@ -36,7 +36,7 @@ def cache() -> Iterator[Cache]:
         for number in range(100):
             cache.put(f"key {number}", number)
             cache.get(f"key {number}")
-        cache.get("nobody")
+        cache.get("absent")
         yield cache
 
 
@@ -62,9 +62,9 @@ def test_status_shows_the_nodes(cache: Cache, url: str) -> None:
     assert (said["hits"], said["nodes"][1]["live"]) == (100, False)
 
 
-@pytest.mark.parametrize("key", ["key 7", "nobody", "schlüssel & wert=?#%", "", "键 " * 100])
+@pytest.mark.parametrize("key", ["key 7", "absent", "schlüssel & wert=?#%", "", "键 " * 100])
 def test_explain_says_what_the_cache_says(key: str, cache: Cache, url: str) -> None:
-    if key not in {"key 7", "nobody"}:
+    if key not in {"key 7", "absent"}:
         cache.put(key, 1)
     done = run("explain", "--url", url, "--", key)
     explained = cache.explain(key)
@@ -233,7 +233,7 @@ def test_whole_numbers_arrive_whole(cache: Cache, url: str) -> None:
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-", "> /dev/full", "2> /dev/full"])
 @pytest.mark.parametrize(
-    "command", ["status", "status --json", "explain nobody", "metrics", "top --count 1", "no-such"]
+    "command", ["status", "status --json", "explain absent", "metrics", "top --count 1", "no-such"]
 )
 def test_streams_that_are_closed_or_full_leave_no_traceback(closed: str, command: str, url: str) -> None:
     if closed.endswith("full") and not os.path.exists("/dev/full"):  # noqa: PTH110 - as the shell sees it

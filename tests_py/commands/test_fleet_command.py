@@ -122,9 +122,9 @@ def test_a_cluster_shows_its_primaries_and_refuses_membership_changes(three: lis
 def test_where_there_is_no_cache_none_is_made(three: list[servers.Server], given: int) -> None:
     urls = " ".join(server.url for server in three[::2][:given])
     for action in (["status"], ["check"], ["repair"], ["add", three[1].url], ["remove", "0"]):
-        done = run(*action, "--server", urls, "--prefix", "nobody:")
+        done = run(*action, "--server", urls, "--prefix", "absent:")
         assert (done.returncode, done.stdout) == (1, "")
-        assert 'prefix "nobody:"' in done.stderr
+        assert 'prefix "absent:"' in done.stderr
     assert ask(three[0], "DBSIZE") == ":0\r\n"
 
 
@@ -189,7 +189,7 @@ def test_servers_join_and_leave_and_what_they_have_is_handed_over(three: list[se
 
 def test_a_server_that_is_not_there_does_not_join(three: list[servers.Server]) -> None:
     with connect(three[0].url) as cache:
-        done = run("add", f"unix://{three[0].folder.name}/nobody", "--server", three[0].url)
+        done = run("add", f"unix://{three[0].folder.name}/absent", "--server", three[0].url)
         assert (done.returncode, done.stdout) == (1, "")
         assert len(cache.servers()) == 1
 

@@ -262,7 +262,7 @@ def test_get_many_finds_what_a_loop_of_get_does(quorum: str, make_cache: MakeCac
     cache.put_many(dict.fromkeys(keys[1::7], "goes on"), 2, ttl=1000)
     cache.remove_many(keys[::5], 3)
     time.sleep(0.01)
-    sought = [*keys, "nobody", *keys[:9]]
+    sought = [*keys, "absent", *keys[:9]]
     expected = {key: answer for key in sought if (answer := cache.get(key))[1] >= 0}
     assert 100 < len(expected) < 200
     found = cache.get_many(sought)

@@ -91,7 +91,7 @@ def test_get_and_touch_has_a_value_live_on(cache: Cache[Any]) -> None:
     cache.put("session", "Ada", timestamp=1, ttl=60)
     assert cache.get_and_touch("session", 600) == ("Ada", 1)
     assert (cache.ttl("session") or 0) > 60
-    assert cache.get_and_touch("nobody", 60, "nothing") == ("nothing", -1)
+    assert cache.get_and_touch("absent", 60, "nothing") == ("nothing", -1)
 
 
 def test_of_many_threads_one_adds_one_pops_and_none_miscounts(cache: Cache[Any], run_threads: Any) -> None:

@@ -173,7 +173,7 @@ def test_what_has_a_tag_is_cleared_with_it(cache: Cache[Any], reopen: MakeCache)
     ] == before
     assert [cache.get(key)[0] for key in "abcd"] == before
     cache.clear_tag("products")
-    # Whoever asks, and however.
+    # This holds for every client and every method.
     assert [cache.get(key)[0] for key in "abcd"] == [None, None, *before[2:]]
     assert sorted(cache.get_many(list("abcd"))) == ["c", "d"]
     assert [key in cache for key in "abcd"] == [False, False, True, True]

@@ -57,7 +57,7 @@ def test_ttl_says_how_long_it_goes_on(cache: Cache) -> None:
     assert left is not None
     assert 70 < left <= 100
     assert cache.ttl("goes on") is None
-    assert cache.ttl("nobody") == -1.0
+    assert cache.ttl("absent") == -1.0
 
 
 def test_touch_gives_another_end_and_changes_nothing_else(cache: Cache) -> None:
@@ -70,7 +70,7 @@ def test_touch_gives_another_end_and_changes_nothing_else(cache: Cache) -> None:
         else:
             assert expected - 30 < left <= expected
         assert cache.get("key") == (["value"], 7)
-    assert not cache.touch("nobody", 10)
+    assert not cache.touch("absent", 10)
     cache.put("large", bytes(100_000), timestamp=1)
     assert cache.touch("large", 0.001)
     wait_until(lambda: "large" not in cache)

@@ -122,7 +122,7 @@ JUDGED = count()
 
 
 def wins(cache: Cache, value: Any, other: Any) -> bool:
-    """Whether a value replaces another one of the same time, under a key that nobody had before."""
+    """Whether a value replaces another one with the same timestamp, under a new key."""
     key = f"judged {next(JUDGED)}"
     assert cache.put(key, other, 1)
     return cache.put(key, value, 1)

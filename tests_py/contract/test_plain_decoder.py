@@ -133,7 +133,7 @@ def test_equal_keys_of_different_types_and_nan_keep_pickle_s_order_and_number(th
 
 
 def test_reading_leaks_nothing(cache: Cache) -> None:
-    text = "a text that nobody else has"
+    text = "a text that is not interned"
     values: list[Any] = [
         {"id": 1, "name": text, "list": [1, 2, {"a": (1, 2)}]},
         [text, text, {"x": [text]}],

@@ -34,7 +34,7 @@ def test_an_older_write_is_refused_whatever_the_quorum(cache: Cache) -> None:
 
 def test_a_miss_is_a_miss_for_every_quorum(cache: Cache) -> None:
     for quorum in QUORUMS:
-        assert cache.get("nobody", read_quorum=quorum) == (None, -1)
+        assert cache.get("absent", read_quorum=quorum) == (None, -1)
 
 
 @pytest.mark.parametrize("quorum", QUORUMS)

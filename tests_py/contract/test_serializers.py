@@ -220,6 +220,6 @@ def test_arguments_that_do_not_fit(make_cache: MakeCache) -> None:
         make_cache(serializer="json")
     with pytest.raises(ValueError, match="decode is 'plain', but must be omitted with a serializer"):
         make_cache(serializer=json, decode="plain")
-    assert make_cache(serializer="pickle", decode="pickle").get("nobody") == (None, -1)
+    assert make_cache(serializer="pickle", decode="pickle").get("absent") == (None, -1)
     # It decodes by itself: that it is named does no harm.
-    assert make_cache(serializer=json, decode="pickle").get("nobody") == (None, -1)
+    assert make_cache(serializer=json, decode="pickle").get("absent") == (None, -1)

@@ -9,7 +9,7 @@ from distributed_consistent_cache import Cache, SerializationError
 
 from .conftest import MakeCache
 
-OLD, NEW, OTHER = b"the old secret, 22 byte", b"the new secret, 22 byte", b"somebody else's secret"
+OLD, NEW, OTHER = b"the old secret, 22 byte", b"the new secret, 22 byte", b"another party's secret"
 VALUES: dict[str, Any] = {
     "nothing": None,
     "number": 7,

@@ -28,7 +28,7 @@ def test_each_thread_reads_what_it_wrote(cache: Cache, run_threads: RunThreads) 
             key = f"thread {thread}, key {written % 20}"
             assert cache.put(key, written, written)
             assert cache.get(key) == (written, written)
-            assert cache.get_many([key, "nobody"]) == {key: (written, written)}
+            assert cache.get_many([key, "absent"]) == {key: (written, written)}
 
     run_threads(16, write_and_read)
 

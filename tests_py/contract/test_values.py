@@ -1,4 +1,4 @@
-"""Any picklable value comes back as it was: the same value, of the same type, and nobody else's."""
+"""Any picklable value comes back equal and of the same type, as a copy that no other caller shares."""
 
 import collections
 import copy

@@ -363,7 +363,7 @@ def with_unreadable(cache: Cache, reopen: MakeCache) -> Cache:
 
 
 def test_one_value_that_cannot_be_read_does_not_hide_the_others(with_unreadable: Cache) -> None:
-    cache, keys = with_unreadable, [*names(100), "nobody"]
+    cache, keys = with_unreadable, [*names(100), "absent"]
     readable = {key: (key, 3) for key in names(100) if key not in ("key 7", "key 70")}
     skipped = cache.get_many(keys, on_error="skip")
     assert skipped == readable

@@ -101,7 +101,7 @@ def change_nodes(cache: Cache, model: Cluster, step: Step) -> None:
 
 
 def compare_nodes(cache: Cache, model: Cluster) -> None:
-    """All that can be read says the same, and nobody has more than there is room for."""
+    """Every kind of read agrees with the model, and no node exceeds its capacity."""
     compare(cache, model)
     assert {node.id for node in cache.nodes()} == model.nodes
     assert {node.id for node in cache.nodes() if node.state != "live"} == model.down

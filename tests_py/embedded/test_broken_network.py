@@ -45,8 +45,8 @@ def test_each_side_knows_what_its_own_nodes_were_told() -> None:
         (None, ("remove", 5), (None, -1)),
     ],
 )
-@pytest.mark.parametrize("mend", ["sync", "gossip"])
-def test_after_healing_the_newest_is_everywhere(told_left: Any, told_right: Any, newest: Any, mend: str) -> None:
+@pytest.mark.parametrize("repair", ["sync", "gossip"])
+def test_after_healing_the_newest_is_everywhere(told_left: Any, told_right: Any, newest: Any, repair: str) -> None:
     cache, left, right = split()
     for side, told in ((left, told_left), (right, told_right)):
         if told is not None and told[0] == "put":
@@ -55,7 +55,7 @@ def test_after_healing_the_newest_is_everywhere(told_left: Any, told_right: Any,
             cache.node(side[0]).remove("before", told[1])
     assert cache.sync().converged is False
     cache.heal()
-    if mend == "sync":
+    if repair == "sync":
         assert cache.sync().converged is True
     else:
         for _ in range(12):

@@ -73,7 +73,7 @@ def test_get_many_finds_what_a_loop_of_get_does(name: str, quorum: Any) -> None:
         for key in keys[::5]:
             cache.remove(key, 3)
         time.sleep(0.01)
-        sought = [*keys, "nobody", *keys[:9]]
+        sought = [*keys, "absent", *keys[:9]]
 
         def found_by_a_loop() -> dict[str, Any]:
             answers = {key: cache.get(key) for key in sought}

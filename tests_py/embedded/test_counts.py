@@ -73,7 +73,7 @@ def test_all_count_the_same_keys(seed: int) -> None:
     with Cache(nodes, replicas, capacity, write_quorum=quorum, gossip_interval=None, clock=clock) as cache:
         for step in range(STEPS):
             move = chance.choices(list(MOVES), list(MOVES.values()))[0]
-            # Where too few can be reached, whoever can has it.
+            # A write that misses its quorum still stays on the replicas that it reached.
             with contextlib.suppress(CacheError):
                 move(cache, clock, chance)
             counted = len(cache), len(list(cache)), len(set(cache)), cache.gauges().keys, cache.stats().keys

@@ -1,4 +1,4 @@
-"""With "zstd-dict", values of 100 bytes become smaller, too; nobody has to wait for it, and none is lost."""
+"""A zstd dictionary also compresses values of 100 bytes. No call waits for the training, and no value is lost."""
 
 import os
 import random

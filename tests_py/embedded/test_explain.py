@@ -76,7 +76,7 @@ def test_it_is_no_use_and_changes_nothing() -> None:
     cache.put("other", 1)
     before = cache.stats().as_dict()
     cache.explain("key")
-    cache.explain("nobody")
+    cache.explain("absent")
     [owner] = cache.explain("key").owners
     assert owner.used_since == 1
     assert cache.stats().as_dict() == before
@@ -84,7 +84,7 @@ def test_it_is_no_use_and_changes_nothing() -> None:
 
 def test_reasons() -> None:
     cache = Cache(3, 2, "64KiB", gossip_interval=None)
-    assert (cache.explain("nobody").reason, knows(cache, "nobody")) == ("never_seen", ["nothing", "nothing"])
+    assert (cache.explain("absent").reason, knows(cache, "absent")) == ("never_seen", ["nothing", "nothing"])
     cache.put("removed", 1, 3)
     cache.remove("removed", 5)
     explained = cache.explain("removed")
@@ -150,6 +150,6 @@ def test_it_prints_as_a_table_and_converts_to_plain_types() -> None:
     assert len(text.splitlines()) == 2 + 1 + 3
     assert json.loads(json.dumps(explained.as_dict())) == explained.as_dict()
     assert explained.as_dict()["owners"][0] == explained.owners[0].as_dict()
-    assert "a get misses: no live node has it" in str(cache.explain("nobody"))
-    assert repr(cache.explain("nobody")).endswith("hit=False, timestamp=None, reason='never_seen')")
+    assert "a get misses: no live node has it" in str(cache.explain("absent"))
+    assert repr(cache.explain("absent")).endswith("hit=False, timestamp=None, reason='never_seen')")
     assert len(str(cache.explain("k" * 60_000))) < 1000

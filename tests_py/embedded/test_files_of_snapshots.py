@@ -94,7 +94,7 @@ def test_what_a_living_process_writes_stays_however_old_it_is(tmp_path: Path) ->
 
 @pytest.mark.skipif(sys.platform == "win32", reason="modes of files")
 def test_a_folder_that_cannot_be_synced_is_no_error(tmp_path: Path, run_program: RunProgram) -> None:
-    # As nobody, in a folder that may be written to and not listed.
+    # As an unprivileged user, in a folder that is writable but cannot be listed.
     folder = tmp_path / "drop"
     folder.mkdir()
     filled(1).save(folder / "cache")
@@ -254,7 +254,7 @@ def test_ctrl_c_leaves_the_old_file_and_no_other(tmp_path: Path) -> None:
     program = f"""
 import os, signal
 from distributed_consistent_cache import Cache
-# Whoever runs the tests in the background has them ignore it.
+# A test run in the background inherits an ignored SIGINT.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 cache = Cache(2, 2, "256MiB", gossip_interval=None)
 cache.put_many((f"key {{number}}", os.urandom(100)) for number in range(300_000))

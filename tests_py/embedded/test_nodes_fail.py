@@ -212,7 +212,7 @@ def test_when_every_node_has_crashed_the_cache_begins_anew() -> None:
         cache.recover_node(node)
     assert cache.sync().converged
     assert len(cache) == 0
-    # Nobody knows of the old writes any more: an older one is a new write.
+    # No node remembers the old writes, so an older timestamp is accepted.
     assert cache.put(KEYS[0], "anew", 1) is True
     assert cache.get(KEYS[0]) == ("anew", 1)
     assert owners_hold(cache, KEYS[0]) == [("anew", 1)] * 2

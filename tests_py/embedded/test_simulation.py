@@ -1,4 +1,4 @@
-"""The cluster can be simulated in a bad world: every promise is kept there, and what happened can be had again."""
+"""The node simulator injects faults, checks every invariant, and can replay a run."""
 
 import inspect
 import logging

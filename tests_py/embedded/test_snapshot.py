@@ -811,7 +811,7 @@ def test_verify_finds_what_info_does_not_look_at(saved: Path) -> None:
     assert re.fullmatch(r"error: .*: at byte \d+: the checksum of a block is wrong; nothing was changed\n", done.stderr)
 
 
-@pytest.mark.parametrize("arguments", [[], ["info"], ["verify"], ["mend", "x"], ["info", "x", "--unknown"]], ids=str)
+@pytest.mark.parametrize("arguments", [[], ["info"], ["verify"], ["other", "x"], ["info", "x", "--unknown"]], ids=str)
 def test_wrong_usage_exits_with_2(arguments: list[str]) -> None:
     done = run_command(*arguments)
     assert (done.returncode, done.stdout) == (2, "")
@@ -856,7 +856,7 @@ def test_saving_and_loading_reads_no_pickle(size: int, tmp_path: Path) -> None:
 
 
 def test_the_signing_key_is_not_in_the_file_nor_in_what_it_tells(path: Path) -> None:
-    old, new, other = b"the old secret, 22 byte", b"the new secret, 22 byte", b"somebody else's secret"
+    old, new, other = b"the old secret, 22 byte", b"the new secret, 22 byte", b"another party's secret"
     with Cache(3, 2, gossip_interval=None, signing_key=[old, new]) as cache:
         cache.put_many({"text": "text", "long": "the same words again and again " * 500}, 1)
         cache.save(path)

@@ -15,7 +15,7 @@ KINDS = ["values", "keys", "overhead", "markers", "clocks"]
 
 
 def check_sums(stats: Stats) -> None:
-    """What must hold of any report of a cache that nobody uses at the moment."""
+    """The invariants of any report of an idle cache."""
     assert list(stats.misses_by_reason) == REASONS
     assert sum(stats.misses_by_reason.values()) == stats.misses
     assert list(stats.bytes_by_kind) == KINDS

@@ -1,4 +1,4 @@
-"""What looks at every key holds nobody up: Ctrl-C is heard, others run on, and it says what it did."""
+"""Calls that scan every key can be interrupted, let other threads run, and report their progress."""
 
 import _thread
 import gc

@@ -1,4 +1,4 @@
-"""What docs/signing.md says a signature does not protect, done by somebody who lacks the key."""
+"""The changes that a signature does not prevent (docs/signing.md), made by a client without the key."""
 
 from pathlib import Path
 

@@ -42,7 +42,7 @@ def test_more_iterations_at_once_than_anybody_counts_list_every_key() -> None:
 
 
 def certificates(folder: Path) -> None:
-    """An authority, and a certificate of it for a server and for whoever connects."""
+    """A CA certificate, and certificates signed by it for a server and a client."""
     for name in ("ca", "cache", "me"):
         signed = [] if name == "ca" else ["-CA", folder / "ca.pem", "-CAkey", folder / "ca.key"]
         is_ca = "critical,CA:TRUE" if name == "ca" else "CA:FALSE"

@@ -92,7 +92,7 @@ def test_a_level_may_be_set_at_any_time(run_program: RunProgram) -> None:
         import io, logging
         from distributed_consistent_cache import Cache
         cache = Cache(gossip_interval=None)
-        # Logged at a level that nobody listens to yet.
+        # Logged at a level that is not enabled yet.
         cache.fail_node(0)
         stream = io.StringIO()
         logging.basicConfig(level=logging.INFO, format="%(message)s", stream=stream)

@@ -36,7 +36,7 @@ def test_what_a_cache_does_is_collected_until_it_is_closed(reader: InMemoryMetri
     cache = Cache(nodes=1)
     otel.instrument(cache, "users", meter_provider=MeterProvider([reader]))
     cache.put("key", 1)
-    cache.get("key"), cache.get("nobody")
+    cache.get("key"), cache.get("absent")
     cache.get_or_compute("other", lambda: 2, ttl=60)
     found = read(reader)
     assert found["cache.requests", "get", "hit"] == 1

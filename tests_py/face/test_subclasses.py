@@ -22,7 +22,7 @@ class Counting(Cache):
 def test_a_cache_of_the_users_own_class_is_a_cache(tmp_path: Path) -> None:
     with Counting(2, gossip_interval=None) as cache:
         cache.put("key", [1], 1)
-        assert (cache.get("key"), cache.get("nobody", 5)) == (([1], 1), (5, -1))
+        assert (cache.get("key"), cache.get("absent", 5)) == (([1], 1), (5, -1))
         assert cache.gets == 2
         cache.save(tmp_path / "cache")
     assert cache.closed

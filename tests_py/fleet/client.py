@@ -1,4 +1,4 @@
-"""One client process of a bad day: some threads that read and write, and note what they did.
+"""One client process of a fault-injection run: threads that read and write, and record their calls.
 
     client.py NUMBER SEED SERVERS COPIES RATE    in a folder with a socket 0, 1, 2 .. for each server, until stdin ends
 
@@ -42,7 +42,7 @@ SINCE_1970: Final = time.time_ns() - time.monotonic_ns()
 
 
 def now() -> int:
-    """Microseconds since 1970, by a clock that nobody sets."""
+    """Microseconds since 1970, by a clock that cannot be set."""
     return (time.monotonic_ns() + SINCE_1970) // 1000
 
 
@@ -59,7 +59,7 @@ class Client:
         self.seed, self.copies, self.rate = seed, copies, rate
         self.cache = connect(servers, copies)
         self.over = threading.Event()
-        # Which of those that are written often was read last: that is near.
+        # The hot key that was read last, which is therefore in the near cache.
         self.last = "key-0"
         self.file = os.open("log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
@@ -74,7 +74,7 @@ class Client:
         while not self.over.wait(chance.expovariate(self.rate)):
             began = now()
             calls = [self.read, self.read, self.read_many, self.write, self.write, self.remove]
-            # This process was stopped: what is near was changed by others meanwhile, and nothing was heard of it.
+            # This process was paused, so it missed the invalidations of its near cache.
             if began - ended > STALE:
                 calls = [self.read_last]
             try:
@@ -154,11 +154,11 @@ class Client:
                     heard[server.id] = now()
 
     def await_repair(self) -> None:
-        """Nothing is wrong with any server now, and nobody asks for a repair: all are live soon."""
+        """The faults are over, so all servers must become live soon without a manual repair."""
         began = time.monotonic()
         while stay := {server.id: server.state for server in self.cache.servers() if server.state != "live"}:
             if time.monotonic() - began > REPAIR_SECONDS:
-                return self.note("wrong", f"F6: nobody repairs {stay}")
+                return self.note("wrong", f"F6: not repaired: {stay}")
             time.sleep(0.05)
         return None
 
@@ -169,7 +169,7 @@ def a_key(chance: random.Random) -> str:
 
 
 def main() -> None:
-    """Work until somebody says that it is enough, or kills this process."""
+    """Work until stdin is closed or this process is killed."""
     number, seed, servers, copies, rate = sys.argv[1:]
     client = Client(f"{seed} {number}", int(servers), int(copies), int(rate))
     threads = [threading.Thread(target=client.work, args=(thread,)) for thread in range(THREADS)]

@@ -1,4 +1,4 @@
-"""Bad days of real servers: some seconds in which clients work while servers and clients have faults of all kinds.
+"""Fault-injection runs on real servers: clients work for some seconds, while servers and clients have faults.
 
     PYTHONPATH=tests_py python -m fleet.days --minutes 30 --seed 1
 
@@ -41,7 +41,7 @@ ENVIRONMENT: Final = {
 CLIENTS: Final = 4
 SECONDS: Final = 15.0
 
-# A call asks how the servers are if nobody did lately, and then at most three times for what it wants, with one timeout
+# A call sends a heartbeat if there was none lately, and then makes at most three attempts, with one timeout
 # each time; and this machine may be busy.
 LONGEST: Final = round((5 * TIMEOUT + 1.5) * 1e6)
 
@@ -280,7 +280,7 @@ def _evicts(day: Day, server: Server, chance: random.Random) -> tuple[int, int]:
 
 
 def _replica(day: Day, server: Server, chance: random.Random) -> tuple[int, int]:
-    """It has what another has, its ledger included, and takes no writes."""
+    """The server becomes a read-only replica of another, including its metadata key."""
     other = chance.choice([other for other in day.servers if other is not server])
     port = free_port()
     # The other one may have a fault as well: then this one waits for it.

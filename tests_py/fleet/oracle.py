@@ -31,14 +31,14 @@ class Fault(NamedTuple):
     ended: int
     # It lost memory, or may have.
     forgets: bool = False
-    # Until then nobody can know that it did: and what is older than something that was forgotten is a new write.
+    # Until then no client can detect the loss, and a write older than a lost one is accepted.
     unnoticed_until: int = 0
     # It certainly answered nothing from then until then.
     silent: tuple[int, int] = (0, 0)
 
 
 class Write(NamedTuple):
-    """A write that was acknowledged as the newest, and how many servers have it for certain; 0 if nobody says so."""
+    """A write that was acknowledged as the newest, and how many servers certainly have it; 0 if that is unknown."""
 
     client: int
     key: str
@@ -122,7 +122,7 @@ class Oracle:
                     continue
                 if read.rank and (write := self.newer(history, read, STALE)):
                     self.tell("F2", f"{read} is older than {write}", write, read)
-                # It was the newest long before, and nobody can have removed it.
+                # It was the newest long before, and no client can have removed it.
                 is_value = known.rank > history.highest_remove(read.ended)
                 is_wrong_miss = not read.rank and is_value and not self.may_be_quarantined(read)
                 if is_wrong_miss and self.has(known, read.began, read.ended, read.client):

@@ -70,7 +70,7 @@ def test_the_oracle_knows_who_may_have_forgotten_what_and_who_is_heard() -> None
     assert broken(*lost, before=2, after=(2, 2)) == set()
     cut = Fault(1, 2, "cut", LATE - 1, LATE)
     assert broken(stale, lost[0], cut) == set(), "the one that has it is not heard"
-    assert broken(stale, lost[0], cut._replace(client=3)) == {"F2"}, "by somebody else"
+    assert broken(stale, lost[0], cut._replace(client=3)) == {"F2"}, "another client is partitioned"
     # One server was away while one took the write: so it was the other.
     one, away = Write(1, "key", 20, 30, 6, 0, 1), Fault(0, None, "stopped", 9, 41, silent=(10, 40))
     assert broken(one, away, before=2) == {"F5"}

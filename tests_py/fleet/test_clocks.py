@@ -14,7 +14,7 @@ from helpers import wait_until
 
 SECOND = 1_000_000
 
-# The seconds of a server's clock, with which its answer to a beat begins.
+# The seconds of a server's clock, with which its heartbeat reply begins.
 TIME = re.compile(rb"(\*\d+\r\n\$10\r\n)(\d{10})")
 
 BY_THE_CLOCK: dict[str, Callable[[Cache], object]] = {
@@ -54,7 +54,7 @@ def test_a_server_refuses_a_clock_that_is_ahead(verb: str, told_ahead: Callable[
     with Cache.connect(told_ahead(3600), timeout=20) as cache:
         with pytest.raises(CacheError, match="its clock is more than 5 seconds behind"):
             BY_THE_CLOCK[verb](cache)
-        assert cache.put("key", "nobody is silenced", 1)
+        assert cache.put("key", "still writable", 1)
         assert cache.put("key", "the user's timestamp is taken as it is", cache.now())
     with Cache.connect(told_ahead(3), timeout=20) as cache:
         BY_THE_CLOCK[verb](cache)

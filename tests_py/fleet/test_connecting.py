@@ -179,7 +179,7 @@ def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address:
         with pytest.raises(CacheError, match="reads unsigned pickles: pass signing_key="):
             local.add_server(tcp)
         trusting.add_server(tcp)
-        # Another process may add one: this one hears of it, and does not ask it.
+        # Another process may add one: this client learns of it, but does not connect to it.
         wait_until(lambda: len(local.servers()) == 2)
         trusting.sync()
         assert [server.version is None for server in local.servers()] == [False, True]

@@ -1,6 +1,6 @@
-"""What a process has read from servers is near: an answer at once, as long as it is known to be right.
+"""The near cache answers reads without a round trip, as long as its entries are known to be current.
 
-On bad days, with servers and processes that are killed, stopped and cut off, each answer is held against what was
+With servers and processes that are killed, paused and partitioned, each answer is compared with the writes
 acknowledged two seconds before: test_bad_days.py.
 """
 
@@ -91,7 +91,7 @@ def test_many_at_once_ask_for_what_is_not_near(connect: Connect) -> None:
     half = [f"key {number}" for number in range(50)]
     wait_until(lambda: len(cache.get_many(half)) == 50 and near(cache).keys >= 50)
     before = near(cache).hits
-    found = cache.get_many([*half, "key 99", "nobody"])
+    found = cache.get_many([*half, "key 99", "absent"])
     assert found == {f"key {number}": (number, 1) for number in [*range(50), 99]}
     assert near(cache).hits >= before + 50
 
@@ -103,7 +103,7 @@ def test_each_get_is_a_hit_or_a_miss_wherever_it_was_answered(connect: Connect) 
     before = cache.stats()
     for _ in range(100):
         cache.get("key")
-        cache.get("nobody")
+        cache.get("absent")
     stats = cache.stats()
     assert (stats.hits - before.hits, stats.misses - before.misses) == (100, 100)
     assert near(cache).hits > 50

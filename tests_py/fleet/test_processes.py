@@ -29,7 +29,7 @@ assert cache.get("key")[0] == "value"
 exec(sys.argv[2])
 """
 
-# It reads one key after the other: once each is near, until its value is another. Then it says when the last call began
+# It reads each key until it is in the near cache, and then until its value changes. It prints when the last call began
 # that was answered by the old one.
 READER = """
 import sys, time
@@ -56,23 +56,23 @@ def test_processes_that_come_and_go_leave_no_connection_behind() -> None:
         lines = server.ask("INFO", "clients").decode().splitlines()
         return next(int(line.split(":")[1]) for line in lines if line.startswith("connected_clients:"))
 
-    nobody = connected()
+    baseline = connected()
     ends = {"cache.close()": 0, "pass": 0, "os._exit(0)": 0, "os.kill(os.getpid(), signal.SIGKILL)": -signal.SIGKILL}
     with Cache.connect(server.url, timeout=20):
         # One connection each for reads, writes and invalidations.
-        wait_until(lambda: connected() == nobody + 3)
+        wait_until(lambda: connected() == baseline + 3)
         for _ in range(3):
             started = [subprocess.Popen([sys.executable, "-c", SHORT, server.url, end]) for end in ends]
             assert [process.wait(60) for process in started] == list(ends.values())
-        wait_until(lambda: connected() == nobody + 3)
-    wait_until(lambda: connected() == nobody)
+        wait_until(lambda: connected() == baseline + 3)
+    wait_until(lambda: connected() == baseline)
     server.kill()
 
 
 @pytest.mark.slow
 def test_a_process_that_was_stopped_does_not_begin_with_an_old_answer() -> None:
     server = servers.Server()
-    # Once is not enough: it may hear of the change before it reads.
+    # One round is not enough: the invalidation may arrive before the read.
     keys = "abcd"
     with Cache.connect(server.url, timeout=20) as cache:
         cache.put_many(dict.fromkeys(keys, "old"))

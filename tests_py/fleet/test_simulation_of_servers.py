@@ -1,4 +1,4 @@
-"""A fleet of servers can be simulated in a bad world: every promise is kept there, and what happened comes again."""
+"""The fleet simulator injects faults, checks every invariant, and can replay a run."""
 
 import inspect
 from collections.abc import Callable

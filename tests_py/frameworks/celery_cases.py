@@ -22,7 +22,7 @@ class Backend(Tested):
         super().__init__(app, os.environ["LOCATION"] if backend == "memory://" else backend, **kwargs)
 
     def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> Any:
-        # Who sends the tasks says how many they are. Here nobody sends them.
+        # The sender of the tasks sets their count. This test has no sender.
         super()._apply_chord_incr(header_result_args, body, **kwargs)
         self.set_chord_size(header_result_args[0], len(header_result_args[1]))
 

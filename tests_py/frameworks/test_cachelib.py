@@ -133,7 +133,7 @@ def test_the_workers_of_the_example_share_reports_and_sessions(tmp_path: Path) -
     answers: list[dict[str, Any]] = []
 
     def several_have_answered() -> bool:
-        # Nobody listens at first.
+        # The port is not open at first.
         with contextlib.suppress(OSError), browser.open(f"http://127.0.0.1:{port}/ada", timeout=30) as answer:
             answers.append(json.load(answer))
         return len({answer["answered_by"] for answer in answers}) > 1

@@ -140,7 +140,7 @@ def test_a_result_waits_for_the_server_that_is_to_keep_it() -> None:
     results = backend(server.url, cache_backend_options={"timeout": 0.1})
     results.mark_as_done("first", 1)
     server.kill()
-    # To whoever asks, it is as if it were not there yet.
+    # To a caller, the result looks pending.
     assert results.get_state("second") == states.PENDING
     storing = threading.Thread(target=results.mark_as_done, args=("second", 2))
     storing.start()

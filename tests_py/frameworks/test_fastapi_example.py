@@ -46,7 +46,7 @@ def test_what_one_worker_made_all_have_until_it_changes(tmp_path: Path) -> None:
         def prices() -> set[int]:
             return {(ask(port, f"products/7?visit={visit}") or {})["product"]["price"] for visit in range(len(pages))}
 
-        # A worker hears of the change within milliseconds.
+        # A worker receives the invalidation within milliseconds.
         wait_until(lambda: prices() == {12})
 
 

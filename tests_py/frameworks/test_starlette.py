@@ -89,7 +89,7 @@ def test_of_many_who_miss_a_page_one_calls_the_app(cache: Cache) -> None:
 
 @pytest.mark.timing
 def test_nobody_waits_for_what_is_not_kept_or_fails() -> None:
-    """All are within the app at once: else nobody would leave it."""
+    """All requests are in the app at once: otherwise none would leave it."""
     within = 0
 
     async def together(request: Request) -> Response:
@@ -275,14 +275,14 @@ def test_nobody_gets_the_page_of_anothers_session() -> None:
     async def greet(request: Request) -> Response:
         if request.query_params:
             request.session.update(request.query_params)
-        return Response(request.session.get("user", "nobody"), headers=GOOD)
+        return Response(request.session.get("user", "guest"), headers=GOOD)
 
     app = CacheMiddleware(SessionMiddleware(Route("/{path}", greet), secret_key="of a test"), Cache(nodes=1))
 
     async def main() -> None:
         transport = httpx.ASGITransport(app)
         users = {
-            name: httpx.AsyncClient(transport=transport, base_url="http://test") for name in ("nobody", "Ada", "Bob")
+            name: httpx.AsyncClient(transport=transport, base_url="http://test") for name in ("guest", "Ada", "Bob")
         }
         for name in ("Ada", "Bob"):
             await users[name].get("/login", params={"user": name})

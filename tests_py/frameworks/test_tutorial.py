@@ -135,5 +135,5 @@ def test_the_reader_sees_what_the_tutorial_shows(tmp_path: Path) -> None:
                     numbers.wait_for(shown, server.said)
                     terminal = open_ones.enter_context(opened(tmp_path, environment))
                 else:
-                    # Another worker hears of a change some milliseconds later: before a reader can ask it.
+                    # Other workers receive an invalidation within milliseconds, sooner than a reader can type.
                     numbers.wait_for(shown, partial(terminal.run, numbers.meant(command)))

@@ -46,5 +46,5 @@ def test_those_that_run_are_listed_and_names_do_nothing_to_a_terminal() -> None:
 def test_wrong_usage_and_what_cannot_be_done_are_told() -> None:
     assert run("start", "shop", "--memory", "much").returncode == 2
     assert run("stop").returncode == 2
-    missing = run("stop", "nobody")
+    missing = run("stop", "absent")
     assert (missing.returncode, missing.stdout) == (0, "The server is not running.\n")

@@ -57,7 +57,7 @@ def runs(command: list[str], folder: Path) -> Iterator[Path]:
 
 
 def ask(port: int, path: str) -> dict[str, Any] | None:
-    """What a worker answers; None while nobody listens."""
+    """A worker's response, or None while the port is not open."""
     try:
         with OPENER.open(f"http://127.0.0.1:{port}/{path}", timeout=30) as answer:
             found: dict[str, Any] = json.load(answer)

@@ -1,4 +1,4 @@
-"""The processes of a host share a server that nobody set up; it is there while somebody uses it, whatever dies."""
+"""The processes of a host share a server that starts by itself, and runs as long as any of them uses it."""
 
 import contextlib
 import os

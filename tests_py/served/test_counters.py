@@ -29,7 +29,7 @@ def declared() -> list[Counter]:
 def test_all_are_found() -> None:
     names = [counter.name for counter in declared()]
     assert len(names) == DECLARED.read_text(encoding="utf-8").count(': "') >= 11
-    # Whoever reads a report finds them in this order.
+    # A report lists them in this order.
     with Cache() as cache:
         keys = list(cache.stats().as_dict())
     assert [key for key in keys if key in names] == names

@@ -1,5 +1,5 @@
 """The dashboard, in a real browser without a screen: it loads, draws, shows a failed node within two seconds, explains
-keys, says when nobody answers, and touches nothing on the page when nothing changes."""
+keys, reports an unreachable server, and leaves the page untouched when nothing changes."""
 
 import contextlib
 import functools
@@ -208,7 +208,7 @@ def test_the_key_explorer_answers(cache: Cache, server: Server, open_page: Any) 
     assert page.locator("#owner-rows tr").first.locator("td").all_text_contents()[1:5] == [
         "live", "yes", "the value", f"{2**62 + 1}",
     ]  # fmt: skip
-    assert "no live node has it" in explain(page, "nobody")
+    assert "no live node has it" in explain(page, "absent")
     cache.remove("user:2")
     assert "the key was removed" in explain(page, "user:2")
     cache.fail_node(cache.owners("user:3")[0])

@@ -1,4 +1,4 @@
-"""`cache.serve()` answers whoever asks from this machine, whatever they send, and ends with the cache."""
+"""`cache.serve()` answers any local client, survives malformed requests, and stops with the cache."""
 
 import contextlib
 import errno
@@ -138,7 +138,7 @@ def test_only_the_names_of_this_machine_are_answered_to(server: Server) -> None:
         f"127.0.0.1:{port}", f"localhost:{port}", f"LOCALHOST:{port}", f"[::1]:{port}", f"127.0.0.2:{port}",
         # Behind a forwarded port: ssh -L, kubectl port-forward, docker -p.
         "localhost:9000", "127.0.0.1:1", "[::1]:65535", "localhost", "127.0.0.1", "[::1]",
-        # Nobody else can have them.
+        # These names always mean this machine.
         "localhost.", f"cache.localhost:{port}",
     ):  # fmt: skip
         assert ask(server, "/healthz", host=host)[0] == 200, host
@@ -466,7 +466,7 @@ def test_clients_that_hold_on_to_their_places_keep_nobody_out(sent: bytes, serve
     finally:
         ended.set()
         holder.join()
-    # Those that hold a place are hung up on after 5 s at the soonest: nobody waits for that.
+    # Idle connections are closed after 5 s at the soonest, and no request may wait for that.
     assert sorted(waited)[2] < 1, waited
 
 
@@ -673,8 +673,8 @@ assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 ENDINGS = {
     "a server": "",
-    "a server and nobody who holds it": "del server",
-    "a server and nobody who holds the cache": "del cache",
+    "an unreferenced server": "del server",
+    "a server of an unreferenced cache": "del cache",
     "a server that was closed": "server.close()",
     "a connection that is open": "kept = socket.create_connection(('127.0.0.1', server.port))",
     "a server in a module": "sys.modules['keeps it'] = server",
