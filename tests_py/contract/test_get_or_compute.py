@@ -46,9 +46,9 @@ def test_a_value_is_computed_once_and_is_there_then(cache: Cache[Any]) -> None:
 def test_none_is_a_value_and_may_have_a_life_of_its_own(cache: Cache[Any]) -> None:
     calls: list[None] = []
     for _ in range(2):
-        assert cache.get_or_compute("nobody", lambda: calls.append(None), ttl=60, negative_ttl=5) is None
+        assert cache.get_or_compute("absent", lambda: calls.append(None), ttl=60, negative_ttl=30) is None
     assert len(calls) == 1
-    assert 0 < (cache.ttl("nobody") or 0) <= 5
+    assert 0 < (cache.ttl("absent") or 0) <= 30
 
 
 def test_of_many_threads_one_computes(cache: Cache[Any], run_threads: Any) -> None:

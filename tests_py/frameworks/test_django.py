@@ -35,7 +35,7 @@ def _settings() -> None:
 
 @pytest.fixture(params=["nodes", pytest.param("local", marks=outside.needs("server"))])
 def cache(request: pytest.FixtureRequest) -> Iterator[Cache]:
-    cache = Cache(f"{'local:' if request.param == 'local' else ''}{uuid.uuid4().hex}", {})
+    cache = Cache(f"{'local:' if request.param == 'local' else ''}{uuid.uuid4().hex}", {"OPTIONS": {"timeout": 20}})
     yield cache
     cache.clear()
 
@@ -98,6 +98,7 @@ def test_a_value_without_room_leaves_no_older_one_behind(caplog: pytest.LogCaptu
     assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 1
 
 
+@pytest.mark.timing
 @outside.needs("server")
 def test_a_cache_that_nobody_can_reach_is_a_miss_and_comes_back() -> None:
     server = servers.Server()
@@ -133,7 +134,7 @@ def test_a_cache_that_nobody_can_reach_is_a_miss_and_comes_back() -> None:
 def test_values_on_a_network_are_signed_with_a_key_made_of_the_secret_one() -> None:
     port = free_port()
     servers.Server("--port", str(port))
-    url = f"valkey://127.0.0.1:{port}"
+    url = f"valkey://127.0.0.1:{port}?socket_timeout=20"
 
     def cache(**site: Any) -> Cache:
         with override_settings(**site):

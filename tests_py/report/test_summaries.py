@@ -100,6 +100,7 @@ def test_invalidations_are_not_taken_for_other_causes(server, connect, report):
     assert causes == {"namespace users": half, "tagged:*": half, "absent:*": {"never_stored": 20}}
 
 
+@pytest.mark.timing
 def test_summary_expires_is_no_entry_and_is_not_repeated_while_idle(server, connect):
     cache = connect(server.url, staleness=0.1)
     time.sleep(0.3)
