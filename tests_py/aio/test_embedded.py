@@ -40,6 +40,7 @@ def test_only_a_cache_has_another_face() -> None:
         AsyncCache({})  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_what_ten_thousand_tasks_and_some_threads_miss_is_computed_once() -> None:
     calls: list[int] = []
 

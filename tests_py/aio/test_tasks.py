@@ -60,6 +60,7 @@ def wait_for_connections(server: servers.Server, count: int) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_ten_thousand_tasks_share_two_connections(run: Any, server: servers.Server) -> None:
     async def main() -> None:
         async with await connect(server.url, timeout=20) as cache:

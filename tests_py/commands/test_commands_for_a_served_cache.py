@@ -231,6 +231,7 @@ def test_whole_numbers_arrive_whole(cache: Cache, url: str) -> None:
     assert all(type(value) is int for name, value in samples.items() if name.startswith("dcc_hits_total"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-", "> /dev/full", "2> /dev/full"])
 @pytest.mark.parametrize(
     "command", ["status", "status --json", "explain absent", "metrics", "top --count 1", "no-such"]

@@ -49,6 +49,7 @@ with Cache.connect(sys.argv[1], staleness=0.5, timeout=20) as cache:
 """
 
 
+@pytest.mark.slow
 def test_processes_that_come_and_go_leave_no_connection_behind() -> None:
     server = servers.Server()
 

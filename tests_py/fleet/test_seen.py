@@ -158,6 +158,7 @@ def test_the_alerts_ask_for_metrics_that_there_are(cache: Cache) -> None:
     assert all(samples(cache, name) for name in named)
 
 
+@pytest.mark.slow
 def test_keys_are_counted_exactly_or_by_a_sample_that_costs_the_same_for_any_number(cache: Cache) -> None:
     for first in range(0, 20_000, 1000):
         cache.put_many({f"key {number}": number for number in range(first, first + 1000)})

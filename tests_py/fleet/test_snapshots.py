@@ -121,6 +121,7 @@ def test_what_is_newer_stays_also_a_lifetime_that_was_decided_later(
     assert (cache.ttl("touched") or 0) <= 50
 
 
+@pytest.mark.slow
 def test_many_entries_of_all_sizes_are_in_the_file(connect: Callable[..., Cache], tmp_path: Path) -> None:
     cache = connect(compression=None, replicas=1)
     values = {f"key {number}": bytes(number % 97 * (number % 13) ** 3) for number in range(4000)}
