@@ -48,6 +48,7 @@ def test_items_come_in_any_shape(shape: str, count: int, cache: Cache) -> None:
     assert contents(cache) == {key: ("value" if shape == "set" else [key], 7) for key in keys}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", COUNTS)
 def test_bulk_calls_do_what_single_calls_do(count: int, cache: Cache, make_cache: MakeCache) -> None:
     keys = [f"key {number}" for number in range(count)]
@@ -89,6 +90,7 @@ def test_each_item_has_its_own_time_or_that_of_the_call(cache: Cache) -> None:
     assert 10**15 < cache.get("by the clock")[1] < cache.get("later")[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 100, 3000])
 def test_of_items_with_one_key_the_later_is_the_newer(count: int, cache: Cache) -> None:
     for _ in range(20):

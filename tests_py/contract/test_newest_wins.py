@@ -98,6 +98,7 @@ BUNCHES: list[list[Write]] = [
 ]
 
 
+@pytest.mark.slow
 @ties_on_purpose
 @pytest.mark.parametrize("bunch", BUNCHES)
 def test_every_order_of_arrival_ends_the_same(bunch: list[Write], cache: Cache) -> None:
