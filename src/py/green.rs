@@ -8,12 +8,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::task::Waker;
 
-use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::PyDict;
 
 use super::asyncio::executor::LoopExecutor;
+use super::runtime::once::{Once, intern};
 use super::runtime::unwinding::Run;
 use crate::remote::executor::LocalExecutor;
 use crate::system::block_on::{Scheduler, with_scheduler};
@@ -47,9 +46,9 @@ pub(super) fn outside<T>(run: impl FnOnce() -> T) -> T {
 /// The driver of this thread's hub and its executor, if the caller is a greenlet that may switch to it.
 #[inline]
 fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopExecutor>)>> {
-    static MODULES: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
+    static MODULES: Once<Py<PyDict>> = Once::new();
     let modules =
-        MODULES.get_or_try_init(py, || PyResult::Ok(py.import("sys")?.getattr("modules")?.cast_into()?.unbind()))?;
+        MODULES.get_or_try_init(|| PyResult::Ok(py.import("sys")?.getattr("modules")?.cast_into()?.unbind()))?;
     let modules = modules.bind(py);
     if !modules.contains(intern!(py, "gevent"))? && !modules.contains(intern!(py, "eventlet"))? {
         return Ok(None);

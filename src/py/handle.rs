@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
@@ -18,6 +17,7 @@ use super::hot::HotValues;
 use super::pickle::decode::{FetchedValue, Unpacker, hit};
 use super::pickle::format::Format;
 use super::runtime::interpreter;
+use super::runtime::once::intern;
 use super::runtime::process::{self, Background};
 use super::runtime::refcounts::ForeignCalls;
 use crate::embedded::cluster::Cluster;

@@ -15,12 +15,12 @@ use pyo3::exceptions::{
     PyBaseException, PyImportError, PyKeyError, PyMemoryError, PyOSError, PySyntaxError, PySystemExit, PyUnicodeError,
 };
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyList, PyString, PyTuple, PyType};
 
 use crate::py::errors::made;
 use crate::py::given;
 use crate::py::pickle::objects::has_room;
+use crate::py::runtime::once::Once;
 use crate::py::runtime::unwinding::Run;
 
 thread_local! {
@@ -327,7 +327,7 @@ impl MessageSlot {
 
 /// A `str` subclass whose `repr` has a suffix. It behaves like the key otherwise, and is copied as a plain `str`.
 fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
-    static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+    static CLASS: Once<Py<PyType>> = Once::new();
     let make = || {
         let partialmethod = py.import("functools")?.getattr("partialmethod")?;
         let body = PyDict::new(py);
@@ -337,7 +337,7 @@ fn shown_key(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
         let class = py.get_type::<PyType>().run(("Key", (py.get_type::<PyString>(),), body))?;
         Ok::<_, PyErr>(class.cast_into::<PyType>()?.unbind())
     };
-    Ok(CLASS.get_or_try_init(py, make)?.bind(py))
+    Ok(CLASS.get_or_try_init(make)?.bind(py))
 }
 
 #[pyfunction]

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
-use pyo3::{PyTraverseError, PyVisit, intern};
+use pyo3::{PyTraverseError, PyVisit};
 
 use super::engine::Engine;
 use super::generations::Levels;
@@ -22,6 +22,7 @@ use super::hot::Atoms;
 use super::key_text::KeyText;
 use super::lookup::Options;
 use super::read_through::{Freshness, NoHit, ReadThrough};
+use super::runtime::once::intern;
 use super::runtime::refcounts::ForeignCalls;
 use super::runtime::unwinding::Run;
 use crate::system::stripes::Striped;

@@ -6,11 +6,12 @@
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
-use pyo3::{PyTraverseError, PyVisit, intern};
+use pyo3::{PyTraverseError, PyVisit};
 use smallvec::SmallVec;
 
 use super::text::{CHARS_MAX, write_plain};
 use crate::py::key_text::KeyText;
+use crate::py::runtime::once::intern;
 use crate::py::runtime::unwinding::call;
 
 /// The arguments of a call.

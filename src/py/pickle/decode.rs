@@ -11,7 +11,6 @@
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBool, PyBytes, PyTuple};
 use rayon::prelude::*;
 
@@ -28,6 +27,7 @@ use crate::model::known::Read;
 use crate::model::value::{Form, Value};
 use crate::model::version::{Timestamp, Version};
 use crate::py::errors::raise;
+use crate::py::runtime::once::Once;
 use crate::py::runtime::unwinding::call;
 use crate::system::shortage;
 use crate::system::workers;
@@ -380,10 +380,10 @@ fn text(rest: &[u8], len: usize) -> Option<&[u8]> {
     }
 }
 
-static LOADS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+static LOADS: Once<Py<PyAny>> = Once::new();
 
 fn unpickle<'py>(pickled: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = pickled.py();
-    let loads = LOADS.get_or_try_init(py, || py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
+    let loads = LOADS.get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
     call(loads, &[pickled.as_ptr()])
 }

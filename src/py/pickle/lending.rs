@@ -6,12 +6,12 @@
 use super::buffers::{Kind, READ_ONLY, TAG};
 use super::objects::{Copying, byte_array, bytes_object, bytes_of};
 use super::plain;
+use crate::py::runtime::once::Once;
 use crate::py::runtime::unwinding::Run;
 use crate::values::lent::OwnedValue;
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyMemoryView, PyTuple};
 use std::ffi::{c_int, c_void};
 
@@ -114,7 +114,7 @@ impl Lending {
     }
 }
 
-static LOADS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+static LOADS: Once<Py<PyAny>> = Once::new();
 
 /// `pickle.loads` with out-of-band buffers.
 ///
@@ -125,7 +125,7 @@ pub(crate) fn loads<'py>(
     pickle: &[u8],
     buffers: Vec<Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyAny>> {
-    let loads = LOADS.get_or_try_init(py, || py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
+    let loads = LOADS.get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
     let options = PyDict::new(py);
     options.set_item("buffers", buffers)?;
     loads.run_with((bytes_of(py, &[pickle], Copying::Detached)?,), Some(&options))

@@ -8,9 +8,9 @@
 //! the types and ranges that pickle writes for it. So a call's time is bounded by its arguments, and no call creates an object
 //! that the class itself would not.
 
+use crate::py::runtime::once::Once;
 use crate::py::runtime::unwinding::Run;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyFloat, PyInt, PyString, PyTuple, PyType};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,11 +28,11 @@ struct Plain {
     module: &'static str,
     name: &'static str,
     kind: Kind,
-    class: PyOnceLock<Py<PyType>>,
+    class: Once<Py<PyType>>,
 }
 
 const fn plain(module: &'static str, name: &'static str, kind: Kind) -> Plain {
-    Plain { module, name, kind, class: PyOnceLock::new() }
+    Plain { module, name, kind, class: Once::new() }
 }
 
 static PLAIN: [Plain; 7] = [
@@ -51,7 +51,7 @@ const DECIMAL_BYTES_MAX: usize = 4300;
 impl Plain {
     /// The class, looked up at its first use. `None` while it is replaced, as libraries that freeze time do.
     fn class<'py>(&'static self, py: Python<'py>) -> Option<&'py Bound<'py, PyType>> {
-        if let Some(class) = self.class.get(py) {
+        if let Some(class) = self.class.get() {
             return Some(class.bind(py));
         }
         let class = py.import(self.module).ok()?.getattr(self.name).ok()?.cast_into::<PyType>().ok()?;
@@ -61,7 +61,7 @@ impl Plain {
         if !is_itself {
             return None;
         }
-        Some(self.class.get_or_init(py, || class.unbind()).bind(py))
+        Some(self.class.get_or_init(|| class.unbind()).bind(py))
     }
 }
 
@@ -73,8 +73,7 @@ pub(crate) fn find<'py>(py: Python<'py>, module: &str, name: &str) -> Option<Bou
 
 /// What the class makes of these arguments; `None` when it is another object, or they are not those that pickle writes.
 pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyTuple>) -> Option<Bound<'py, PyAny>> {
-    let py = callable.py();
-    let kind = PLAIN.iter().find(|plain| plain.class.get(py).is_some_and(|class| class.is(callable)))?.kind;
+    let kind = PLAIN.iter().find(|plain| plain.class.get().is_some_and(|class| class.is(callable)))?.kind;
     let first = arguments.get_borrowed_item(0).ok()?;
     let second = arguments.get_borrowed_item(1).ok();
     let is_written_by_pickle = match kind {
@@ -109,7 +108,7 @@ pub(crate) fn call<'py>(callable: &Bound<'py, PyAny>, arguments: &Bound<'py, PyT
 /// Whether an object is of exactly one of these classes, which are all immutable.
 pub(crate) fn is_instance(object: &Bound<'_, PyAny>) -> bool {
     let class = object.get_type();
-    let is_class = |plain: &'static Plain| match plain.class.get(object.py()) {
+    let is_class = |plain: &'static Plain| match plain.class.get() {
         Some(known) => class.is(known),
         None => {
             class.name().is_ok_and(|name| name == plain.name)
@@ -130,12 +129,8 @@ pub(crate) fn is_decimal(object: &Bound<'_, PyAny>) -> bool {
 }
 
 fn is_a(object: &Bound<'_, PyAny>, kind: Kind) -> bool {
-    let class = |plain: &&Plain| plain.kind == kind && plain.class.get(object.py()).is_some();
-    PLAIN
-        .iter()
-        .find(class)
-        .and_then(|plain| plain.class.get(object.py()))
-        .is_some_and(|class| object.get_type().is(class))
+    let class = |plain: &&Plain| plain.kind == kind && plain.class.get().is_some();
+    PLAIN.iter().find(class).and_then(|plain| plain.class.get()).is_some_and(|class| object.get_type().is(class))
 }
 
 /// At most a timezone follows.

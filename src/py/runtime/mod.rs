@@ -3,6 +3,7 @@
 pub(super) mod interpreter;
 pub(super) mod interrupts;
 pub(super) mod logging;
+pub(super) mod once;
 pub(super) mod process;
 pub(super) mod refcounts;
 pub(super) mod unwinding;
