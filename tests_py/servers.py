@@ -81,9 +81,10 @@ class Server:
             Path(self.folder.name, "dump.rdb").unlink(missing_ok=True)
         own = ("--port", "0", "--unixsocket", self.socket, "--dir", self.folder.name, "--save", "", "--daemonize", "no")
         # Without `--bind`, a TCP port among the options would be open on every interface.
-        own += ("--bind", "127.0.0.1")
+        loopback = ("--bind", "127.0.0.1")
         advised = ("--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru", *_client_limit(self.executable))
-        self.process = subprocess.Popen([self.executable, *own, *advised, *self.options], stdout=subprocess.DEVNULL)
+        command = [self.executable, *own, *loopback, *advised, *self.options]
+        self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         began = time.monotonic()
         while not self._listens():
             assert self.process.poll() is None, "the server ends at once"
