@@ -114,7 +114,7 @@ fn clear_completes_during_writes_and_node_failures_and_later_puts_survive() {
             cache.clear().expect("open");
             cache.fail_node(round % 5, round % 2 == 0).expect("failed");
             cache.recover_node(round % 5).expect("recovered");
-            if began.elapsed() > Duration::from_millis(500) {
+            if began.elapsed() > Duration::from_millis(500) && puts.load(Ordering::Relaxed) > 100 {
                 break;
             }
         }

@@ -65,7 +65,7 @@ fn a_deployment_accepts_a_cluster_node_and_keeps_its_connection_after_a_redirect
         let with_database = accepting(&format!("{}?db=1", real.url()), Accepts::Deployment);
         assert_eq!(connect(&with_database), Err(ServerErrorKind::Database));
     });
-    with_each(&["--replicaof", "127.0.0.1", "1"], |real| {
+    with_each(&["--replicaof", "127.0.0.1", &free_port().to_string()], |real| {
         assert_eq!(connect(&accepting(&real.url(), Accepts::Deployment)), Err(ServerErrorKind::Replica));
         assert_eq!(connect(&accepting(&real.url(), Accepts::Sentinel)), Err(ServerErrorKind::NotSentinel));
     });

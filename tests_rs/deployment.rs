@@ -272,3 +272,8 @@ fn lower_sentinel_epoch_counts_only_after_the_primary_is_gone_for_long() {
     backend.transport().unreachable.set("new");
     assert_eq!([primary_after(1_000), primary_after(1_000), primary_after(9_000)], ["new", "new", "old"]);
 }
+
+#[test]
+fn clear_during_cluster_faults_hides_older_values() {
+    passes(&[1_006_111]);
+}

@@ -55,7 +55,7 @@ fn password_echoed_by_a_server_is_not_in_the_error() {
 }
 
 #[test]
-fn late_reply_is_not_given_to_a_later_request() {
+fn timing_late_reply_is_not_given_to_a_later_request() {
     let url = fake(|number, mut stream| {
         receive(&mut stream);
         send(&mut stream, GREETING.as_bytes());
@@ -142,7 +142,7 @@ fn unusable_server_gives_a_specific_error_with_advice() {
 }
 
 #[test]
-fn long_reply_does_not_time_out_while_it_makes_progress() {
+fn timing_long_reply_does_not_time_out_while_it_makes_progress() {
     const PARTS: usize = 6;
     // The server sends `parts` parts of a reply, each after half the call's timeout.
     let says = |parts: usize| {
@@ -172,7 +172,7 @@ fn long_reply_does_not_time_out_while_it_makes_progress() {
 }
 
 #[test]
-fn listen_returns_at_its_deadline_during_continuous_pushes() {
+fn timing_listen_returns_at_its_deadline_during_continuous_pushes() {
     let url = fake(|_, mut stream| {
         receive(&mut stream);
         send(&mut stream, GREETING.as_bytes());
@@ -189,7 +189,7 @@ fn listen_returns_at_its_deadline_during_continuous_pushes() {
 }
 
 #[test]
-fn send_times_out_if_the_server_does_not_read() {
+fn timing_send_times_out_if_the_server_does_not_read() {
     let url = fake(|_, mut stream| {
         receive(&mut stream);
         send(&mut stream, GREETING.as_bytes());

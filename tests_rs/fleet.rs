@@ -538,9 +538,9 @@ fn reads_and_removes_honour_the_quorum_and_all_means_all_reachable() {
 /// unknown to both client and server; a read just after the client found servers that knew of a clear; state from
 /// before a clear that deleted a later write; trusting a server that was still receiving rebalanced keys; near-cache
 /// entries from a former owner.
-const ONCE_BROKEN: [u64; 20] = [
+const ONCE_BROKEN: [u64; 21] = [
     46_528, 2_691, 3_026, 91_727, 147_396, 30_109_038, 20_060_612, 30_026_680, 9_107, 15_065, 22_009, 516_302,
-    1_005_824, 1_059_738, 3_450_970, 3_702_761, 3_209_794, 6_018_010, 7_004_381, 15_042_874,
+    1_005_824, 1_059_738, 3_450_970, 3_702_761, 3_209_794, 6_018_010, 7_004_381, 15_042_874, 3_677_090,
 ];
 
 #[test]

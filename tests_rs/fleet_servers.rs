@@ -32,7 +32,7 @@ use distributed_consistent_cache::{Cache, Config, wire};
 use crate::fleet::client_of;
 use crate::servers::{RealServer, programs, with_each};
 
-const TIMEOUT: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = crate::wire::LONG;
 
 fn transport(urls: &[String]) -> RespTransport {
     let named = urls.iter().map(|url| url.parse().expect("a URL")).collect();
@@ -291,7 +291,7 @@ fn killed_connection_fails_neither_a_read_nor_a_put() {
 }
 
 #[test]
-fn rust_api_works_on_a_server() {
+fn timing_rust_api_works_on_a_server() {
     with_each(&[], |server| {
         let config = Config::new(1, None).expect("valid");
         let cache = Cache::connect(&[server.url()], Options::default(), &config).expect("connected");

@@ -117,7 +117,13 @@ impl Drop for RealServer {
 fn run(program: &Path, folder: &Path, options: &[String]) -> Child {
     let mut command = Command::new(program);
     command.current_dir(folder).args(["--port", "0", "--unixsocket", "socket", "--save", "", "--logfile", "log"]);
-    command.args(options).stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("the server's program runs")
+    command
+        .args(["--bind", "127.0.0.1"])
+        .args(options)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("the server's program runs")
 }
 
 /// A port that is currently free.

@@ -115,7 +115,7 @@ fn large_values_arrive_intact_during_other_calls() {
 }
 
 #[test]
-fn hung_server_delays_one_call_and_is_reconnected() {
+fn timing_hung_server_delays_one_call_and_is_reconnected() {
     with_each(&[], |real| {
         let server = server(&real.url());
         ask(&server, &[b"SET", b"key", b"before"], LONG).expect("an answer");
@@ -219,7 +219,7 @@ fn misconfigured_servers_are_rejected_with_advice() {
         assert!(app.connect(Instant::now() + LONG).expect("logged in").run_id.is_none());
     });
     with_each(&["--cluster-enabled", "yes"], |real| assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::Cluster)));
-    with_each(&["--replicaof", "127.0.0.1", "1"], |real| {
+    with_each(&["--replicaof", "127.0.0.1", &free_port().to_string()], |real| {
         assert_eq!(refused(&real.url()).0, Some(ServerErrorKind::Replica))
     });
 }
