@@ -18,7 +18,7 @@ from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._transactions import view, writes
-from ._transactions.state import is_tracking, open_for
+from ._transactions.state import is_tracking
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -403,7 +403,7 @@ class AsyncCache(Generic[_Value]):
         if self._drivers is None:
             return self.cache.get_many(keys, on_error=on_error, read_quorum=read_quorum)
         driver = self._drivers.current()
-        if not open_for(self.cache) or isinstance(keys, (str, bytes)):
+        if not is_tracking(self.cache) or isinstance(keys, (str, bytes)):
             return await driver.wait(driver.native.get_many(self.cache, keys, on_error, read_quorum))
         keys = list(keys)
         found = await driver.wait(driver.native.get_many(self.cache, keys, on_error, read_quorum))

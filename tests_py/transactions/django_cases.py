@@ -9,11 +9,12 @@ from pathlib import Path
 
 import django
 import pytest
+from django.apps import apps
 from django.conf import settings
 from django.core.cache import caches
-from django.db import connections, transaction
+from django.db import connections, models, transaction
 from django.http import HttpResponse
-from django.test import Client
+from django.test import Client, TestCase
 from django.urls import path
 
 from .common import Cases
@@ -42,6 +43,8 @@ def _site(tmp_path_factory):
         CACHES={"default": backend},
     )
     django.setup()
+    meta = type("Meta", (), {"app_label": "tests", "db_table": "counter"})
+    type("Row", (models.Model,), {"__module__": __name__, "Meta": meta, "value": models.IntegerField()})
 
 
 @pytest.fixture
@@ -255,3 +258,34 @@ def test_first_use_inside_a_transaction_keeps_state_and_caches_no_row(begin, sql
     command = [sys.executable, "-c", FIRST_USE, KINDS[-1], str(PORT or database["NAME"]), begin, sql]
     folder = Path(__file__).parent.parent
     assert subprocess.check_output(command, cwd=folder, text=True, timeout=120).split() == kept
+
+
+@pytest.mark.parametrize("wrap", [lambda rows: rows, list, lambda rows: {"rows": rows}], ids=["lazy", "list", "nested"])
+def test_get_or_set_with_rows_caches_no_uncommitted_one(db, wrap):
+    backend = caches["default"]
+    backend.clear()
+    with db.rolled_back():
+        db.run(WRITE)
+        backend.get_or_set("rows", wrap(apps.all_models["tests"]["row"].objects.using(db.kind)))
+    assert backend.get("rows") is None
+
+
+def test_request_in_a_test_case_keeps_its_sets_from_before_its_first_write(db, cache):
+    def view(_):
+        cache.incr("requests")
+        cache.set("before", cache.get_value("before", 0) + 1)
+        db.run(WRITE)
+        cache.set("after", 1)
+        raise RollbackError
+
+    class Case(TestCase):
+        databases = frozenset(settings.DATABASES)
+
+    db.track(cache)
+    blocks = Case._enter_atomics()
+    try:
+        db.run(WRITE)
+        assert [get(view) for _ in range(3)] == [500] * 3
+        assert [cache.get_value(key) for key in ("requests", "before", "after")] == [3, 3, None]
+    finally:
+        Case._rollback_atomics(blocks)

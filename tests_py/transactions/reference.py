@@ -22,6 +22,7 @@ class Transaction:
     has_written: bool = False
     deferred: set = dataclasses.field(default_factory=set)
     deleted: set = dataclasses.field(default_factory=set)
+    locks: set = dataclasses.field(default_factory=set)
     visible: set = dataclasses.field(default_factory=set)
 
 
@@ -34,8 +35,8 @@ class Reference:
         self.open, self.ticks = {}, itertools.count()
         # For each key, when each context last deleted it. None stands for all keys.
         self.deletes = collections.defaultdict(dict)
-        # The keys that `add` has stored since the last clear, and whether their value is still that one.
-        self.locks = {}
+        # The keys that `add` has stored since their last delete.
+        self.locks = set()
 
     def ttl(self, key, version=None):
         seconds = self.redis.ttl(self.cache.make_key(key, version))
@@ -53,11 +54,10 @@ class Reference:
         transaction, private = self.open.pop(context), self._private(context)
         for key in transaction.deleted if is_committed and transaction.has_written else ():
             self.differences[REPEATED] += self.cache.delete(key) and key not in transaction.deferred
-            self.deletes[key][context] = next(self.ticks)
+            self._note_deleted(context, key)
         for key in transaction.deferred:
             if is_committed:
                 self.cache.set(key, self.cache.get(key, version=private), self.ttl(key, private))
-                self._note_overwritten(key)
             self.cache.delete(key, private)
 
     def _private(self, context):
@@ -81,11 +81,10 @@ class Reference:
     def _note_stored(self, context, key):
         if context in self.open:
             self.open[context].deleted.discard(key)
-        self._note_overwritten(key)
 
-    def _note_overwritten(self, key):
-        if key in self.locks:
-            self.locks[key] = False
+    def _note_deleted(self, context, key):
+        self.deletes[key][context] = next(self.ticks)
+        self.locks.discard(key)
 
     def _last_delete(self, key, contexts):
         times = itertools.chain(self.deletes[key].items(), self.deletes[None].items())
@@ -128,7 +127,9 @@ class Reference:
             return self.cache.add(key, value, 0, self._version(context, key))
         if is_added := self.cache.add(key, value, timeout, self._swap_version(context, key)):
             self._note_stored(context, key)
-            self.locks[key] = True
+            self.locks.add(key)
+            if context in self.open:
+                self.open[context].locks.add(key)
         return is_added
 
     def get_or_set(self, context, key, default, timeout):
@@ -142,8 +143,6 @@ class Reference:
             if transaction.has_written or is_outdated:
                 self.differences[UNSHARED] += 1
                 return default()
-        if not self.has_key(context, key) and timeout != 0:
-            self._note_overwritten(key)
         return self.cache.get_or_set(key, default, timeout, self._version(context, key))
 
     def incr(self, context, key, delta):
@@ -165,12 +164,15 @@ class Reference:
     def delete(self, context, key):
         had_deferred = self.cache.delete(key, self._private(context))
         had_value = self.cache.delete(key)
-        self.deletes[key][context] = next(self.ticks)
         if transaction := self.open.get(context):
             transaction.deferred.discard(key)
             transaction.visible.discard(key)
-            is_lock = key in self.locks and (self.locks[key] or not had_value)
-            (transaction.deleted.discard if is_lock else transaction.deleted.add)(key)
+            if key in self.locks or key in transaction.locks:
+                transaction.locks.add(key)
+                transaction.deleted.discard(key)
+            else:
+                transaction.deleted.add(key)
+        self._note_deleted(context, key)
         return had_deferred or had_value
 
     def delete_many(self, context, keys):

@@ -198,17 +198,23 @@ class StoredValueCases:
             clock.advance(0.001)
             assert cache.get_value("short") is None
 
-    @pytest.mark.parametrize("taken", ["inside", "before", "by another context", "after a miss"])
-    def test_release_of_a_lock_leaves_the_next_holder_alone(self, db, cache, taken):
+    @pytest.mark.parametrize("taken", ["inside", "before", "by another context", "after a miss and a query"])
+    @pytest.mark.parametrize("is_renewed", [False, True])
+    def test_release_of_a_lock_leaves_the_next_holder_alone(self, db, cache, taken, is_renewed):
         db.track(cache)
         if taken == "before":
             assert cache.add("lock", "held", 600)
         elif taken == "by another context":
             assert db.elsewhere(cache.add, "lock", "held", 600)
         with db.transaction() as current:
-            if taken == "inside" or (taken == "after a miss" and cache.get_value("lock") is None):
-                assert cache.add("lock", "held", 600)
+            if taken == "after a miss and a query":
+                assert cache.get_value("lock") is None
+                current.run(READ)
+            assert cache.add("lock", "held", 600) is (taken in ("inside", "after a miss and a query"))
+            if is_renewed:
+                cache.set("lock", "held", 900)
             current.run(WRITE)
+            cache.delete("lock")
             cache.delete("lock")
             assert db.elsewhere(cache.add, "lock", "held", 600)
         assert not cache.add("lock", "held", 600)
@@ -217,15 +223,38 @@ class StoredValueCases:
         db.track(cache)
 
         def fill(current):
-            if cache.get_value("row") is None:
+            if not read("row"):
+                cache.get("another key")
                 cache.add("row", current.run(READ), 600)
 
-        db.call(fill)
+        for read in (cache.get_value, cache.__contains__, lambda key: cache.get_many([key])):
+            db.call(fill)
+            with db.transaction() as current:
+                current.run(WRITE)
+                cache.delete("row")
+                db.elsewhere(db.call, fill)
+            assert cache.get_value("row") is None, read
+
+    def test_key_that_was_a_lock_before_its_last_delete_is_deleted_again(self, db, cache):
+        db.track(cache)
+        cache.add("key", 1)
+        cache.delete("key")
         with db.transaction() as current:
             current.run(WRITE)
-            cache.delete("row")
-            db.elsewhere(db.call, fill)
-        assert cache.get_value("row") is None
+            cache.delete("key")
+            db.elsewhere(lambda: cache.get_or_compute("key", lambda: "old", ttl=600))
+        assert cache.get_value("key") is None
+
+    def test_deferred_set_that_has_expired_spares_a_later_value(self, db, place):
+        clock = ManualClock()
+        with Cache(nodes=1, clock=clock) as cache:
+            db.track(cache)
+            with db.transaction() as current:
+                current.run(WRITE)
+                cache.set("key", "short", 5)
+                clock.advance(10)
+                db.elsewhere(cache.set, "key", "later")
+            assert cache.get_value("key") == "later"
 
     def test_bookkeeping_adds_no_visible_key(self, db, cache):
         db.track(cache)

@@ -156,3 +156,13 @@ def test_commit_spares_the_next_holder_of_a_lock_and_a_set_after_a_delete(run):
         return await cache.get_value("lock"), await cache.get_value("code")
 
     assert run(scenario) == ("second", "new")
+
+
+def test_set_does_not_lose_to_a_delete_that_its_transaction_awaited_in_another_task(run):
+    async def scenario(app):
+        async with app.transaction() as current:
+            await current.execute(READ)
+            await asyncio.gather(app.cache.delete("gathered"), asyncio.to_thread(app.cache.cache.delete, "threaded"))
+            return await app.cache.put_many({"gathered": 1, "threaded": 1})
+
+    assert run(scenario) == []

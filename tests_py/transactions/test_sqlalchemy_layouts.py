@@ -13,7 +13,11 @@ from fastapi import Depends, FastAPI
 from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
+import outside
+import servers
+from distributed_consistent_cache import Cache, QuorumError
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
+from helpers import wait_until
 
 from .databases import READ, WRITE, Counter, SQLAlchemy, make_engine
 
@@ -198,6 +202,95 @@ def test_session_on_a_given_connection_repeats_its_invalidation(db, value):
         session.execute(sa.text(WRITE))
         db.elsewhere(value)
     assert value() == db.value()
+
+
+@pytest.mark.parametrize("race", ["old row", "invalidation before commit"])
+def test_later_request_that_gets_a_row_from_a_shared_session_knows_its_transaction(db, value, race):
+    def later_request():
+        if race == "old row":
+            db.elsewhere(change_and_invalidate, db, value)
+            value(session)
+        else:
+            session.get(Counter, 1).value += 1
+            value.invalidate()
+            db.elsewhere(value)
+            session.commit()
+
+    with Session(db.engine) as session:
+        row = contextvars.Context().run(session.get, Counter, 1)
+        contextvars.Context().run(later_request)
+        assert row in session
+    assert value() == db.value()
+
+
+def test_row_that_another_session_has_loaded_is_not_cached(db, value):
+    with Session(db.engine) as session:
+        row = session.get(Counter, 1)
+    change_and_invalidate(db, value)
+    with Session(db.engine) as session:
+        session.add(row)
+        assert value(session) == db.value() - 1
+    assert value() == db.value()
+
+
+@pytest.mark.parametrize("hook", ["after_commit", "after_rollback"])
+def test_session_hook_runs_outside_the_transaction(db, cache, hook):
+    with Session(db.engine) as session:
+        sa.event.listen(session, hook, lambda _: (cache.delete("key"), cache.set("key", "new")))
+        session.execute(sa.text(WRITE))
+        cache.delete("other")
+        session.commit() if hook == "after_commit" else session.rollback()
+    assert cache.get_value("key") == "new"
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_set_in_a_session_on_a_given_transaction_waits_for_that_transaction(db, cache, is_committed):
+    with db.engine.connect() as connection:
+        connection.begin()
+        with Session(connection) as session:
+            row = session.get(Counter, 1)
+            row.value += 1
+            cache.set("key", "new")
+            session.flush()
+        assert db.elsewhere(cache.get_value, "key") is None
+        connection.commit() if is_committed else connection.rollback()
+    assert cache.get_value("key") == ("new" if is_committed else None)
+
+
+@pytest.mark.parametrize("arguments", [{}, {"number": object()}], ids=["missing", "unsupported"])
+def test_statement_that_was_never_sent_does_not_drop_a_set(db, cache, arguments):
+    with Session(db.engine) as session, session.begin():
+        session.execute(sa.text(WRITE))
+        cache.set("key", "new")
+        with pytest.raises(sa.exc.StatementError):
+            session.execute(sa.text("SELECT :number"), arguments)
+    assert cache.get_value("key") == "new"
+
+
+def test_flush_without_a_statement_in_autocommit_mode_stores_a_set(cache, autocommit):
+    with Session(autocommit) as session:
+        row = session.get(Counter, 1)
+        row.value = row.value
+        cache.set("key", "new")
+        session.flush()
+    assert cache.get_value("key") == "new"
+
+
+@outside.needs("server")
+def test_set_that_times_out_in_a_stall_is_not_turned_into_a_delete():
+    server, engine = servers.Server(), sa.create_engine("sqlite://")
+    with Cache.connect(server.url, timeout=2, near=None) as cache, Session(engine) as session:
+        track_transactions(cache, engine)
+        assert cache.set("key", "old")
+        session.begin()
+        server.stop()
+        with pytest.raises(QuorumError):
+            cache.set("key", "new")
+        server.go_on()
+        wait_until(lambda: cache.get_value("key") == "new")
+        assert cache.stats().journal["pending"] == 0
+    engine.dispose()
+    server.kill()
 
 
 # ---- private APIs

@@ -34,6 +34,7 @@ WRITES = [
     'SELECT "Archive"(1)',
     "SELECT * FROM billing.charge (%s)",
     "SELECT count(*) FROM t WHERE a IN (SELECT archive(b) FROM u)",
+    "SELECT json_import(%s), st_book(1)",
     "SELECT nextval('ids')",
     "SELECT pg_advisory_xact_lock(1)",
     "EXPLAIN ANALYZE UPDATE t SET a = 1",

@@ -12,6 +12,8 @@ import enum
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from .own_calls import DeleteLog
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
@@ -31,7 +33,9 @@ class Applied(enum.Enum):
     INVALIDATION = enum.auto()
     """A delete that is to be repeated."""
     FINAL = enum.auto()
-    """A stored value, or the release of a lock."""
+    """A stored value."""
+    LOCK = enum.auto()
+    """An `add`, a write after one, or the delete that releases it. No delete of the key is repeated."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -64,13 +68,14 @@ class Changes:
         self.outdated: dict[str, int] = {}
         # Invalidated keys that it has tried to compare-and-swap, and so must see as they are.
         self.swapped: set[str] = set()
+        self.deletes = DeleteLog()
         self.clears: dict[str, Clear] = {}
         # Other invalidations by name, each with whether it is needed only if the database has changed.
         self.repeats: dict[object, tuple[Step, bool]] = {}
 
     def apply(self, key: str, change: Applied, *, has_written: bool) -> None:
         """Record a change that acts at once. It replaces the key's deferred puts."""
-        self.keys[key] = [change]
+        self.keys[key] = [Applied.LOCK if self.is_lock(key) else change]
         self.keys.move_to_end(key)
         self.swapped.discard(key)
         if not has_written and len(self.keys) > _READ_ONLY_KEYS_MAX:
@@ -97,6 +102,14 @@ class Changes:
             if not change.is_discarded:
                 return change if change.uncommitted else Applied.FINAL
         return None
+
+    def is_lock(self, key: str) -> bool:
+        """Return whether the transaction has taken or released a key as a lock."""
+        return key in self.keys and self.keys[key][0] is Applied.LOCK
+
+    def is_final(self, key: str) -> bool:
+        """Return whether the cache has the transaction's last change of a key, and no repeat may undo it."""
+        return self.last(key) in (Applied.FINAL, Applied.LOCK)
 
     def invalidates(self, key: str) -> bool:
         """Return whether the transaction has invalidated a key. A value in the cache is then another caller's."""

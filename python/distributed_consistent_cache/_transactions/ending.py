@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from .._compute.driver import Driver
     from .._core import Cache
 
-# The cache rounds a TTL up to this. A value that has expired by the commit still replaces the older one.
+# The cache rounds a TTL up to this.
 _TTL_MIN_SECONDS: Final = 0.001
 # In an outage every transaction fails alike, so each type of error is logged only this often.
 _LOG_INTERVAL_SECONDS: Final = 10.0
@@ -51,7 +51,7 @@ class Ending:
             was_deleted = of_key[0] is Applied.INVALIDATION
             if puts := [change for change in of_key if isinstance(change, Put) and change in ready]:
                 self._puts[puts[-1]] = was_deleted
-            elif changes.last(key) is Applied.FINAL:
+            elif changes.is_final(key):
                 self._stored.append(key)
             elif was_deleted:
                 self._removed.append(key)
@@ -109,15 +109,17 @@ class Ending:
 
     async def _publish(self, put: Put, was_deleted: bool, driver: Driver) -> None:
         """Store a deferred value."""
-        key, ttl = put.key, max((put.expires_ms - self.cache._ttl_clock_ms()) / 1000, _TTL_MIN_SECONDS)
+        key, left = put.key, (put.expires_ms - self.cache._ttl_clock_ms()) / 1000
+        ttl = max(left, _TTL_MIN_SECONDS)
         try:
             value = put.load()
         except Exception:
             await driver.remove(key, None)
             raise
         try:
-            if not put.has_own_timestamp:
-                await self._store(driver, key, value, ttl, was_deleted=was_deleted)
+            if left > 0 and not put.has_own_timestamp:
+                await self._store(driver, put, value, ttl, was_deleted=was_deleted)
+            # A value that has expired replaces only what was there at the call.
             elif not await driver.put(key, value, put.timestamp, ttl) and was_deleted:
                 await driver.remove(key, None)
         except (ValueTooLargeError, SerializationError):
@@ -125,9 +127,10 @@ class Ending:
             await driver.remove(key, None)
             raise
 
-    async def _store(self, driver: Driver, key: str, value: Any, ttl: float, *, was_deleted: bool) -> None:
+    async def _store(self, driver: Driver, put: Put, value: Any, ttl: float, *, was_deleted: bool) -> None:
         """Store a value over any other, even one filled during the commit. Only a later delete or commit beats it."""
-        dated = self._dated = self._dated or self.cache.now()
+        # A hook of the commit may have made the put after the transaction was dated.
+        key, dated = put.key, max(self._dated or self.cache.now(), put.timestamp)
         with contextlib.suppress(CacheError):
             for event in (Event.COMMITTED, Event.DELETED) if was_deleted else (Event.COMMITTED,):
                 await driver.remove(history.record_key(event, key), dated)

@@ -15,7 +15,7 @@ import hashlib
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from .._core import CacheError
+from .._core import CacheError, NoLiveNodeError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -62,15 +62,17 @@ async def _last_writes(driver: Driver, keys: list[str]) -> tuple[list[LastWrite]
 
 
 async def locks_among(driver: Driver, keys: list[str]) -> set[str]:
-    """Return the keys whose last value was stored by an `add`."""
+    """Return the keys that an `add` has taken since their last delete."""
+    records = [record_key(event, key) for key in keys for event in (Event.ADDED, Event.DELETED)]
     try:
-        writes, _ = await _last_writes(driver, [*keys, *(record_key(Event.ADDED, key) for key in keys)])
+        writes, _ = await _last_writes(driver, [*records, *keys])
     except CacheError:
         return set()
+    # The last delete may have been dated by a faster clock. The value and its record are dated by the same one.
     return {
         key
-        for key, last, added in zip(keys, writes, writes[len(keys) :], strict=False)
-        if added.timestamp >= 0 and (last.is_remove or last.timestamp <= added.timestamp)
+        for key, added, deleted, last in zip(keys, writes[::2], writes[1::2], writes[len(records) :], strict=False)
+        if added.timestamp > deleted.timestamp or (not last.is_remove and 0 <= last.timestamp <= added.timestamp)
     }
 
 
@@ -104,8 +106,9 @@ async def put_unless_lost(
     swap: stores it if the key has no write after a timestamp. put: stores it without a condition.
     """
     expected: int | None = guard.deletes_after
-    # A failed put is retried in the background, but a failed compare-and-swap is not. So `put` gets to fail too.
-    with contextlib.suppress(CacheError):
+    # Without a server, `put` fails too, and then behaves as on a cache that is not tracked. After any other error the
+    # value may have arrived, and the retry of a failed put would remove it.
+    with contextlib.suppress(NoLiveNodeError):
         for _ in range(_TRIES_MAX):
             if expected is None or expected > driver.cache.now() + _AHEAD_MAX_US:
                 break

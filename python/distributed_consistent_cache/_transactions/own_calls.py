@@ -1,6 +1,7 @@
-"""What the current thread or task has recently done to tracked caches: its deletes, and its last miss.
+"""What the current thread or task has recently done to tracked caches: its deletes, and its misses.
 
-Used by `writes.py`. A put must not lose to the caller's own delete, and an `add` after a miss and a query is a fill.
+Used by `view.py` and `writes.py`. With a `lag`, a put must not lose to a delete that the caller made before its
+transaction. An `add` after a miss and a query is a fill, not a lock.
 
 Invariant: a context that was copied from this one sees its deletes so far, but not the later ones, and adds none.
 """
@@ -8,9 +9,10 @@ Invariant: a context that was copied from this one sees its deletes so far, but 
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections import OrderedDict
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from .._context import context_variable
 
@@ -19,22 +21,49 @@ if TYPE_CHECKING:
 
     from .._core import Cache
 
-_Times: TypeAlias = "OrderedDict[tuple[int, str], int]"
-
-# Beside a session that is never closed, no delete gets too old to matter.
+# A session that is never closed makes deletes without end, and none gets too old to matter.
 _DELETES_MAX: Final = 100_000
+# A fill may miss other keys before it adds its own.
+_MISSES_MAX: Final = 16
+
+
+class DeleteLog:
+    """A timestamp just after each delete from one cache, oldest first."""
+
+    def __init__(self) -> None:
+        self._keys: OrderedDict[str, int] = OrderedDict()
+        self._prefixes: OrderedDict[str, int] = OrderedDict()
+
+    def add(self, names: Iterable[str], now: int, *, are_prefixes: bool, oldest: int = 0) -> None:
+        """Record deletes, and drop those from before `oldest`."""
+        times = self._prefixes if are_prefixes else self._keys
+        for name in names:
+            times[name] = now
+            times.move_to_end(name)
+        while times and (len(times) > _DELETES_MAX or next(iter(times.values())) < oldest):
+            times.popitem(last=False)
+
+    def last(self, key: str, latest: float = math.inf) -> int:
+        """Return the time of the last delete or clear of a key up to `latest`, or -1."""
+        clears = [at for prefix, at in list(self._prefixes.items()) if key.startswith(prefix)]
+        return max((at for at in (self._keys.get(key, -1), *clears) if at <= latest), default=-1)
+
+    def until(self, latest: int) -> DeleteLog:
+        """Return a copy without the deletes after `latest`."""
+        copy = DeleteLog()
+        copy._keys.update(item for item in list(self._keys.items()) if item[1] <= latest)
+        copy._prefixes.update(item for item in list(self._prefixes.items()) if item[1] <= latest)
+        return copy
+
 
 _probe: Final[ContextVar[None]] = ContextVar("dcc_deletes_probe")
 
 
-class _Log:
-    """The deletes of one context. Contexts that were copied from it only read them."""
+class _Logs:
+    """The logs of one context, by the cache's `id`. Contexts that were copied from it only read them."""
 
-    def __init__(self) -> None:
-        # A timestamp just after each delete, oldest first, by the cache's `id` and the key or prefix.
-        self.keys: _Times = OrderedDict()
-        self.prefixes: _Times = OrderedDict()
-        self._token = _probe.set(None)
+    def __init__(self, by_cache: dict[int, DeleteLog]) -> None:
+        self.by_cache, self._token = by_cache, _probe.set(None)
 
     def is_own(self) -> bool:
         """Return whether the current context made it. A token works only in that context."""
@@ -46,65 +75,54 @@ class _Log:
         return True
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(slots=True, eq=False)
 class _Miss:
-    key: str
+    keys: set[str]
     has_queried: bool = False
 
 
-# The log, and the time of the last entry that this context may see.
-deletes: Final[ContextVar[tuple[_Log | None, int]]] = context_variable("dcc_deletes", default=(None, -1))
-_last_miss: Final[ContextVar[_Miss | None]] = context_variable("dcc_last_miss", default=None)
+# The logs, and the time of the last entry that this context may see.
+deletes: Final[ContextVar[tuple[_Logs | None, int]]] = context_variable("dcc_deletes", default=(None, -1))
+_misses: Final[ContextVar[tuple[_Miss, ...]]] = context_variable("dcc_misses", default=())
 
 
-def note_deletes(cache: Cache[Any], names: Iterable[str], oldest: int, *, are_prefixes: bool = False) -> None:
+def note_deletes(cache: Cache[Any], names: Iterable[str], now: int, oldest: int, *, are_prefixes: bool) -> None:
     """Record deletes that have just been made. oldest: the timestamp before which no delete matters any more."""
-    (log, latest), now = deletes.get(), cache.now()
-    if log is None or not log.is_own():
-        inherited, log = log or _Log(), _Log()
-        log.keys.update(item for item in list(inherited.keys.items()) if item[1] <= latest)
-        log.prefixes.update(item for item in list(inherited.prefixes.items()) if item[1] <= latest)
-    deletes.set((log, max(latest, now)))
-    times = log.prefixes if are_prefixes else log.keys
-    for name in names:
-        times[id(cache), name] = now
-        times.move_to_end((id(cache), name))
-    while times:
-        (owner, _), timestamp = next(iter(times.items()))
-        if len(times) <= _DELETES_MAX and (owner != id(cache) or timestamp >= oldest):
-            break
-        times.popitem(last=False)
+    logs, latest = deletes.get()
+    if logs is None or not logs.is_own():
+        inherited = [] if logs is None else list(logs.by_cache.items())
+        logs = _Logs({owner: log.until(latest) for owner, log in inherited})
+    deletes.set((logs, max(latest, now)))
+    logs.by_cache.setdefault(id(cache), DeleteLog()).add(names, now, are_prefixes=are_prefixes, oldest=oldest)
 
 
 def last_delete(cache: Cache[Any], key: str) -> int:
     """Return a timestamp just after the caller's last delete or clear of a key, or -1."""
-    log, latest = deletes.get()
-    if log is None:
-        return -1
-    clears = [at for (owner, prefix), at in list(log.prefixes.items()) if owner == id(cache) and key.startswith(prefix)]
-    return max((at for at in (log.keys.get((id(cache), key), -1), *clears) if at <= latest), default=-1)
+    logs, latest = deletes.get()
+    log = None if logs is None else logs.by_cache.get(id(cache))
+    return -1 if log is None else log.last(key, latest)
 
 
-def note_miss(key: str) -> None:
-    """Record that the caller has read a key and may not have found it."""
-    _last_miss.set(_Miss(key))
+def note_misses(keys: Iterable[str]) -> None:
+    """Record that the caller has read keys and may not have found them."""
+    _misses.set((_Miss(set(keys)), *_misses.get()[: _MISSES_MAX - 1]))
 
 
 def note_query() -> None:
     """Record that the caller reads from the database."""
-    if (miss := _last_miss.get()) is not None:
+    for miss in _misses.get():
         miss.has_queried = True
 
 
 def take_fill(key: str) -> bool:
-    """Return whether the caller's last miss was of this key, and it has queried the database since. Ends that miss."""
-    if (miss := _last_miss.get()) is None or miss.key != key:
-        return False
-    _last_miss.set(None)
-    return miss.has_queried
+    """Return whether the caller has missed this key and then queried the database. That counts for one `add`."""
+    own = [miss for miss in _misses.get() if key in miss.keys]
+    for miss in own:
+        miss.keys.discard(key)
+    return any(miss.has_queried for miss in own)
 
 
 def reset(**_: Any) -> None:
     """Drop all records, because the thread now serves another request."""
     deletes.set((None, -1))
-    _last_miss.set(None)
+    _misses.set(())

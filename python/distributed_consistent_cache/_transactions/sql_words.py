@@ -51,6 +51,27 @@ _OTHERS: Final = """
     sqlite_version to_json to_jsonb to_regclass to_regtype tsrange tstzrange typeof unnest upper_inc upper_inf uuid
     version
 """
+_COLLECTIONS: Final = """
+    array_agg array_append array_cat array_length array_position array_remove array_to_json array_to_string json
+    json_agg json_array json_array_elements json_array_elements_text json_array_length json_arrayagg
+    json_build_array json_build_object json_contains json_contains_path json_each json_each_text json_extract
+    json_extract_path json_extract_path_text json_group_array json_group_object json_keys json_length json_object
+    json_object_agg json_object_keys json_path_exists json_path_query json_path_query_array json_path_query_first
+    json_quote json_set json_strip_nulls json_type json_typeof json_unquote json_valid json_value jsonb jsonb_agg
+    jsonb_array jsonb_array_elements jsonb_array_elements_text jsonb_array_length jsonb_build_array
+    jsonb_build_object jsonb_each jsonb_each_text jsonb_extract jsonb_extract_path jsonb_extract_path_text
+    jsonb_object jsonb_object_agg jsonb_object_keys jsonb_path_exists jsonb_path_query jsonb_path_query_array
+    jsonb_path_query_first jsonb_set jsonb_strip_nulls jsonb_typeof regexp_like regexp_match regexp_matches
+    regexp_replace regexp_split_to_array regexp_substr
+"""
+_EXTENSIONS: Final = """
+    django_date_extract django_date_trunc django_datetime_cast_date django_datetime_cast_time
+    django_datetime_extract django_datetime_trunc django_format_dtdiff django_time_diff django_time_extract
+    django_time_trunc django_timestamp_diff st_area st_asbinary st_asewkb st_asgeojson st_astext st_buffer
+    st_centroid st_collect st_contains st_coveredby st_covers st_distance st_distancesphere st_dwithin st_extent
+    st_geogfromwkb st_geomfromewkb st_geomfromewkt st_geomfromtext st_intersection st_intersects st_length
+    st_makeenvelope st_makepoint st_setsrid st_transform st_union st_within st_x st_y
+"""
 
-READ_ONLY_CALLS: Final = frozenset(f"{_KEYWORDS} {_TYPES} {_AGGREGATES} {_NUMBERS} {_TEXT} {_DATES} {_OTHERS}".split())
-READ_ONLY_PREFIXES: Final = ("array_", "django_", "json", "regexp_", "regr_", "st_")
+_LISTS: Final = (_KEYWORDS, _TYPES, _AGGREGATES, _NUMBERS, _TEXT, _DATES, _OTHERS, _COLLECTIONS, _EXTENSIONS)
+READ_ONLY_CALLS: Final = frozenset(word for words in _LISTS for word in words.split())

@@ -59,6 +59,8 @@ class Transaction:
         self.changes: dict[Cache[Any], Changes] = {}
         self._owner = weakref.ref(owner)
         self._savepoints: dict[str, dict[Cache[Any], int]] = {}
+        # Savepoints that take effect only with the next write.
+        self._waiting_savepoints: list[str] = []
         self._began_us = time.time_ns() // 1000
         self._began: dict[Cache[Any], int] = {}
         # For each cache, the timestamp just before the commit.
@@ -95,6 +97,10 @@ class Transaction:
             self.has_written = self.has_unflushed()
         return self.has_written and not self.is_committed
 
+    def is_entered(self) -> bool:
+        """Return whether the current thread or task is known to use this transaction."""
+        return self in _transactions.get()
+
     def enter(self) -> None:
         """Record that the current thread or task uses this transaction."""
         known = _transactions.get()
@@ -107,14 +113,24 @@ class Transaction:
         """Return what it has changed in a cache."""
         return self.changes.get(cache) or self.changes.setdefault(cache, Changes())
 
+    def note_write(self) -> None:
+        """Record a statement that may write."""
+        self.has_written = True
+        while self._waiting_savepoints:
+            self.set_savepoint(self._waiting_savepoints.pop())
+
     def set_savepoint(self, name: str) -> None:
         """Record a savepoint."""
         self._savepoints[name] = {cache: len(changes.puts) for cache, changes in self.changes.items()}
 
+    def treat_savepoint_as_begin(self) -> None:
+        """Let the puts between the last savepoint and the next write survive its rollback, as after a begin."""
+        self._waiting_savepoints.append(next(reversed(self._savepoints)))
+
     def roll_back_to(self, savepoint: str) -> None:
         """Discard the puts since a savepoint. Invalidations stay, and the transaction still counts as written."""
         counts, self.has_failed = self._savepoints.get(savepoint, {}), False
-        for cache, changes in self.changes.items():
+        for cache, changes in self.changes.items() if savepoint not in self._waiting_savepoints else ():
             changes.discard_puts(since=counts.get(cache, 0))
 
     def prepare(self) -> None:

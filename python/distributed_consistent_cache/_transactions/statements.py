@@ -8,7 +8,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from .own_calls import note_query
-from .sql_words import READ_ONLY_CALLS, READ_ONLY_PREFIXES
+from .sql_words import READ_ONLY_CALLS
 from .state import note_lag
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def _kind(sql: str) -> Kind:
     if kind is Kind.ROLLBACK and "to" in text.split():
         return Kind.ROLLBACK_TO
     names = (name for keyword, cast, name in _CALL.findall(text) if not (keyword or cast))
-    is_known = all(name in READ_ONLY_CALLS or name.startswith(READ_ONLY_PREFIXES) or name.isdigit() for name in names)
+    is_known = all(name in READ_ONLY_CALLS or name.isdigit() for name in names)
     return kind if is_known or (first and first[1] == "pragma") else Kind.WRITE
 
 
@@ -81,7 +81,7 @@ def note_statement(transaction: Transaction, sql: object, kind: Kind) -> None:
     if kind is Kind.READ:
         note_query()
     elif kind is Kind.WRITE:
-        transaction.has_written = True
+        transaction.note_write()
     elif kind is Kind.COMMIT:
         transaction.prepare()
     elif kind is Kind.SAVEPOINT:
@@ -99,8 +99,12 @@ def note_autocommit(lags: Lags, kind: Kind) -> None:
 
 def note_failure(transaction: Transaction, vendor: str, error: BaseException) -> None:
     """Record that a statement has raised. Depending on the database, a commit then rolls back without an error."""
-    is_constraint = any(base.__name__ == "IntegrityError" for base in type(error).__mro__)
-    if vendor != "sqlite" and not (is_constraint and vendor in ("mysql", "mariadb", "oracle", "mssql")):
+    classes = {base.__name__ for base in type(error).__mro__}
+    # Django wraps the driver's error. PostgreSQL's drivers give no SQLSTATE for an argument that they cannot send.
+    has_no_state = getattr(error.__cause__ or error, "sqlstate", "") is None and "OperationalError" not in classes
+    was_not_sent = isinstance(error, Exception) and ("Error" not in classes or has_no_state)
+    is_survived = "IntegrityError" in classes and vendor in ("mysql", "mariadb", "oracle", "mssql")
+    if not (vendor == "sqlite" or was_not_sent or is_survived):
         transaction.has_failed = True
 
 

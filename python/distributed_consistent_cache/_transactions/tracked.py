@@ -13,8 +13,8 @@ from .._compute.sync_driver import SyncDriver, run_sync
 from .._core import Cache, _seconds
 from ..aio import AsyncCache
 from . import view, writes
-from .own_calls import note_miss
-from .state import is_tracking, open_for, repeat_at_end, tracked
+from .own_calls import note_misses
+from .state import is_tracking, repeat_at_end, tracked
 from .view import MISS, is_hidden, own_entry, own_put
 from .writes import PutCall
 
@@ -36,8 +36,9 @@ def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
     """Make a cache follow the transactions of the database with these `lags`. Raises TypeError or ValueError."""
     lag_us, cache = parse_lag(lag), cache.cache if isinstance(cache, AsyncCache) else cache
     if not isinstance(cache, Cache):
+        kind = type(cache)
         raise TypeError(
-            f"cache must be a Cache or an AsyncCache, not {type(cache).__name__}; nothing is tracked. "
+            f"cache must be a Cache or an AsyncCache, not {kind.__module__}.{kind.__name__}; nothing is tracked. "
             "A namespace is tracked with its cache"
         )
     cache._call_memoized_in_python()
@@ -84,7 +85,7 @@ class Tracked(_Base):  # type: ignore[misc]
             return own_entry(self, key, default)
         found = super().get(key, default, read_quorum=read_quorum, **kwargs)
         if found[1] == MISS:
-            note_miss(key)
+            note_misses([key])
         return found
 
     def _get_here(self, key: str, default: Any, read_quorum: Any, copy: Any = None) -> Any:
@@ -92,17 +93,21 @@ class Tracked(_Base):  # type: ignore[misc]
             return own_entry(self, key, default)
         found = super()._get_here(key, default, read_quorum, copy)
         if found is None or found[1] == MISS:
-            note_miss(key)
+            note_misses([key])
         return found
 
     def get_many(self, keys: Iterable[str], **kwargs: Any) -> Any:
-        if not open_for(self) or isinstance(keys, (str, bytes)):
+        if not is_tracking(self) or isinstance(keys, (str, bytes)):
             return super().get_many(keys, **kwargs)
         keys = list(keys)
         return view.with_own_changes(self, keys, super().get_many(keys, **kwargs))
 
     def __contains__(self, key: str) -> bool:
-        return own_put(self, key) is not None if is_hidden(self, key) else super().__contains__(key)
+        if is_hidden(self, key):
+            return own_put(self, key) is not None
+        if not (is_present := bool(super().__contains__(key))):
+            note_misses([key])
+        return is_present
 
     def ttl(self, key: str) -> Any:
         if not is_hidden(self, key):

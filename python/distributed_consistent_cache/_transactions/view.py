@@ -12,7 +12,7 @@ from .changes import Applied, Clear, Put
 from .state import _transactions, is_tracking, open_for, tracked
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection
 
     from .._core import Cache
 
@@ -59,7 +59,9 @@ def own_entry(cache: Cache[Any], key: str, default: Any) -> tuple[Any, int]:
 
 
 def with_own_changes(cache: Cache[Any], keys: list[str], found: dict[str, Any]) -> dict[str, Any]:
-    """Apply the caller's changes to the result of `get_many`."""
+    """Apply the caller's changes to the result of `get_many`, and record the misses."""
+    if len(found) < len(keys):
+        own_calls.note_misses(key for key in keys if key not in found)
     entries = ((key, own_entry(cache, key, None) if is_hidden(cache, key) else found.get(key)) for key in keys)
     return {key: entry for key, entry in entries if entry is not None and entry[1] != MISS}
 
@@ -120,21 +122,25 @@ def note_namespace(cache: Cache[Any], prefix: str, cleared: int) -> None:
             one.changes_of(cache).outdated[prefix] = cleared
 
 
-def note_deleted(cache: Cache[Any], names: Iterable[str], *, are_prefixes: bool = False) -> None:
+def note_deleted(cache: Cache[Any], names: Collection[str], *, are_prefixes: bool = False) -> None:
     """Record deletes that the caller has just made, so that its puts do not lose to them."""
     if not is_tracking(cache):
         return
-    transactions, lag_us = open_for(cache), tracked[cache]
     # The cache may be closed.
     with contextlib.suppress(CacheError):
-        if transactions or lag_us:
-            oldest = min([cache.now() - lag_us, *(one.as_of(cache) for one in transactions)])
-            own_calls.note_deletes(cache, names, oldest, are_prefixes=are_prefixes)
+        now, transactions = cache.now(), open_for(cache)
+        for one in transactions:
+            one.changes_of(cache).deletes.add(names, now, are_prefixes=are_prefixes)
+        if lag_us := tracked[cache]:
+            oldest = min([now - lag_us, *(one.as_of(cache) for one in transactions)])
+            own_calls.note_deletes(cache, names, now, oldest, are_prefixes=are_prefixes)
 
 
 def deletes_after(cache: Cache[Any], key: str) -> int | None:
     """Return the timestamp after which a delete beats the caller's put, or None if a namespace's clear has done so."""
     transactions = open_for(cache)
-    since = max(min(one.as_of(cache) for one in transactions), own_calls.last_delete(cache, key))
-    clears = (item for one in transactions if cache in one.changes for item in one.changes[cache].outdated.items())
+    all_changes = [one.changes[cache] for one in transactions if cache in one.changes]
+    own = [own_calls.last_delete(cache, key), *(changes.deletes.last(key) for changes in all_changes)]
+    since = max(min(one.as_of(cache) for one in transactions), *own)
+    clears = [item for changes in all_changes for item in changes.outdated.items()]
     return None if any(cleared > since and key.startswith(prefix) for prefix, cleared in clears) else since

@@ -131,7 +131,7 @@ async def remove(
             return await native(), had_puts
     finally:
         for key in keys if is_open else ():
-            view.note_applied(cache, key, Applied.FINAL if key in locks else Applied.INVALIDATION)
+            view.note_applied(cache, key, Applied.LOCK if key in locks else Applied.INVALIDATION)
         view.note_deleted(cache, keys)
 
 
@@ -160,6 +160,9 @@ async def compare_and_remove(driver: Driver, key: str, expected: Any, quorum: An
 
 async def note_added(driver: Driver, key: str) -> None:
     """Record that an `add` has succeeded, and so may have taken a lock. Does nothing on other caches."""
-    if is_tracking(driver.cache) and not own_calls.take_fill(key):
+    if not is_tracking(driver.cache):
+        return
+    view.note_applied(driver.cache, key, Applied.LOCK)
+    if not own_calls.take_fill(key):
         with suspended():
             await history.record(driver, Event.ADDED, [key])

@@ -54,8 +54,7 @@ _OLDEST: Final[weakref.WeakKeyDictionary[Session, Transaction]] = weakref.WeakKe
 # Keys in `Connection.info` and `Session.info`.
 _COMMITTING: Final = "distributed_consistent_cache.committing"
 _OUTCOME: Final = "distributed_consistent_cache.outcome"
-_HAS_AUTOCOMMITTED: Final = "distributed_consistent_cache.has_autocommitted"
-_HAS_JOINED: Final = "distributed_consistent_cache.has_joined"
+_CONNECTIONS: Final = "distributed_consistent_cache.connections"
 # An event loop holds only weak references to its tasks.
 _REPLAYS: Final[set[asyncio.Task[None]]] = set()
 _install_lock: Final = threading.Lock()
@@ -101,9 +100,12 @@ def _listen() -> None:
     event.listen(Session, "after_transaction_create", _on_session_begin)
     event.listen(Session, "after_begin", _on_session_connect)
     event.listen(Session, "transient_to_pending", _on_session_add)
-    event.listen(Session, "after_commit", _on_session_commit)
-    event.listen(Session, "after_rollback", _on_session_rollback)
+    event.listen(Session, "detached_to_persistent", _on_session_attach)
+    # First, so that the application's own listeners run after the transaction.
+    event.listen(Session, "after_commit", _on_session_commit, insert=True)
+    event.listen(Session, "after_rollback", _on_session_rollback, insert=True)
     event.listen(Session, "after_transaction_end", _on_session_end)
+    _wrap_identity_lookup()
     follow_anyio_threads()
 
 
@@ -202,9 +204,11 @@ def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) ->
         if session is not None:
             _restart(session, outcome)
         _on_begin(connection)
-    elif not is_open and kind is Kind.WRITE and session is not None and _HAS_AUTOCOMMITTED not in session.info:
-        session.info[_HAS_AUTOCOMMITTED] = True
-        _restart_after_autocommit(session)
+    elif not is_open and kind is Kind.WRITE and session is not None and session in _OPEN:
+        was_written, _OPEN[session].has_written = _OPEN[session].has_written, True
+        # Otherwise a flush is running or due, and its end does this.
+        if not was_written:
+            _restart_after_autocommit(session)
 
 
 def _on_error(context: Any) -> None:
@@ -266,37 +270,65 @@ def _has_rows(session: Session) -> bool:
 
 
 def _begin_session(session: Session, lags: Lags) -> Transaction:
-    transaction, reference = Transaction(lags, session), weakref.ref(session)
+    # A connection that the session was given may have a transaction already, which outlives the session's.
+    outer = _OPEN.get(session.bind) if isinstance(session.bind, Connection) else None
+    transaction, reference = outer or Transaction(lags, session), weakref.ref(session)
 
     def ask(question: Callable[[Session], bool]) -> bool:
         session = reference()
         return session is not None and question(session)
 
     transaction.has_unflushed = functools.partial(ask, _has_unflushed)
-    if (oldest := _OLDEST.get(session)) is not None and oldest.is_readable():
-        oldest.enter()
-    else:
+    if (oldest := _OLDEST.get(session)) is None or not oldest.is_readable():
         transaction.has_rows, _OLDEST[session] = functools.partial(ask, _has_rows), transaction
-    transaction.enter()
-    for name in (_OUTCOME, _HAS_JOINED):
-        session.info.pop(name, None)
+    session.info.pop(_OUTCOME, None)
     _OPEN[session] = transaction
+    _enter(session)
     return transaction
+
+
+def _enter(session: Session) -> None:
+    """Record that the current thread or task uses a session's transactions."""
+    for transaction in (_OLDEST.get(session), _OPEN.get(session)):
+        if transaction is not None and not transaction.is_entered() and transaction.is_readable():
+            transaction.enter()
+
+
+def _wrap_identity_lookup() -> None:
+    """Follow `Session.get` and lazy loads that need no query, which have no event."""
+    lookup = Session._identity_lookup
+
+    @functools.wraps(lookup)
+    def wrapped(session: Session, *args: Any, **kwargs: Any) -> Any:
+        _enter(session)
+        return lookup(session, *args, **kwargs)
+
+    Session._identity_lookup = wrapped  # type: ignore[method-assign, assignment]
+
+
+def _end_session(session: Session, outcome: Outcome) -> None:
+    if isinstance(session.bind, Connection) and _OPEN.get(session) is _OPEN.get(session.bind):
+        _OPEN.pop(session, None)
+    else:
+        _end(session, outcome)
+
+
+def _autocommits(session: Session) -> bool:
+    """Return whether a session has connections, and none of them is in a transaction."""
+    connections = session.info.get(_CONNECTIONS, ())
+    return bool(connections) and not any(one in _OPEN or one in _JOINED for one in connections)
 
 
 def _restart(session: Session, outcome: Outcome) -> None:
     """End a session's transaction and begin the next, after a commit or rollback that the session does not know of."""
     if (transaction := _OPEN.get(session)) is not None:
-        _end(session, outcome)
+        _end_session(session, outcome)
         _begin_session(session, transaction.lags)
 
 
 def _restart_after_autocommit(session: Session) -> None:
     """Count a session's writes in autocommit mode as a commit, once all of its changes have reached the database."""
-    # It may also use a connection that is not in autocommit mode.
-    if session in _OPEN and not (session.new or session.dirty or session.deleted or _HAS_JOINED in session.info):
-        del session.info[_HAS_AUTOCOMMITTED]
-        _OPEN[session].has_written = True
+    if _OPEN[session].has_written and _autocommits(session) and not (session.new or session.dirty or session.deleted):
         _restart(session, Outcome.COMMITTED)
 
 
@@ -315,12 +347,11 @@ def _on_session_connect(session: Session, _: SessionTransaction, connection: Con
     (_OPEN.get(session) or _begin_session(session, lags)).join(lags)
     _OLDEST[session].join(lags)
     _SESSIONS[connection] = weakref.ref(session)
+    session.info.setdefault(_CONNECTIONS, set()).add(connection)
     own = _OPEN.get(connection)
-    # A connection that the session was given may have a transaction that outlives the session's.
     if own is not None and connection is not session.bind and not own.has_written and not own.changes:
         _end(connection, Outcome.COMMITTED)
         _JOINED.add(connection)
-        session.info[_HAS_JOINED] = True
 
 
 def _on_session_add(session: Session, _: object) -> None:
@@ -329,24 +360,33 @@ def _on_session_add(session: Session, _: object) -> None:
         transaction.enter()
 
 
+def _on_session_attach(session: Session, _: object) -> None:
+    if (oldest := _OLDEST.get(session)) is not None:
+        # The row was loaded by another session.
+        oldest.has_unknown_snapshot = True
+
+
 def _on_session_commit(session: Session) -> None:
-    if session in _OPEN and session.get_nested_transaction() is None:
-        session.info[_OUTCOME] = Outcome.COMMITTED
+    if session.get_nested_transaction() is None:
+        _end_session(session, Outcome.COMMITTED)
 
 
 def _on_session_rollback(session: Session) -> None:
-    if session in _OPEN and (nested := session.get_nested_transaction()) is not None:
+    if (nested := session.get_nested_transaction()) is None:
+        _end_without_commit(session)
+    elif session in _OPEN:
         _OPEN[session].roll_back_to(str(id(nested)))
 
 
+def _end_without_commit(session: Session) -> None:
+    outcome = Outcome.UNKNOWN if _autocommits(session) else Outcome.ROLLED_BACK
+    _end_session(session, session.info.pop(_OUTCOME, outcome))
+
+
 def _on_session_end(session: Session, ended: SessionTransaction) -> None:
-    if session not in _OPEN:
-        return
-    if ended.parent is not None:
+    if ended.parent is None:
+        _end_without_commit(session)
+        session.info.pop(_CONNECTIONS, None)
+    elif session in _OPEN:
         # A flush has ended.
-        if _HAS_AUTOCOMMITTED in session.info:
-            _restart_after_autocommit(session)
-        return
-    has_autocommitted = session.info.pop(_HAS_AUTOCOMMITTED, False)
-    _OPEN[session].has_written |= has_autocommitted
-    _end(session, session.info.pop(_OUTCOME, Outcome.UNKNOWN if has_autocommitted else Outcome.ROLLED_BACK))
+        _restart_after_autocommit(session)

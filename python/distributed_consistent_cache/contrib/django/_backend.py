@@ -15,9 +15,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache, default_key_func
 from django.core.exceptions import SynchronousOnlyOperation
+from django.db.models import Model, QuerySet
+from django.db.models.query import RawQuerySet
 from django.utils.module_loading import import_string
 
 from ..._compute.get_or_compute import resume, unwrap
+from ..._compute.refresh import may_hold
 from ..._compute.sync_driver import SyncDriver, run_sync
 from ..._core import CacheError, SerializationError, _NoHit
 from ..._keys.key_function import expect_made_keys, record, recording
@@ -289,27 +292,28 @@ class Cache(BaseCache):
     def get_or_set(self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         """Like Django's. A callable `default` has stampede protection: concurrent misses of one key call it once."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
-        if not callable(default):
+        if _is_constant(default):
             return self._run(_Call(operations.get_or_add, (full_key, default, ttl), default))
+        factory = default if callable(default) else lambda: default
         try:
             cache = self._shared.cache()
         except CacheError as error:
             self._shared.record_failure(error)
-            return default()
+            return factory()
         if ttl <= 0 or own_put(cache, full_key):
             found = self.get(key, self._missing_key, version=version)
-            return default() if found is self._missing_key else found
+            return factory() if found is self._missing_key else found
         found = cache._find_fresh(full_key, ttl, None, None, None)
         if type(found) is not _NoHit:
             return found
-        return unwrap(run_sync(_compute(SyncDriver(cache), full_key, default, found, ttl)))
+        return unwrap(run_sync(_compute(SyncDriver(cache), full_key, factory, found, ttl)))
 
     async def aget_or_set(
         self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
         """See `get_or_set`. `default` may also be a coroutine function."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
-        if not (callable(default) or inspect.isawaitable(default)):
+        if _is_constant(default):
             return await self._run_async(_Call(operations.get_or_add, (full_key, default, ttl), default))
         found = await self.aget(key, self._missing_key, version=version)
         cache = self._shared.async_cache()
@@ -420,6 +424,13 @@ class Cache(BaseCache):
 
 def _has_plain_characters(key: str) -> bool:
     return key.isascii() and key.isprintable() and " " not in key
+
+
+def _is_constant(default: Any) -> bool:
+    """Return whether the default of `get_or_set` is a plain value. Querysets and rows count as computed results."""
+    if callable(default) or inspect.isawaitable(default):
+        return False
+    return not may_hold([default], lambda part: isinstance(part, Model | QuerySet | RawQuerySet))
 
 
 def _require_found(key: str, result: int | None) -> int:

@@ -7,7 +7,6 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from ..._core import CacheError
-from ..._transactions.changes import Applied
 from ..._transactions.state import open_for, repeat_at_end
 from ..._transactions.view import deferred_keys
 
@@ -44,7 +43,7 @@ def delete_matching(shared: Shared, matches: Matcher, delete: Callable[[list[str
     """
 
     def is_outdated(key: str) -> bool:
-        return bool(matches(key)) and not any(changes.last(key) is Applied.FINAL for changes in all_changes)
+        return bool(matches(key)) and not any(changes.is_final(key) for changes in all_changes)
 
     async def delete_again(driver: Driver) -> None:
         await driver.in_thread(lambda: sum(map(delete, scan(shared, is_outdated))))

@@ -148,6 +148,12 @@ def _discard(connection: Any, call: Callable[[], None]) -> None:
             _end(connection, Outcome.ROLLED_BACK)
 
 
+def _is_only_in_test_case(connection: Any) -> bool:
+    """Return whether all open atomic blocks are those of a `TestCase`. In production, the next one is a transaction."""
+    blocks = connection.atomic_blocks
+    return bool(blocks) and all(getattr(block, "_from_testcase", False) for block in blocks)
+
+
 def _unseen_write(cursor: Any, call: Callable[[], Any]) -> Any:
     return _execute(lambda *_: call(), None, None, False, {"connection": cursor.db})
 
@@ -161,6 +167,8 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     # With manual transaction management, the first statement after a commit begins the next transaction.
     transaction = transaction or _begin(connection)
     note_statement(transaction, sql, kind)
+    if kind is Kind.SAVEPOINT and _is_only_in_test_case(connection):
+        transaction.treat_savepoint_as_begin()
     try:
         result = execute(sql, params, many, context)
     except BaseException as error:
