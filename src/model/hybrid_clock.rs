@@ -35,7 +35,7 @@ pub fn reading_us() -> u64 {
 
 /// The lowest value that counts as a clock timestamp: September 2001. Seconds and milliseconds since 1970 stay far
 /// below it for thousands of years, and so do version numbers.
-const OF_CLOCK_FROM_US: u64 = 1_000_000_000_000_000;
+pub(crate) const OF_CLOCK_FROM_US: u64 = 1_000_000_000_000_000;
 
 /// A clock that is up to ten years ahead may be the correct one.
 const AHEAD_MAX_US: u64 = 10 * 365 * 24 * 3600 * 1_000_000;
