@@ -8,13 +8,9 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use super::skew::{ClockOffset, Spread, common_offset_us};
-use crate::model::hybrid_clock::ManualClock;
+use crate::model::hybrid_clock::{ManualClock, OF_CLOCK_FROM_US};
 use crate::model::version::Timestamp;
 use crate::remote::protocol::request::AHEAD_MAX_MS;
-
-/// The smallest timestamp that counts as a clock reading: September 2001 in microseconds. Version numbers, seconds and
-/// milliseconds are below it.
-const CLOCK_TIMESTAMP_MIN_US: u64 = 1_000_000_000_000_000;
 
 /// The measured offset jitters by a few milliseconds with each heartbeat. The TTL clock ignores changes up to this
 /// size, or a remaining TTL could exceed the original one.
@@ -110,7 +106,7 @@ impl Clock {
     /// Whether `other` is a plausible clock reading. If so, all later timestamps are above it.
     pub(super) fn follows(&self, other: Timestamp, now_us: u64) -> bool {
         let limit_us = self.time_us(now_us) + AHEAD_MAX_MS * 1000;
-        let follows = (CLOCK_TIMESTAMP_MIN_US..=limit_us).contains(&other.get());
+        let follows = (OF_CLOCK_FROM_US..=limit_us).contains(&other.get());
         if follows {
             // The next stamp drops an earlier timestamp that is beyond the limit.
             let next = |last: u64| (last < other.get() || last > limit_us).then_some(other.get());

@@ -12,8 +12,10 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
+use crate::model::hybrid_clock::OF_CLOCK_FROM_US;
 use crate::model::lifetime::Lifetime;
 use crate::model::value::Form;
 use crate::model::version::{DIGEST_BITS, Kind, Timestamp, Version, digest_of};
@@ -23,6 +25,13 @@ pub const HEADER_BYTES: usize = 31;
 
 /// The first bytes of every record. No UTF-8 text and no pickle starts with them.
 pub const MARK: [u8; 2] = [0xDC, 0xC1];
+
+// Where the fields are in a header. The stamp is twice the timestamp, plus 1 for a remove.
+pub(in crate::remote) const STAMP: Range<usize> = 2..10;
+pub(super) const LIFETIME: Range<usize> = 10..18;
+pub(in crate::remote) const DIGEST: Range<usize> = 18..24;
+pub(super) const WRITTEN: Range<usize> = 24..30;
+pub(super) const FORM: usize = 30;
 
 /// A record's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,15 +59,18 @@ impl fmt::Display for NotOurs {
 
 /// An expired value rejects older writes for this long, or for its TTL if that is shorter. A writer that read the
 /// database just before is no later than that, and short-lived values at most double their memory use.
-const EXPIRED_GRACE_MS: u64 = 10_000;
+pub(super) const EXPIRED_GRACE_MS: u64 = 10_000;
+
+/// The least grace of an expired value, however short its TTL was.
+pub(super) const EXPIRED_GRACE_MIN_MS: u64 = 1_000;
 
 const WRITTEN_MAX: u64 = (1 << 48) - 1;
 
-/// The upper half of a stored timestamp is at least this if a clock made it: September 2001 in microseconds.
-const CLOCK_HIGH: u64 = 465_662;
+/// The upper half of a stamp is at least this if a clock made it. Rounding up moves the limit by 26 minutes of 2001.
+pub(super) const CLOCK_HIGH: u64 = OF_CLOCK_FROM_US.div_ceil(1 << 31);
 
 /// A flag in the form byte.
-const HAS_TAGS: u8 = 0x80;
+pub(super) const HAS_TAGS: u8 = 0x80;
 
 impl Header {
     /// The header of a new write.
@@ -103,11 +115,11 @@ impl Header {
         let is_remove = u64::from(self.version.kind() == Kind::Remove);
         let mut bytes = [0; HEADER_BYTES];
         bytes[..2].copy_from_slice(&MARK);
-        bytes[2..10].copy_from_slice(&(timestamp.get() << 1 | is_remove).to_be_bytes());
-        bytes[10..18].copy_from_slice(&u64::from_le_bytes(lifetime.to_bytes()).to_be_bytes());
-        bytes[18..24].copy_from_slice(&digest.to_be_bytes()[2..]);
-        bytes[24..30].copy_from_slice(&self.written_ms.to_be_bytes()[2..]);
-        bytes[30] = self.form as u8 | if self.has_tags { HAS_TAGS } else { 0 };
+        bytes[STAMP].copy_from_slice(&(timestamp.get() << 1 | is_remove).to_be_bytes());
+        bytes[LIFETIME].copy_from_slice(&u64::from_le_bytes(lifetime.to_bytes()).to_be_bytes());
+        bytes[DIGEST].copy_from_slice(&digest.to_be_bytes()[2..]);
+        bytes[WRITTEN].copy_from_slice(&self.written_ms.to_be_bytes()[2..]);
+        bytes[FORM] = self.form as u8 | if self.has_tags { HAS_TAGS } else { 0 };
         bytes
     }
 
@@ -117,17 +129,16 @@ impl Header {
     /// [`NotOurs`] for any other bytes.
     pub fn parse(bytes: &[u8]) -> Result<Self, NotOurs> {
         let bytes: &[u8; HEADER_BYTES] = bytes.try_into().map_err(|_| NotOurs)?;
-        let number = |from: usize, to: usize| bytes[from..to].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
-        let timestamp = Timestamp::new(number(2, 10) >> 1).ok_or(NotOurs)?;
-        let version = match bytes[9] & 1 {
+        let number = |field: Range<usize>| bytes[field].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+        let timestamp = Timestamp::new(number(STAMP) >> 1).ok_or(NotOurs)?;
+        let version = match bytes[STAMP.end - 1] & 1 {
             1 => Version::remove(timestamp),
-            _ => {
-                Version::put(timestamp, number(18, 24)).with_expiry(Lifetime::from_bytes(number(10, 18).to_le_bytes()))
-            }
+            _ => Version::put(timestamp, number(DIGEST))
+                .with_expiry(Lifetime::from_bytes(number(LIFETIME).to_le_bytes())),
         };
-        let form = Form::of(u16::from(bytes[30] & !HAS_TAGS));
-        let has_tags = form == Form::Packed && bytes[30] & HAS_TAGS != 0;
-        let header = Self { version, written_ms: number(24, 30), form, has_tags };
+        let form = Form::of(u16::from(bytes[FORM] & !HAS_TAGS));
+        let has_tags = form == Form::Packed && bytes[FORM] & HAS_TAGS != 0;
+        let header = Self { version, written_ms: number(WRITTEN), form, has_tags };
         // Each header has one canonical encoding. Any other bytes are foreign.
         if header.to_bytes() == *bytes && version.lifetime.expires_at_ms() > 0 { Ok(header) } else { Err(NotOurs) }
     }
@@ -152,7 +163,7 @@ impl Header {
         let lifetime = self.version.lifetime;
         let lived_ms = lifetime.expires_at_ms().saturating_sub(self.written_ms);
         let until_ms =
-            lifetime.expires_at_ms() + lived_ms.clamp(EXPIRED_GRACE_MS / 10, EXPIRED_GRACE_MS).min(remember_ms);
+            lifetime.expires_at_ms() + lived_ms.clamp(EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS).min(remember_ms);
         lifetime.expires().then(|| until_ms.saturating_sub(now_ms))
     }
 }

@@ -1,7 +1,14 @@
 //! The Lua scripts: everything that must be atomic on a server and is not a single command.
 //!
-//! Each script is `scripts/common.lua` followed by its own file; the put script has a fast path before that. `simulation/fleet/server.rs` models them, and a test sends the
+//! Each script is a file in `scripts/`. It calls the functions in `scripts/lib/` and `scripts/put/`, and writes `$NAME` for one of
+//! the [`constants()`]. [`Assembler`] makes one text of these. `simulation/fleet/server.rs` models the scripts, and a test sends the
 //! same requests to the model and to real servers.
+
+mod assembler;
+mod constants;
+
+use assembler::Assembler;
+use constants::constants;
 
 /// A script, by its index in [`texts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,33 +46,36 @@ pub(in crate::remote) enum Script {
     Increment,
 }
 
-macro_rules! text {
-    ($name:literal) => {
-        concat!(include_str!("scripts/common.lua"), include_str!(concat!("scripts/", $name, ".lua")))
-    };
-}
-
-/// The text of each, without comments and indentation, because every new connection sends all of them.
+/// The text of each script, as it is sent to a server.
 pub(in crate::remote) fn texts() -> impl Iterator<Item = String> {
-    let code =
-        |text: &str| text.lines().map(str::trim).filter(|line| !line.starts_with("--")).collect::<Vec<_>>().join("\n");
-    SOURCES.into_iter().map(code)
+    let assembler = Assembler::new(&LIBRARY, constants());
+    SOURCES.into_iter().map(move |source| assembler.assemble(source))
 }
 
 const SOURCES: [&str; 15] = [
-    concat!(include_str!("scripts/put_usual.lua"), text!("put")),
-    text!("forget"),
-    text!("heartbeat"),
-    text!("delivered"),
-    text!("resync"),
-    text!("store_topology"),
-    text!("lease"),
-    text!("renew"),
-    text!("clear"),
-    text!("sweep"),
-    text!("purge"),
-    text!("guard"),
-    text!("claim"),
-    text!("touch"),
-    text!("increment"),
+    include_str!("scripts/put.lua"),
+    include_str!("scripts/forget.lua"),
+    include_str!("scripts/heartbeat.lua"),
+    include_str!("scripts/delivered.lua"),
+    include_str!("scripts/resync.lua"),
+    include_str!("scripts/store_topology.lua"),
+    include_str!("scripts/lease.lua"),
+    include_str!("scripts/renew.lua"),
+    include_str!("scripts/clear.lua"),
+    include_str!("scripts/sweep.lua"),
+    include_str!("scripts/purge.lua"),
+    include_str!("scripts/guard.lua"),
+    include_str!("scripts/claim.lua"),
+    include_str!("scripts/touch.lua"),
+    include_str!("scripts/increment.lua"),
+];
+
+const LIBRARY: [&str; 7] = [
+    include_str!("scripts/lib/header.lua"),
+    include_str!("scripts/lib/keys.lua"),
+    include_str!("scripts/lib/hints.lua"),
+    include_str!("scripts/put/usual.lua"),
+    include_str!("scripts/put/clock.lua"),
+    include_str!("scripts/put/conditions.lua"),
+    include_str!("scripts/put/write.lua"),
 ];

@@ -10,7 +10,7 @@ use crate::remote::protocol::edit::{Change, Claim, Edit};
 use crate::remote::protocol::keyspace::{Keyspace, METADATA_PATTERN};
 use crate::remote::protocol::member::MemberId;
 use crate::remote::protocol::monitoring::Monitoring;
-use crate::remote::protocol::record::{HEADER_BYTES, Header, MARK};
+use crate::remote::protocol::record::{DIGEST, HEADER_BYTES, Header, MARK, STAMP};
 use crate::remote::protocol::request::{HINTS_MAX, LeaseKind, PutRequest, Request, Subject};
 use crate::remote::protocol::script::Script;
 use crate::remote::protocol::slot::slot_of;
@@ -407,9 +407,9 @@ fn share_arguments(one: &PutRequest<'_>, other: &PutRequest<'_>) -> bool {
 }
 
 /// The start of the highest header that a put with this timestamp can have.
-fn newest_of_puts(timestamp: Timestamp) -> [u8; 24] {
-    let mut bytes = [0xFF; 24];
+fn newest_of_puts(timestamp: Timestamp) -> [u8; DIGEST.end] {
+    let mut bytes = [0xFF; DIGEST.end];
     bytes[..2].copy_from_slice(&MARK);
-    bytes[2..10].copy_from_slice(&(timestamp.get() << 1).to_be_bytes());
+    bytes[STAMP].copy_from_slice(&(timestamp.get() << 1).to_be_bytes());
     bytes
 }

@@ -9,19 +9,19 @@
 --
 -- Returns '1' unless another client holds the lease or a value has ended the script, and the header.
 
-local key, lease, holder, ms, placeholder = KEYS[1], KEYS[2], ARGV[3], ARGV[4], ARGV[5]
+local key, lease = KEYS[1], KEYS[2]
+local cleared, now_ms, holder, ms, placeholder = ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4], ARGV[5]
 local held = header_of(key)
 if held == false then return 'foreign' end
-if held and ARGV[1] ~= '' and is_cleared(held, ARGV[1]) then held = nil end
-if held and ARGV[2] ~= '' and not is_over(held, tonumber(ARGV[2])) then return '0' .. held end
+if held and cleared ~= '' and is_cleared(held, cleared) then held = nil end
+if held and now_ms and not is_over(held, now_ms) then return '0' .. held end
 
-if not held or held:sub(3, 18) == '\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\1' then
-  local other = held and redis.call('GETRANGE', key, '31', '-1') or ''
-  -- PLACEHOLDER_MS - FILL_LEASE_MS
-  if other ~= '' and other ~= holder and redis.call('PTTL', key) > 50000 then return '0' .. held end
+if not held or is_fill_placeholder(held) then
+  local other = held and read_value(key) or ''
+  if other ~= '' and other ~= holder and redis.call('PTTL', key) > $PLACEHOLDER_MS - $FILL_LEASE_MS then return '0' .. held end
   if placeholder ~= '' or other == holder then
     local header = held or placeholder
-    if not redis.pcall('SET', key, ms == '0' and header or header .. holder, 'PX', '60000').err then
+    if not redis.pcall('SET', key, ms == '0' and header or header .. holder, 'PX', '$PLACEHOLDER_MS').err then
       -- Only a release must look for a separate lease too: the holder may have begun on a record that is gone.
       if ms ~= '0' then return '1' .. header end
       held = header
@@ -31,9 +31,7 @@ if not held or held:sub(3, 18) == '\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\1' then
     end
   end
 elseif placeholder ~= '' then
-  -- The record must outlast the lease: FILL_LEASE_MS. Readers go by its header, so this does not extend a value's life.
-  local left_ms = redis.pcall('PTTL', key)
-  if type(left_ms) == 'number' and left_ms >= 0 and left_ms < 10000 then redis.call('PEXPIRE', key, '10000') end
+  outlast_lease(key)
 end
 
 if not lease then return '1' .. (held or '') end

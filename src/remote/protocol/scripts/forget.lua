@@ -4,6 +4,6 @@
 
 local held = header_of(KEYS[2])
 if held == false then return 'foreign' end
-local is_old = is_cleared(ARGV[1], redis.call('HGET', KEYS[1], 'cleared'))
-if held and not is_old and not above(held, ARGV[1]) then redis.call('DEL', KEYS[2]) end
+local cleared = redis.call('HGET', KEYS[1], 'cleared')
+if held and not is_cleared(ARGV[1], cleared) and not is_newer(held, ARGV[1]) then redis.call('DEL', KEYS[2]) end
 return ''

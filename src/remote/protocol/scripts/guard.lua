@@ -2,14 +2,12 @@
 --
 --   KEYS  the key         ARGV  the placeholder, the latest clear that the client knows or ''
 
-local held = header_of(KEYS[1])
+local key, placeholder, cleared = KEYS[1], ARGV[1], ARGV[2]
+local held = header_of(key)
 if held == false then return 'foreign' end
-if not held or ARGV[2] ~= '' and is_cleared(held, ARGV[2]) then
-  -- PLACEHOLDER_MS
-  redis.call('SET', KEYS[1], ARGV[1], 'PX', 60000)
-  return ARGV[1]
+if not held or cleared ~= '' and is_cleared(held, cleared) then
+  redis.call('SET', key, placeholder, 'PX', '$PLACEHOLDER_MS')
+  return placeholder
 end
--- The record must outlast the lease: FILL_LEASE_MS. Readers go by its header, so this does not extend a value's life.
-local left_ms = redis.pcall('PTTL', KEYS[1])
-if type(left_ms) == 'number' and left_ms >= 0 and left_ms < 10000 then redis.call('PEXPIRE', KEYS[1], 10000) end
+outlast_lease(key)
 return held

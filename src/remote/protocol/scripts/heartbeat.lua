@@ -5,7 +5,7 @@
 --   KEYS  the metadata key, the membership record, the hints of each member         ARGV  the member ids
 
 local now = redis.call('TIME')
-local first = redis.call('GETRANGE', KEYS[2], 0, 63)
+local first = redis.call('GETRANGE', KEYS[2], '0', '$RANK_END_OFFSET')
 local memory = redis.pcall('INFO', 'memory')
 local function said(what) return type(memory) == 'string' and memory:match(what) or '' end
 local known = redis.call('HMGET', KEYS[1], 'filled', 'cleared', 'promoted')

@@ -6,18 +6,19 @@
 --
 -- Returns '1' if it did so or '0', and the header if the key has a value.
 
-local key, now_ms, ends_ms = KEYS[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local key, cleared, now_ms, ends_ms = KEYS[1], ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local tombstone_ms, before_ms = tonumber(ARGV[4]), tonumber(ARGV[5])
 local held = header_of(key)
 if held == false then return 'foreign' end
-if not held or ARGV[1] ~= '' and is_cleared(held, ARGV[1]) or is_over(held, now_ms) then return '0' end
+if not held or cleared ~= '' and is_cleared(held, cleared) or is_over(held, now_ms) then return '0' end
 
-local shortened = math.floor(struct.unpack('>I4', held, 11) / 2048) + (ends_ms < expires_ms(held) and 1 or 0)
-if held:byte(HEADER) >= 128 or shortened >= 2097152 or expires_ms(held) >= tonumber(ARGV[5]) then return '0' .. held end
-redis.call('SETRANGE', key, '10', struct.pack('>I4I4', shortened * 2048 + math.floor(ends_ms / 4294967296), ends_ms % 4294967296))
-if ends_ms == NEVER_MS then
+local shortened = times_shortened(held) + (ends_ms < expires_ms(held) and 1 or 0)
+if has_tags(held) or shortened > $SHORTENED_MAX or expires_ms(held) >= before_ms then return '0' .. held end
+set_lifetime(key, shortened, ends_ms)
+if ends_ms == $NEVER_MS then
   redis.call('PERSIST', key)
 else
-  local grace_ms = math.min(math.max(ends_ms - written_ms(held), 1000), 10000, tonumber(ARGV[4]))
+  local grace_ms = math.min(math.max(ends_ms - written_ms(held), $EXPIRED_GRACE_MIN_MS), $EXPIRED_GRACE_MS, tombstone_ms)
   redis.call('PEXPIRE', key, string.format('%.0f', math.max(ends_ms + grace_ms - now_ms, 1)))
 end
 return '1' .. held

@@ -1,0 +1,73 @@
+//! The values of `$NAME` in the Lua scripts. A value that Rust uses too is imported from its one definition.
+
+use crate::model::hybrid_clock::OF_CLOCK_FROM_US;
+use crate::model::lifetime::Lifetime;
+use crate::remote::protocol::record::{
+    CLOCK_HIGH, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES, Header, LIFETIME, MARK,
+    STAMP, WRITTEN,
+};
+use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS};
+
+/// How much of a record the increment script reads. A signed counter fits.
+const COUNTER_READ_BYTES: usize = 128;
+
+/// How much of a membership record the heartbeat script reads. Its first line, which has the rank, fits.
+const RANK_READ_BYTES: usize = 64;
+
+/// Below this size, reading whole records with one `MGET` is cheaper than reading each header with `GETRANGE`.
+const SHORT_RECORD_BYTES: usize = 1024;
+
+/// Each name and its Lua text.
+pub(super) fn constants() -> Vec<(&'static str, String)> {
+    let never_ms = Lifetime::NONE.expires_at_ms();
+    let placeholder = Header::placeholder(0, 0);
+    // `_FIRST` and `_LAST` count from 1, as Lua does. `_OFFSET` counts from 0, as commands do. An end is inclusive in both.
+    let layout = [
+        ("HEADER_BYTES", HEADER_BYTES),
+        ("HEADER_END_OFFSET", HEADER_BYTES - 1),
+        ("MARK_LAST", MARK.len()),
+        ("STAMP_FIRST", STAMP.start + 1),
+        ("STAMP_LAST", STAMP.end),
+        ("LIFETIME_OFFSET", LIFETIME.start),
+        ("LIFETIME_FIRST", LIFETIME.start + 1),
+        ("LIFETIME_LAST", LIFETIME.end),
+        ("DIGEST_FIRST", DIGEST.start + 1),
+        ("DIGEST_LAST", DIGEST.end),
+        ("LIFETIME_AND_DIGEST_BYTES", LIFETIME.len() + DIGEST.len()),
+        ("WRITTEN_FIRST", WRITTEN.start + 1),
+        ("WRITTEN_LAST", WRITTEN.end),
+        ("FORM_FIRST", FORM + 1),
+        ("NUMBER_BYTES", size_of::<i64>()),
+        ("COUNTER_END_OFFSET", COUNTER_READ_BYTES - 1),
+        ("RANK_END_OFFSET", RANK_READ_BYTES - 1),
+        ("SHORT_RECORD_BYTES", SHORT_RECORD_BYTES),
+    ];
+    let numbers = [
+        ("MARK_NUMBER", u16::from_be_bytes(MARK).into()),
+        ("HAS_TAGS", HAS_TAGS.into()),
+        ("CLOCK_FROM_US", OF_CLOCK_FROM_US),
+        ("CLOCK_HIGH", CLOCK_HIGH),
+        ("AHEAD_MAX_US", AHEAD_MAX_MS * 1000),
+        ("NEVER_MS", never_ms),
+        // The count of shortenings has the bits above the expiry time. This is its lowest bit, in the upper word.
+        ("SHORTENED_UNIT", (never_ms + 1) >> u32::BITS),
+        ("SHORTENED_MAX", u64::MAX >> never_ms.count_ones()),
+        ("EXPIRED_GRACE_MS", EXPIRED_GRACE_MS),
+        ("EXPIRED_GRACE_MIN_MS", EXPIRED_GRACE_MIN_MS),
+        ("FILL_LEASE_MS", FILL_LEASE_MS),
+        ("PLACEHOLDER_MS", PLACEHOLDER_MS),
+        ("PLACEHOLDER_EXPIRES_MS", placeholder.version.lifetime.expires_at_ms()),
+    ];
+    let mut all = vec![
+        ("MARK", escaped(&MARK)),
+        ("PLACEHOLDER_FIELDS", escaped(&placeholder.to_bytes()[STAMP.start..LIFETIME.end])),
+    ];
+    all.extend(layout.map(|(name, value)| (name, value.to_string())));
+    all.extend(numbers.map(|(name, value)| (name, value.to_string())));
+    all
+}
+
+/// Bytes as they are written inside a Lua string.
+fn escaped(bytes: &[u8]) -> String {
+    bytes.iter().flat_map(|byte| ["\\".to_owned(), byte.to_string()]).collect()
+}

@@ -1,0 +1,33 @@
+-- Hinted handoff in a fleet. For each member that missed writes, a server has a hash of keys and headers: the hints.
+-- Its metadata key has their number, so that an eviction of the hints is noticed.
+
+-- The expected number of hints for a member, and the state of its full resync if it needs one.
+local function missed(metadata, member)
+  local known = redis.call('HMGET', metadata, 'hints ' .. member, 'all ' .. member)
+  return tonumber(known[1] or 0), known[2]
+end
+
+-- Records that a member missed a write. With too many hints, the member needs a full resync instead.
+local function store_hint(metadata, hints, member, key, header, cleared, hints_max)
+  local count, all = missed(metadata, member)
+  -- The hints were evicted, so it is unknown which keys the member missed.
+  if redis.call('HLEN', hints) ~= count then all = 'lost' end
+  if all ~= 'lost' then
+    local known = redis.call('HGET', hints, key)
+    if not known or is_newer(header, known) or is_cleared(known, cleared) then redis.call('HSET', hints, key, header) end
+    count = redis.call('HLEN', hints)
+    if count > hints_max then all = 'lost' end
+  end
+  if all == 'lost' then
+    redis.call('DEL', hints)
+    redis.call('HSET', metadata, 'all ' .. member, 'lost')
+    count = 0
+  end
+  redis.call('HSET', metadata, 'hints ' .. member, count)
+end
+
+-- Records when a member last got the writes that it had missed. Clients choose the replica that decides conditions by this.
+local function caught_up(metadata, member)
+  local now = redis.call('TIME')
+  redis.call('HSET', metadata, 'caught up ' .. member, now[1] .. string.format('%03d', math.floor(now[2] / 1000)))
+end

@@ -1,0 +1,13 @@
+-- The checks of `put.lua` against the server's clock and the latest clear.
+-- `now_us` is a function that returns the server's time, so that TIME is called only when it is needed.
+
+-- A reply to TIME as one number, or false if the server refused the command.
+local function microseconds(reply) return not reply.err and reply[1] * 1000000 + reply[2] end
+
+-- Whether a timestamp is further ahead than a correct clock can be.
+local function is_ahead(header, now_us) return timestamp_us(header) > now_us(header) + $AHEAD_MAX_US end
+
+-- Whether a clock made a header's timestamp before a clear. A clear from a wrong clock must not block writers.
+local function is_late(header, marker, now_us)
+  return not is_newer(header, marker) and timestamp_us(header) >= $CLOCK_FROM_US and not is_ahead(marker, now_us)
+end

@@ -1,0 +1,24 @@
+-- The conditions of `put.lua` that can be unmet. `held` is the stored header or nil, and `new` is the header of the write.
+--
+--   'absent'             the key has no value
+--   a version            the stored version is not newer
+--   'again ' and either  the same, or the key has this very write, from an earlier try
+--   'guard ' and header  the key has exactly this header: for a fill
+
+local function has_prefix(text, prefix) return text:sub(1, #prefix) == prefix end
+
+local function without_prefix(text, prefix) return text:sub(#prefix + 1) end
+
+-- Whether 'absent' or a version allows a write to replace a stored record.
+local function may_replace(condition, held, new, now_us)
+  if condition ~= 'absent' then return not is_newer(held, condition) end
+  local now_ms = now_us(new) / 1000
+  return is_over(held, now_ms)
+end
+
+local function is_met(condition, held, new, now_us)
+  if has_prefix(condition, 'guard ') then return held == without_prefix(condition, 'guard ') end
+  if not held then return true end
+  if not has_prefix(condition, 'again ') then return may_replace(condition, held, new, now_us) end
+  return is_same_version(held, new) or may_replace(without_prefix(condition, 'again '), held, new, now_us)
+end
