@@ -1,4 +1,4 @@
-"""Every engine agrees on the first timestamp that counts as a clock's. A clear rejects late writes only from there on."""
+"""Every engine agrees on the first timestamp that counts as a clock reading."""
 
 from typing import Any
 
