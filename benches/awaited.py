@@ -3,7 +3,7 @@
 make beside        builds the environment that this needs, and runs it
 
     1,000 tasks  --get-->  one server          calls a second
-    one task     --get-->  nodes in this process, and what is near of servers, beside the call without `await`
+    one task     --get-->  nodes in this process, and near-cache hits, compared with the call without `await`
 """
 
 import asyncio

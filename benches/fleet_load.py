@@ -1,4 +1,4 @@
-"""A cache on servers under load, with nothing kept near: 64 threads beside other clients; a server that dies and comes
+"""A cache on servers under load, without a near cache: 64 threads beside other clients; a server that dies and comes
 back; bytes an entry.
 
 make beside        builds the environment that this needs, and runs it
@@ -205,13 +205,13 @@ def lose_one(how: str) -> None:
 
 
 def refill() -> None:
-    """The same while nobody reads."""
+    """Refill a server while no client reads."""
     with three("refill:") as (those, cache):
         those[1].kill()
         while all(of.state == "live" for of in cache.servers()):
             time.sleep(0.01)
         those[1].start()
-        print(f"  while nobody reads: {until_filled(cache, those[1])}")
+        print(f"  without readers: {until_filled(cache, those[1])}")
 
 
 def bytes_an_entry() -> None:

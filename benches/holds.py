@@ -69,14 +69,14 @@ class Watch:
         self.clock = time.pthread_getcpuclockid(caller.ident or 0) if counts else time.CLOCK_MONOTONIC
 
     def waited(self) -> float:
-        """For how many seconds this thread has waited for a core; 0 where nobody counts it."""
+        """For how many seconds this thread has waited for a core; 0 if the system does not count it."""
         if self.file is None:
             return 0
         self.pread(self.file, self.text, len(self.text), 0)
         return int(self.text.value.split()[1]) / 1e9
 
     def note(self) -> Note:
-        """Notes the time; again if this thread had to wait meanwhile, of which nobody could tell before or after."""
+        """Notes the time; again if this thread waited meanwhile, since that wait could be before or after it."""
         while True:
             before, worked, now = self.waited(), time.clock_gettime(self.clock), time.perf_counter()
             if self.waited() == before:

@@ -1,4 +1,4 @@
-"""What is near: a hit beside nodes in this process and redis-py's own client-side cache; threads and processes that
+"""The near cache: a hit against nodes in this process and redis-py's own client-side cache; threads and processes that
 read much and write a little; how soon a change is known elsewhere; what processes that come and go leave on a server.
 
 make beside        builds the environment that this needs, and runs it
@@ -183,7 +183,7 @@ def in_processes(server: servers.Server) -> None:
 
 
 def reads_and_puts(who: str, server: servers.Server) -> tuple[Callable[[], int], Callable[[int], object]]:
-    """Of one key, which is near: what it is now, and a change."""
+    """One key in the near cache: its current value, and a change."""
     if who == "this":
         cache: Cache[int] = Cache.connect(server.url, prefix="echo:")
         return lambda: cache.get("key")[0] or 0, lambda number: cache.put("key", number)
@@ -205,7 +205,7 @@ def _echo(who: str, socket: str, told: Any) -> None:
 
 
 def change() -> None:
-    """From an acknowledged put in one process to the first get of it in another, to which the key was near."""
+    """From an acknowledged put in one process to the first get of it in another, whose near cache had the key."""
     server, spawn = servers.Server(), multiprocessing.get_context("spawn")
     print("\nA put in one process is read in another after")
     for who in ("this", "redis-py"):
@@ -267,7 +267,7 @@ def main() -> None:
     """Measure all of it, or the parts that are named."""
     parts = {"hit": hit, "load": much_read, "change": change, "churn": churn}
     if servers.program() is None:
-        print("no Valkey or Redis server: what is near was not measured")
+        print("no Valkey or Redis server: the near cache was not measured")
         return
     for name in sys.argv[1:] or parts:
         parts[name]()

@@ -183,7 +183,7 @@ fn foreign_key_under_the_prefix_is_an_error_and_is_not_overwritten() {
             wire::Server::new(server.url().parse().expect("a URL"), wire::Settings::default()),
         );
         let mut commands = distributed_consistent_cache::resp::Commands::default();
-        commands.command(b"SET", 2).argument(b"shop:text").argument(b"a text of somebody else, longer than a header");
+        commands.command(b"SET", 2).argument(b"shop:text").argument(b"a text of other programs, longer than a header");
         commands.command(b"RPUSH", 2).argument(b"shop:list").argument(b"x");
         commands.command(b"SCRIPT", 1).argument(b"FLUSH");
         let deadline = std::time::Instant::now() + TIMEOUT;

@@ -118,7 +118,7 @@ pub(super) fn load<'py>(
     }
     let cache = class.run_with((), Some(&arguments))?;
     if let Err(error) = cache.run_method("restore", (path,)) {
-        // Nobody will have it.
+        // The caller will not get it.
         cache.run_method("close", ())?;
         let is_of_file = is_cache_error(py, &error) || error.is_instance_of::<PyOSError>(py);
         return Err(if is_of_file { error } else { saying(py, error, "load closed the cache that it made") });

@@ -1,4 +1,4 @@
-"""Who computes may be a task whose event loop stands still: then somebody else does."""
+"""If the computing task's event loop has stopped, another caller takes over."""
 
 import asyncio
 import time

@@ -236,7 +236,7 @@ class Slotted:
 
 
 class Sub(Filter):
-    """A dataclass by inheritance only: what else it has nobody knows."""
+    """A dataclass by inheritance only: its other attributes are unknown."""
 
 
 def doubled(number: int) -> int:

@@ -1,7 +1,7 @@
 //! ```text
 //!   [(at, what, ..), ..] -> happenings -> servers and clients in virtual time: without the GIL -> what became of everything
 //! ```
-//! A user's own bad day of a fleet of servers. It comes as data, like that of nodes in one process.
+//! A user's fault-injection scenario for a fleet. It is passed as data, like a scenario for in-process nodes.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

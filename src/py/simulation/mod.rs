@@ -1,4 +1,4 @@
-//! The simulator for Python: seeds by the thousand, and bad days that somebody wrote.
+//! The simulator for Python: ranges of seeds, and scenarios that users write.
 
 pub(crate) mod fleet;
 pub(crate) mod report;

@@ -84,7 +84,7 @@ fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
         row("  used", size(holds.bytes_used)),
     ];
     if report.fleet.is_some() {
-        // What each entry takes there, nobody knows.
+        // The size of each entry there is unknown.
         rows.retain(|row| !["entries", "markers", "unsynced partitions"].contains(&&*row[0]));
     } else {
         let kinds = KINDS.iter().zip(holds.bytes_by_kind());

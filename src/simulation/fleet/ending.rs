@@ -28,7 +28,7 @@ impl World {
         let now_us = self.network.borrow().events.now_us();
         self.run_until(now_us + 4_000_000);
         let Some(fleet) = self.clients.borrow().values().next().cloned() else {
-            self.oracle.borrow_mut().fail("F6", now_us, "nobody could connect".to_owned());
+            self.oracle.borrow_mut().fail("F6", now_us, "no client could connect".to_owned());
             return self.result();
         };
         // Half of all runs check that background repair is enough.
@@ -98,7 +98,7 @@ impl World {
         self.run_until(now_us + REPAIRED_US);
         let view = fleet.backend.view();
         for of in view.members().iter().filter(|of| of.state != State::Live) {
-            let what = format!("server {} is {:?} still, and nobody repairs it", of.member_id, of.state);
+            let what = format!("server {} is {:?} still, and no client repairs it", of.member_id, of.state);
             self.oracle.borrow_mut().fail("F6", now_us, what);
         }
     }

@@ -77,7 +77,7 @@ impl Oracle {
         if let Some(Acknowledged { key, version, .. }) = lost {
             let owners = owners_of(&self.keys[*key]);
             let what =
-                format!("{version:?} of key {key} was acknowledged, its witness lives, and nobody has it: {owners:?}");
+                format!("{version:?} of key {key} was acknowledged, its witness lives, and no node has it: {owners:?}");
             self.fail("I9", || what);
         }
     }

@@ -178,7 +178,7 @@ impl Oracle {
         }
         if is_new && !self.is_issued(key, version) {
             let name = String::from_utf8_lossy(&self.keys[key]).into_owned();
-            self.fail("I3", || format!("{peer:?} holds {version:?} of {name}, which nobody wrote"));
+            self.fail("I3", || format!("{peer:?} holds {version:?} of {name}, which no client wrote"));
         }
         // Only the marker of an evicted value is left.
         if !is_live && version.kind() == Kind::Put && !self.may_have_ended(key, version) {
