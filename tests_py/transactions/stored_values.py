@@ -256,6 +256,20 @@ class StoredValueCases:
                 db.elsewhere(cache.set, "key", "later")
             assert cache.get_value("key") == "later"
 
+    def test_put_of_a_subclass_stores_each_set(self, db, place):
+        class Shouting(Cache):
+            def put(self, key, value, *args, **kwargs):
+                return super().put(key, value.upper(), *args, **kwargs)
+
+        with Shouting(nodes=1) as cache:
+            db.track(cache)
+            with db.transaction() as current:
+                db.elsewhere(cache.delete, "deleted")
+                assert (cache.set("deleted", "a"), cache.set("at once", "b")) == (False, True)
+                current.run(WRITE)
+                cache.set("deferred", "c")
+            assert [cache.get_value(key) for key in ("deleted", "at once", "deferred")] == [None, "B", "C"]
+
     def test_bookkeeping_adds_no_visible_key(self, db, cache):
         db.track(cache)
         with db.transaction() as current:

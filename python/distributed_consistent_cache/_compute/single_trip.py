@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from .._core import Cache, _Conversations
+from .._subclasses import overrides
 from .._transactions import writes
 from .._transactions.state import has_written, is_tracking
 from .._transactions.view import is_hidden, note_applied, note_swap
@@ -26,7 +27,6 @@ Met: TypeAlias = tuple[bool, Any, int]
 
 # One reply holds the values of all keys.
 _KEYS_MAX: Final = 1_000
-_PACKAGE: Final = __name__.partition(".")[0]
 
 
 def _may_swap(driver: Driver, key: str) -> bool:
@@ -86,8 +86,7 @@ def may_begin_fill(cache: Cache[Any], key: str) -> bool:
     """Return whether `get_or_begin_fill` may stand in for `get`. A subclass's own `get` must be called."""
     if type(cache) is Cache:
         return True
-    has_own_get = any("get" in vars(base) and not base.__module__.startswith(_PACKAGE) for base in type(cache).__mro__)
-    return not (has_own_get or has_written(cache) or is_hidden(cache, key))
+    return not (overrides(cache, "get") or has_written(cache) or is_hidden(cache, key))
 
 
 async def get_or_begin_fill(

@@ -16,6 +16,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._core import CacheError, NoLiveNodeError
+from .._subclasses import overrides
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -109,6 +110,8 @@ async def put_unless_lost(
     # Without a server, `put` fails too, and then behaves as on a cache that is not tracked. After any other error the
     # value may have arrived, and the retry of a failed put would remove it.
     with contextlib.suppress(NoLiveNodeError):
+        if overrides(driver.cache, "put"):
+            return await expected_timestamp(driver, key, guard) is not None and bool(await put())
         for _ in range(_TRIES_MAX):
             if expected is None or expected > driver.cache.now() + _AHEAD_MAX_US:
                 break

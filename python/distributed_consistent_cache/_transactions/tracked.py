@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
     _Base = Any
 else:
-    _Base = Cache
+    # A mixin, so that the tracked class has the memory layout of any subclass of `Cache`.
+    _Base = object
 
 # A longer lag would come close to the time for which servers keep a tombstone.
 _LAG_SECONDS_MAX: Final = 600
