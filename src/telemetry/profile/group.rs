@@ -13,6 +13,10 @@ use smallvec::SmallVec;
 use crate::model::hash::{digest, point};
 use crate::model::tokens;
 
+/// What follows "dcc:" in the keys that the library itself makes. They belong to no group.
+const INTERNAL_KINDS: [&[u8]; 7] =
+    [b"tag:", b"namespace:", b"failing:", b"takeover:", b"deleted:", b"added:", b"committed:"];
+
 /// The most names of functions and namespaces that are remembered. Keys of further ones are grouped by their prefix.
 const NAMES_MAX: usize = 4096;
 
@@ -80,7 +84,7 @@ impl Names {
             path = point(&[path, digest(name)]);
             (group.generation, rest) = (group.generation ^ digest(generation) as u16, inner);
         }
-        if [&b"dcc:tag:"[..], b"dcc:namespace:", b"dcc:failing:"].iter().any(|own| rest.starts_with(own)) {
+        if rest.strip_prefix(b"dcc:").is_some_and(|name| INTERNAL_KINDS.iter().any(|kind| name.starts_with(kind))) {
             return None;
         }
         group.function = function_name(rest).filter(|name| self.functions.contains(&digest(name))).unwrap_or_default();
@@ -172,6 +176,7 @@ mod tests {
             ("price:2026-01-02T03:04:05", Some("||price:")),
             ("word", Some("||")),
             ("dcc:tag:products", None),
+            ("dcc:deleted:5f0c", None),
         ] {
             assert_eq!(group(key).as_deref(), expected, "{key}");
         }
