@@ -79,6 +79,7 @@ __all__ = [
     "key_hash",
     "list_caches",
     "look_at_servers",
+    "mask_tokens",
     "mask_urls",
     "repair_servers",
     "run_fleet_scenario",
