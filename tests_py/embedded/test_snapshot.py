@@ -23,7 +23,7 @@ from commands.in_process import dccache
 from conftest import RunProgram, RunThreads
 from contract.test_large_values import LooksAtReads
 from distributed_consistent_cache import Cache, CacheError, ClosedError, RestoreReport, SaveReport, SnapshotError
-from helpers import copies, state
+from helpers import copies, state, wait_until
 
 forks = pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here")
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache", "snapshot"]
@@ -589,11 +589,17 @@ def test_a_closed_cache_saves_and_restores_nothing(path: Path) -> None:
 
 @pytest.mark.parametrize("call", ["save", "restore"])
 def test_a_cache_may_be_closed_meanwhile(call: str, path: Path) -> None:
-    for attempt in range(50):
-        cache = filled(100_000)
-        cache.save(path)
-        before = path.read_bytes()
-        closing = threading.Timer(0.01 * (1 + attempt % 10), cache.close)
+    def close_once_it_has_entries(cache: Cache) -> None:
+        # A restore first reads the whole file, which takes long on a slow machine.
+        wait_until(lambda: len(cache) > 0, seconds=120)
+        cache.close()
+
+    with filled(100_000) as saved:
+        saved.save(path)
+    before = path.read_bytes()
+    for _ in range(50):
+        cache = filled(100_000 if call == "save" else 0)
+        closing = threading.Timer(0.01, close_once_it_has_entries, [cache])
         closing.start()
         try:
             while True:

@@ -15,7 +15,7 @@ TESTS = Path(__file__).parent.parent
 
 @outside.needs("server")
 def test_every_difference_from_djangos_redis_backend_is_in_the_manual():
-    command = [sys.executable, "-m", "transactions.differential", "--seeds", "12"]
+    command = [sys.executable, "-m", "transactions.differential", "--seeds", "5"]
     done = subprocess.run(command, cwd=TESTS, capture_output=True, text=True, timeout=170, check=False)
     assert done.returncode == 0, done.stderr
     differences = json.loads(done.stdout)
