@@ -15,6 +15,7 @@ not_in_nav: |
 nav:
   - Start:
       - Overview: index.md
+      - building.md
       - tutorial.md
       - migrate.md
       - comparison.md
@@ -24,37 +25,32 @@ nav:
       - source/CHANGELOG.md
   - Usage:
       - memoize.md
+      - values.md
       - invalidation.md
       - transactions.md
-      - timestamps.md
-      - counters.md
-      - values.md
       - asyncio.md
-      - snapshots.md
       - unit-tests.md
+      - timestamps.md
   - Frameworks:
       - frameworks.md
       - django.md
       - flask.md
       - fastapi.md
       - celery.md
-      - dogpile.md
-      - requests-cache.md
   - Operations:
       - deployment.md
-      - nodes.md
-      - local.md
       - servers.md
       - topologies.md
       - fleet.md
       - near-cache.md
       - memory.md
       - signing.md
-      - report.md
+      - snapshots.md
       - monitoring.md
-      - troubleshooting.md
+      - report.md
   - Reference:
       - reference/index.md
+      - options.md
       - reference/cache.md
       - reference/async-cache.md
       - reference/parts.md
@@ -63,11 +59,13 @@ nav:
       - reference/testing.md
       - reference/frameworks.md
       - glossary.md
+      - Advanced:
+          - reference/nodes.md
+          - reference/simulation.md
   - Internals:
       - testing.md
       - reliability.md
       - fleet-rules.md
-      - building.md
       - Source map: source/src/README.md
 theme:
   name: material

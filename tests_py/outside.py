@@ -22,7 +22,9 @@ CHROMIUM = "/usr/bin/chromium"
 # The oldest supported server. `.ci/run` installs it.
 REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 
-PACKAGES = ("gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "diskcache", "django_redis", "flask_caching")
+PACKAGES = (
+    "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
+)  # fmt: skip
 
 
 def _works(program: str | None) -> bool:

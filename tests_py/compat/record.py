@@ -2,7 +2,7 @@
 
     python -m compat.record NAME
 
-It writes `compat/fixtures/NAME/`, and skips features that the release does not have. See docs/compatibility.md.
+It writes `compat/fixtures/NAME/`, and skips features that the release does not have. See CONTRIBUTING.md.
 """
 
 import json

@@ -1,6 +1,8 @@
 """Examples that need more than `exec`: a pytest file, shell commands, Django settings and a FastAPI app."""
 
+import inspect
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -11,7 +13,8 @@ import pytest
 
 import outside
 import servers
-from face.manual import block, commands, dccache
+from distributed_consistent_cache import Cache
+from face.manual import block, commands, dccache, page
 
 
 @pytest.fixture
@@ -36,12 +39,22 @@ def test_the_example_pytest_file_passes(tmp_path: Path) -> None:
     assert (done.returncode, "2 passed" in done.stdout) == (0, True), done.stdout
 
 
-@pytest.mark.parametrize("name", [pytest.param("local", marks=outside.needs("server")), "testing"])
+@pytest.mark.parametrize("name", [pytest.param("deployment", marks=outside.needs("server")), "testing"])
 def test_the_documented_commands_succeed(name: str, tmp_path: Path) -> None:
     calls = commands(name, "dccache")
     assert calls
     # Every command runs before the comparison, so that `local stop` is reached.
     assert [dccache(call, {"TMPDIR": str(tmp_path)}) for call in calls] == [(0, "")] * len(calls)
+
+
+def test_the_table_of_options_has_each_option_with_its_default_and_django_name() -> None:
+    rows = re.findall(r"^\| `(\w+)`[ †]*\| (.*?) \| `(\w+)`", page("options"), re.MULTILINE)
+    defaults = {name: re.findall(r"`(.*?)`", cell.replace('"', "'")) for name, cell, _ in rows}
+    signatures = [inspect.signature(call).parameters.values() for call in (Cache, Cache.connect, Cache.local)]
+    options = [option for signature in signatures for option in signature if option.default is not option.empty]
+    assert defaults.keys() == {option.name for option in options}
+    assert [option for option in options if repr(option.default) not in defaults[option.name]] == []
+    assert [django for name, _, django in rows if django != name.upper()] == []
 
 
 USE_DJANGO = """

@@ -5,6 +5,7 @@
 """
 
 import ast
+import asyncio
 import importlib
 import re
 import subprocess
@@ -19,11 +20,18 @@ import pytest
 
 import outside
 import servers
-from distributed_consistent_cache import Cache
+from distributed_consistent_cache import AsyncCache, Cache
 from face.manual import block
 
 PAGE = Path(__file__).parents[2] / "docs" / "migrate.md"
 ROW = re.compile(r"^\| `(.+)` \| `(.+)` \|$", re.MULTILINE)
+
+
+def pairs_of(title: str) -> list[tuple[str, str]]:
+    table = PAGE.read_text(encoding="utf-8").partition(f"\n| {title} | here |\n")[2].partition("\n\n")[0].strip()
+    pairs = ROW.findall(table)
+    assert 0 < len(pairs) == table.count("\n")
+    return pairs
 
 
 def cachetools(_: Path) -> dict[str, Any]:
@@ -93,16 +101,43 @@ def ours() -> Iterator[Side]:
     ],
 )
 def test_a_pair_of_calls_does_the_same(title: str, make: Any, ours: Side, tmp_path: Path) -> None:
-    table = PAGE.read_text(encoding="utf-8").partition(f"\n| {title} | here |\n")[2].partition("\n\n")[0].strip()
-    pairs = ROW.findall(table)
-    assert len(pairs) == table.count("\n")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
         theirs = Side(make(tmp_path))
-        for there, here in pairs:
+        for there, here in pairs_of(title):
             returned = theirs.does(there), ours.does(here)
             assert returned[0] == returned[1] or None in returned, (there, here)
             assert theirs.state() == ours.state(), (there, here)
+
+
+@outside.needs("cashews")
+def test_a_pair_of_awaited_calls_does_the_same_as_in_cashews() -> None:
+    async def run(cache: Any, get: Any, lines: tuple[str, ...]) -> list[object]:
+        """After each line: its result, the value of "a", and how often a twice-called function has run."""
+        calls, seen, cached = [], [], None
+
+        async def square(number: int) -> int:
+            calls.append(number)
+            return number * number
+
+        for line in lines:
+            result = eval(line.removeprefix("@").removeprefix("await "), {"cache": cache})
+            if line.startswith("@"):
+                await cache.clear()
+                cached = result(square)
+            else:
+                seen.append(await result)
+            seen.append((await get("a"), cached and (await cached(3), await cached(3), len(calls))))
+        await cache.close()
+        return seen
+
+    async def main() -> None:
+        theirs, ours = importlib.import_module("cashews").Cache(), await AsyncCache.from_url("memory://")
+        theirs.setup("mem://")
+        there, here = zip(*pairs_of("cashews"), strict=True)
+        assert await run(theirs, theirs.get, there) == await run(ours, ours.get_value, here)
+
+    asyncio.run(main())
 
 
 SITE = """

@@ -96,7 +96,7 @@ SERVER = re.compile(r"(?:valkey|redis)s?://[\w.:-]+|REDIS_URL")
 
 
 def example(block: Block) -> Any:
-    is_on_servers = SERVER.search(block.source) or any(word in block.source for word in ("Cache.local(", '"local:'))
+    is_on_servers = SERVER.search(block.source) or "local://" in block.source
     marks = [outside.needs("server")] if is_on_servers else []
     return pytest.param(block, id=f"{name_of(block.page)}:{block.line}", marks=marks)
 
@@ -105,8 +105,7 @@ def example(block: Block) -> Any:
 def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     # Each example has a local server of its own, and a timeout that a busy machine does not reach.
-    source = block.source.replace("local:shop", f"local://{tmp_path.name}?timeout=20")
-    source = source.replace('local("shop"', f'local("{tmp_path.name}", timeout=20')
+    source = block.source.replace('"local://shop', f'"local://{tmp_path.name}?timeout=20')
     monkeypatch.setenv("CACHE_KEY", "a secret of 16 to 64 bytes")
     with ExitStack() as stack:
         urls = {}
@@ -129,8 +128,8 @@ def close_caches(namespace: dict[str, Any]) -> None:
 
 
 GUIDES = (
-    "asyncio", "counters", "deployment", "fleet", "invalidation", "local", "memoize", "memory", "migrate", "monitoring",
-    "near-cache", "nodes", "servers", "signing", "snapshots", "timestamps", "troubleshooting", "unit-tests", "values",
+    "asyncio", "deployment", "fleet", "frameworks", "invalidation", "memoize", "memory", "migrate", "monitoring",
+    "near-cache", "reference/nodes", "report", "servers", "signing", "snapshots", "timestamps", "unit-tests", "values",
 )  # fmt: skip
 
 
@@ -149,7 +148,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name_of)
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md"], ids=name_of)
 def test_a_link_of_a_page_leads_to_what_is_there(page: Path) -> None:
     text = re.sub(r"^```.*?^```|`[^`\n]*`", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
     for target in re.findall(r"\]\(([^)\s]+)\)", text):

@@ -108,7 +108,7 @@ def test_a_search_without_a_network_finds_a_word(site: Path, phone: Any) -> None
     phone.goto((site / "index.html").as_uri())
     phone.locator("label.md-header__button[for=__search]").click()
     phone.locator(".md-search__input").press_sequentially("tombstone")
-    phone.locator(".md-search-result__link", has_text="Timestamps and TTL").first.click()
+    phone.locator(".md-search-result__link", has_text="Timestamps: put, get and remove").first.click()
     phone.wait_for_url("**/timestamps.html*")
 
 
