@@ -140,8 +140,6 @@ def test_a_result_waits_for_the_server_that_is_to_keep_it() -> None:
     results = backend(server.url, cache_backend_options={"timeout": 0.1})
     results.mark_as_done("first", 1)
     server.kill()
-    # To a caller, the result looks pending.
-    assert results.get_state("second") == states.PENDING
     storing = threading.Thread(target=results.mark_as_done, args=("second", 2))
     storing.start()
     server.start()
@@ -158,6 +156,32 @@ def test_a_result_that_nobody_keeps_is_an_error() -> None:
         results.mark_as_done("task", 1)
     assert results.exception_safe_to_retry(NoLiveNodeError())
     assert not results.exception_safe_to_retry(ValueError())
+
+
+@outside.needs("server")
+def test_unreachable_result_raises_and_is_not_pending() -> None:
+    server = servers.Server()
+    results = backend(server.url, result_backend_transport_options={"retry_policy": {"max_retries": 0}})
+    assert results.get_state("task") == states.PENDING
+    server.kill()
+    with pytest.raises(NoLiveNodeError, match="does not answer"):
+        results.get_state("task")
+    with pytest.raises(NoLiveNodeError, match="does not answer"):
+        results.mget(["one", "another"])
+
+
+@outside.needs("server")
+def test_read_of_a_result_waits_for_a_restart() -> None:
+    server = servers.Server()
+    results = backend(server.url)
+    results.mark_as_done("task", 1)
+    server.ask("SAVE")
+    server.kill()
+    restart = threading.Timer(0.5, server.start, kwargs={"saved": True})
+    restart.start()
+    assert results.get_result("task") == 1
+    restart.join()
+    server.kill()
 
 
 def test_results_end() -> None:

@@ -181,7 +181,6 @@ def test_invalid_settings_are_refused_when_the_backend_is_created(location, opti
     [
         *((address, {}, "private cache") for address in ("cache:6379", "redis:/cache", "LOCAL:shop", "/run/a.sock")),
         *((host, {}, "private cache") for host in ("localhost", "cache.example", "app:sesame@cache")),
-        ("errors", {"IGNORE_EXCEPTIONS": False}, "IGNORE_EXCEPTIONS"),
         ("client", {"CLIENT_CLASS": "shop.Client"}, "CLIENT_CLASS is ignored"),
         ("unix:///primary,unix:///replica", {}, "keep only the primary"),
     ],

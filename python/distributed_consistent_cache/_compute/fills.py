@@ -17,7 +17,7 @@ from .._core import CacheError
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import Reads, suspended
-from . import markers
+from . import markers, single_trip
 from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
@@ -64,7 +64,8 @@ class Fills:
     async def begin(self, keys: list[str]) -> None:
         """Take the leases of these keys, and guard them."""
         if keys and self._policy.path.is_writable:
-            self._open = dict(zip(keys, await self._driver.begin_fills(keys), strict=True))
+            for part in single_trip.in_parts(keys):
+                self._open.update(zip(part, await self._driver.begin_fills(part), strict=True))
 
     def adopt(self, key: str, fill: _Fill) -> None:
         """Take over a fill that began with the read of its key."""
@@ -75,10 +76,12 @@ class Fills:
         closing = {key: fill for key, fill in self._open.items() if key not in keep}
         ending = {key: fill for key, fill in closing.items() if key not in self._withheld}
         self._open = {key: fill for key, fill in self._open.items() if key in keep}
+        results: list[bool | Exception] = []
         try:
-            results = await self._driver.end_fills(list(ending.values())) if ending else []
+            for part in single_trip.in_parts(list(ending.values())):
+                results += await self._driver.end_fills(part)
         except CacheError as error:
-            results = [error] * len(ending)
+            results += [error] * (len(ending) - len(results))
         finally:
             for fill in closing.values():
                 fill.abandon()
@@ -169,15 +172,15 @@ class Fills:
             (key, fill.timestamp) for key, fill in self._open.items() if key not in ttls and self.has_value(key)
         ]
         new = {key for key in ttls if not self.has_value(key)}
-        # For each marker, the TTLs of its values.
-        outlasting: dict[str, set[float | None]] = {}
+        # For each marker, the fill that takes its new TTL along, and the TTLs of its values.
+        outlasting: dict[str, tuple[_Fill, set[float | None]]] = {}
         for key in self._staged:
             for marker in (*policy.path.markers, *(markers.tag_key(tag) for tag, _ in self._stamps[key])):
-                outlasting.setdefault(marker, set()).add(ttls[key])
-        for marker, all_ttls in outlasting.items():
+                outlasting.setdefault(marker, (self._open[key], set()))[1].add(ttls[key])
+        for marker, (fill, all_ttls) in outlasting.items():
             with contextlib.suppress(CacheError):
                 for ttl in {max((ttl for ttl in all_ttls if ttl is not None), default=None)} | (all_ttls & {None}):
-                    await markers.outlast(self._driver, marker, ttl, next(iter(self._open.values())))
+                    await markers.outlast(self._driver, marker, ttl, fill)
         stored = set()
         for key, result in (await self.end()).items():
             if isinstance(result, Exception):

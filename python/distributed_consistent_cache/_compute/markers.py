@@ -108,7 +108,7 @@ async def tag_stamp(driver: Driver, tag: str) -> tuple[bool, int]:
 
 
 async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, tuple[bool, int]]:
-    """Return `tag_stamp` for each tag, in one round trip at most. A tag whose marker cannot be stored is left out."""
+    """Return `tag_stamp` for each tag, in few round trips. A tag whose marker cannot be stored is left out."""
     stamps: dict[str, tuple[bool, int]] = {}
     unknown = []
     for tag in tags:
@@ -119,12 +119,11 @@ async def tag_stamps(driver: Driver, tags: Iterable[str]) -> dict[str, tuple[boo
                 continue
         unknown.append(tag)
     with contextlib.suppress(CacheError):
-        all_met = (
-            await single_trip.add_markers(driver, list(map(tag_key, unknown)), "", NEW_SECONDS) if unknown else None
-        )
-        for tag, (_, value, timestamp) in zip(unknown, all_met or (), strict=False):
-            if timestamp >= 0 and not isinstance(value, SerializationError):
-                stamps[tag] = bool(value), timestamp
+        for part in single_trip.in_parts(unknown):
+            all_met = await single_trip.add_markers(driver, list(map(tag_key, part)), "", NEW_SECONDS)
+            for tag, (_, value, timestamp) in zip(part, all_met or (), strict=False):
+                if timestamp >= 0 and not isinstance(value, SerializationError):
+                    stamps[tag] = bool(value), timestamp
     for tag in unknown:
         with contextlib.suppress(CacheError):
             if tag not in stamps and (stamp := await tag_stamp(driver, tag))[1] >= 0:

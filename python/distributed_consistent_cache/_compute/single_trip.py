@@ -7,7 +7,7 @@ and writes on a condition.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from .._core import Cache, _Conversations
 from .._subclasses import overrides
@@ -16,7 +16,7 @@ from .._transactions.state import has_written, is_tracking
 from .._transactions.view import is_hidden, note_applied, note_swap
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
 
     from .._core import _Fill
     from .driver import Driver
@@ -27,6 +27,15 @@ Met: TypeAlias = tuple[bool, Any, int]
 
 # One reply holds the values of all keys.
 _KEYS_MAX: Final = 1_000
+# A fill takes script calls of its own, and a round trip must end well within the timeout, even on a busy server.
+_PART_KEYS: Final = 500
+
+_Item = TypeVar("_Item")
+
+
+def in_parts(items: list[_Item]) -> Iterator[list[_Item]]:
+    """Split a batch of fills or markers into parts of one round trip each."""
+    return (items[start : start + _PART_KEYS] for start in range(0, len(items), _PART_KEYS))
 
 
 def _may_swap(driver: Driver, key: str) -> bool:

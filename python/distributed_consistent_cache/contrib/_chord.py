@@ -41,12 +41,20 @@ def _unpack(counter: int) -> tuple[int, int]:
 class Chord:
     """The entries of one chord: a counter, a marker for each finished member, and the claim to finish it.
 
-    call: calls a method of the cache by name, with retries. key: the key of the counter. counter_ttl, marker_ttl:
-    seconds; 0 or None for no expiry. Markers and the claim outlive the counter, to recognize late deliveries.
+    call: calls a method of the cache by name, with retries. read: `get_many`, without false misses. key: the key of
+    the counter. counter_ttl, marker_ttl: seconds; 0 or None for no expiry. Markers and the claim outlive the counter,
+    to recognize late deliveries.
     """
 
-    def __init__(self, call: Callable[..., Any], key: str, counter_ttl: float | None, marker_ttl: float | None) -> None:
-        self._call, self.key, self._claim_key = call, key, f"{key}.claim"
+    def __init__(
+        self,
+        call: Callable[..., Any],
+        read: Callable[[list[str]], dict[str, tuple[Any, int]]],
+        key: str,
+        counter_ttl: float | None,
+        marker_ttl: float | None,
+    ) -> None:
+        self._call, self._read, self.key, self._claim_key = call, read, key, f"{key}.claim"
         self._counter_ttl, self._marker_ttl = as_ttl(counter_ttl or None), as_ttl(marker_ttl or None)
         self.has_claim = False
 
@@ -60,7 +68,7 @@ class Chord:
     def set_size(self, size: int) -> None:
         """Record the number of members, once. From then on, the count ends at the `results` given to `start`."""
         while True:
-            counter, timestamp = self._call("get", self.key, 0)
+            counter, timestamp = self._read([self.key]).get(self.key, (0, -1))
             if timestamp >= 0 and _unpack(counter)[0] > -_UNSENT // 2:
                 return
             if self._call("compare_and_put", self.key, counter + _UNSENT - size, timestamp, ttl=self._counter_ttl):
@@ -95,11 +103,14 @@ class Chord:
 
     def is_claimed_by_another(self) -> bool:
         """Return whether another worker is finishing the chord, or has finished it."""
-        return not self.has_claim and self._call("get", self._claim_key)[0] is not None
+        return not self.has_claim and self._claim_state() is not None
 
     def is_finished(self) -> bool:
         """Return whether the callback has been sent or failed."""
-        return bool(self._call("get", self._claim_key)[0] == _FINISHED)
+        return self._claim_state() == _FINISHED
+
+    def _claim_state(self) -> object:
+        return self._read([self._claim_key]).get(self._claim_key, (None, -1))[0]
 
     def finish(self) -> None:
         """Record that the callback has been sent or failed."""

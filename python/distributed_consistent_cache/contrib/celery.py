@@ -2,7 +2,8 @@
 
     app = Celery("shop", broker=.., backend="dccache+local://shop")
 
-If no server accepts a result, the worker retries for 20 seconds and then raises. A miss means that the task is pending.
+While no server answers, reads and writes are retried for 20 seconds and then raise. Only a task whose server has no
+result is pending.
 """
 
 from __future__ import annotations
@@ -22,16 +23,17 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
 from .. import _core
-from .._core import NoLiveNodeError, QuorumError
+from .._compute.sync_driver import SyncDriver, run_sync
+from .._core import QuorumError
 from ._chord import Chord
+from ._misses import UNREACHABLE, confirm_misses
 from ._redis_settings import credentials_of, is_sentinel_url, mentions_tls, security_query, sentinel_query, with_query
 from ._shared import LOCAL, Shared, as_ttl
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
-_NOT_STORED: Final = (NoLiveNodeError, QuorumError)
 # The time that a worker has to send a chord's callback, besides joining the results. Then another one may take over.
 _SEND_SECONDS: Final = 30.0
 # Another delivery of a task writes at most twice: when it starts, and when it ends.
@@ -54,7 +56,7 @@ _delivery: Final[ContextVar[_Delivery | None]] = ContextVar("delivery", default=
 
 
 def _on_retry(error: Exception, pauses: Iterator[float], _: int) -> float:
-    _LOG.warning("a task result could not be stored, retrying: %s", error)
+    _LOG.warning("the result backend cannot reach its server, retrying: %s", error)
     return next(pauses)
 
 
@@ -79,7 +81,7 @@ class Backend(KeyValueStoreBackend):
     or "memory://" for this process only. The app's `cache_backend_options` are arguments of `Cache.connect` or
     `Cache.local`. On a network, the TLS and login settings of Celery's Redis backend apply too.
 
-    If a result cannot be stored, the worker raises an error once the `retry_policy` in
+    If a result cannot be stored or read, the call raises an error once the `retry_policy` in
     `result_backend_transport_options` gives up.
     """
 
@@ -115,25 +117,38 @@ class Backend(KeyValueStoreBackend):
         """The underlying `Cache`, for `stats()`, `metrics()` or `serve()`."""
         return self._shared.cache()
 
-    def _call_with_retry(self, operation: str, *args: Any, retry_on: Any = _NOT_STORED, **kwargs: Any) -> Any:
+    def _call_with_retry(self, operation: str, *args: Any, retry_on: Any = UNREACHABLE, **kwargs: Any) -> Any:
         """Call a method of the cache, and retry after the errors in `retry_on` according to the retry policy."""
+        return self._retry(lambda: getattr(self._shared.cache(), operation)(*args, **kwargs), retry_on)
 
-        def call() -> Any:
-            return getattr(self._shared.cache(), operation)(*args, **kwargs)
-
+    def _retry(self, call: Callable[[], Any], retry_on: Any = UNREACHABLE) -> Any:
         policy = self.retry_policy | self.app.conf.result_backend_transport_options.get("retry_policy", {})
         # kombu is only partly typed.
         return retry_over_time(call, retry_on, errback=_on_retry, **policy)  # type: ignore[no-untyped-call]
 
+    def _read(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
+        """Like `Cache.get_many`, but a key whose server does not answer is retried, and is no miss."""
+
+        async def get_many(keys: list[str]) -> dict[str, tuple[Any, int]]:
+            return self._shared.cache().get_many(keys)
+
+        async def read() -> dict[str, tuple[Any, int]]:
+            found = await get_many(keys)
+            missed = [key for key in keys if key not in found]
+            return found | await confirm_misses(SyncDriver(self._shared.cache()), missed, get_many)
+
+        found: dict[str, tuple[Any, int]] = self._retry(lambda: run_sync(read()))
+        return found
+
     def exception_safe_to_retry(self, error: Exception) -> bool:
         """Tell Celery which errors to retry under `result_backend_always_retry`."""
-        return isinstance(error, _NOT_STORED)
+        return isinstance(error, UNREACHABLE)
 
     def get(self, key: str) -> Any:
-        return self._shared.cache().get(key)[0]
+        return self._read([key]).get(key, (None, -1))[0]
 
     def mget(self, keys: Iterable[str]) -> dict[str, Any]:
-        return {key: value for key, (value, _) in self._shared.cache().get_many(keys).items()}
+        return {key: value for key, (value, _) in self._read(list(keys)).items()}
 
     def set(self, key: str, value: str | bytes) -> None:
         if not self._call_with_retry("put", key, value, ttl=as_ttl(self.expires or None)) and self.get(key) != value:
@@ -152,15 +167,15 @@ class Backend(KeyValueStoreBackend):
         return super()._store_result(task_id, result, state, *args, **kwargs)
 
     def delete(self, key: str) -> None:
-        self._shared.cache().remove(key)
+        self._call_with_retry("remove", key)
 
     def expire(self, key: str, value: float | None) -> None:
-        self._shared.cache().touch(key, as_ttl(value or None))
+        self._call_with_retry("touch", key, as_ttl(value or None))
 
     # ---- chords: Celery runs the callback when `incr` returns how many results the group has
 
     def _chord(self, key: str) -> Chord:
-        return Chord(self._call_with_retry, key, self.chord_expires, self._chord_result_expires)
+        return Chord(self._call_with_retry, self._read, key, self.chord_expires, self._chord_result_expires)
 
     def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> Any:
         group_id, results = header_result_args

@@ -28,6 +28,7 @@ from ..._transactions.state import has_written
 from ..._transactions.view import own_put
 from .._shared import as_ttl
 from . import _operations as operations
+from ._outages import get_after_miss, is_strict, is_strict_entry, run_strictly
 from ._patterns import compile_pattern, escape
 from ._scans import delete_matching, scan
 from ._settings import TrackedShared, shared_cache
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 _TAKEOVER_SECONDS: Final = 10.0
 # Stands for the key in a call of KEY_FUNCTION, to find out what that puts around it.
 _PLACEHOLDER: Final = "\0"
+_MISSED: Final = object()
 
 
 class _Call(NamedTuple):
@@ -53,13 +55,16 @@ class _Call(NamedTuple):
     args: tuple[Any, ...]
     fallback: Any = False
 
+    def on(self, cache: operations.AnyCache, key: object, *, raises: bool) -> Coroutine[Any, Any, Any]:
+        return run_strictly(cache, self.operation, self.args, key) if raises else self.operation(cache, *self.args)
+
 
 def _sync_method(build_call: Callable[..., _Call]) -> Callable[..., Any]:
     """Turn a function that builds a `_Call` into a method that runs it."""
 
     @functools.wraps(build_call)
     def method(self: Cache, *args: Any, **kwargs: Any) -> Any:
-        return self._run(build_call(self, *args, **kwargs))
+        return self._run(build_call(self, *args, **kwargs), args[0] if args else kwargs.get("key"))
 
     return method
 
@@ -70,7 +75,7 @@ def _async_method(sync_method: Callable[..., Any]) -> Callable[..., Coroutine[An
 
     @functools.wraps(build_call)
     async def method(self: Cache, *args: Any, **kwargs: Any) -> Any:
-        return await self._run_async(build_call(self, *args, **kwargs))
+        return await self._run_async(build_call(self, *args, **kwargs), args[0] if args else kwargs.get("key"))
 
     return method
 
@@ -84,7 +89,9 @@ class Cache(BaseCache):
     as in Django. Values on a network are signed with a key derived from SECRET_KEY, unless OPTIONS say otherwise.
     The option `track_transactions` is True, or the `lag` in seconds: see `track_transactions`.
 
-    While the cache is unavailable, reads miss and writes are skipped. `failures` counts such calls by error type.
+    While the cache is unavailable, reads miss and writes are skipped. Calls for sessions wait up to 8 seconds instead,
+    and then raise CacheError. So do all calls but those for pages and computed results, in the entry that holds the
+    sessions or with IGNORE_EXCEPTIONS=False. `failures` counts failed calls by error type.
     `clear()` clears the whole LOCATION.
 
     Raises ImproperlyConfigured for an invalid LOCATION or option.
@@ -93,6 +100,7 @@ class Cache(BaseCache):
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
         self._shared = shared_cache(location, params.get("OPTIONS", {}))
+        self._is_strict = is_strict_entry(location, params)
         self._reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
         self.failures = self._shared.failures
         methods = ("make_key", "validate_key", "make_and_validate_key")
@@ -125,32 +133,37 @@ class Cache(BaseCache):
 
     # ---- running a call
 
-    def _run(self, call: _Call) -> Any:
+    def _run(self, call: _Call, key: object = None) -> Any:
+        """Run a call. key: the caller's key, if the call has only one. It decides what an outage does."""
+        raises = is_strict(key, by_default=self._is_strict)
         try:
             if self._blocking is None:
                 self._blocking = operations.Blocking(self._shared.cache())
-            return run_sync(call.operation(self._blocking, *call.args))
+            return run_sync(call.on(self._blocking, key, raises=raises))
         except CacheError as error:
-            return self._fall_back(call, error)
+            return self._fall_back(call, error, raises=raises)
 
-    async def _run_async(self, call: _Call) -> Any:
+    async def _run_async(self, call: _Call, key: object = None) -> Any:
+        raises = is_strict(key, by_default=self._is_strict)
         try:
-            return await call.operation(self._shared.async_cache() or await self._open_async_cache(), *call.args)
+            return await call.on(self._shared.async_cache() or await self._open_async_cache(), key, raises=raises)
         except SynchronousOnlyOperation:
             # Pickling a queryset queries the database.
-            return await sync_to_async(self._run, thread_sensitive=True)(call)
+            return await sync_to_async(self._run, thread_sensitive=True)(call, key)
         except CacheError as error:
-            return self._fall_back(call, error)
+            return self._fall_back(call, error, raises=raises)
 
     async def _open_async_cache(self) -> AsyncCache[Any]:
         # Creating the cache may block.
         return await asyncio.to_thread(self._shared.open_async_cache)
 
-    def _fall_back(self, call: _Call, error: CacheError) -> Any:
+    def _fall_back(self, call: _Call, error: CacheError, *, raises: bool) -> Any:
         if isinstance(error, SerializationError):
             # A value that cannot be pickled is the caller's mistake.
             raise error.__cause__ or error
         self._shared.record_failure(error)
+        if raises:
+            raise error
         return call.fallback
 
     def _key_start(self, version: int | None) -> str | None:
@@ -181,24 +194,39 @@ class Cache(BaseCache):
     # ---- Django's methods
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
-        key = self.make_and_validate_key(key, version=version)
-        try:
-            return self._shared.cache().get(key, default)[0]
-        except CacheError as error:
-            self._shared.record_failure(error)
-            return default
+        full_key = self.make_and_validate_key(key, version=version)
+        if (value := self._read(full_key)) is not _MISSED:
+            return value
+        if is_strict(key, by_default=self._is_strict):
+            return self._run(_Call(get_after_miss, (full_key, default)), key)
+        return default
 
     async def aget(self, key: str, default: Any = None, version: int | None = None) -> Any:
         full_key = self.make_and_validate_key(key, version=version)
+        if (value := await self._read_async(full_key)) is not _MISSED:
+            return value
+        if is_strict(key, by_default=self._is_strict):
+            return await self._run_async(_Call(get_after_miss, (full_key, default)), key)
+        return default
+
+    def _read(self, full_key: str) -> Any:
+        """Return a key's value, or `_MISSED` after a miss or a failure."""
         try:
-            cache = self._shared.async_cache() or await self._open_async_cache()
-            return (await cache.get(full_key, default))[0]
-        except SynchronousOnlyOperation:
-            # Unpickling may query the database.
-            return await sync_to_async(self.get, thread_sensitive=True)(key, default, version)
+            return self._shared.cache().get(full_key, _MISSED)[0]
         except CacheError as error:
             self._shared.record_failure(error)
-            return default
+            return _MISSED
+
+    async def _read_async(self, full_key: str) -> Any:
+        try:
+            cache = self._shared.async_cache() or await self._open_async_cache()
+            return (await cache.get(full_key, _MISSED))[0]
+        except SynchronousOnlyOperation:
+            # Unpickling may query the database.
+            return await sync_to_async(self._read, thread_sensitive=True)(full_key)
+        except CacheError as error:
+            self._shared.record_failure(error)
+            return _MISSED
 
     @_sync_method
     def has_key(self, key: str, version: int | None = None) -> _Call:
@@ -293,7 +321,7 @@ class Cache(BaseCache):
         """Like Django's. A callable `default` has stampede protection: concurrent misses of one key call it once."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         if _is_constant(default):
-            return self._run(_Call(operations.get_or_add, (full_key, default, ttl), default))
+            return self._run(_Call(operations.get_or_add, (full_key, default, ttl), default), key)
         factory = default if callable(default) else lambda: default
         try:
             cache = self._shared.cache()
@@ -301,8 +329,8 @@ class Cache(BaseCache):
             self._shared.record_failure(error)
             return factory()
         if ttl <= 0 or own_put(cache, full_key):
-            found = self.get(key, self._missing_key, version=version)
-            return factory() if found is self._missing_key else found
+            found = self._read(full_key)
+            return factory() if found is _MISSED else found
         found = cache._find_fresh(full_key, ttl, None, None, None)
         if type(found) is not _NoHit:
             return found
@@ -314,11 +342,11 @@ class Cache(BaseCache):
         """See `get_or_set`. `default` may also be a coroutine function."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         if _is_constant(default):
-            return await self._run_async(_Call(operations.get_or_add, (full_key, default, ttl), default))
-        found = await self.aget(key, self._missing_key, version=version)
+            return await self._run_async(_Call(operations.get_or_add, (full_key, default, ttl), default), key)
+        found = await self._read_async(full_key)
         cache = self._shared.async_cache()
         is_bypassed = ttl > 0 and cache is not None and has_written(cache.cache) and not own_put(cache.cache, full_key)
-        if found is not self._missing_key and not is_bypassed:
+        if found is not _MISSED and not is_bypassed:
             return found
         factory = default if callable(default) else lambda: default
         if ttl <= 0 or cache is None:
@@ -371,7 +399,7 @@ class Cache(BaseCache):
         reverse = self._reverse_key_function
         reverse = import_string(reverse) if isinstance(reverse, str) else reverse
         head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
-        for batch in scan(self._shared, self._matcher(search, version, self.key_prefix)):
+        for batch in scan(self._shared, self._matcher(search, version, self.key_prefix), is_strict=self._is_strict):
             for key in self._run(_Call(operations.present, (batch,), ())):
                 yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
 
@@ -380,7 +408,11 @@ class Cache(BaseCache):
     ) -> int:
         """Delete the keys that `keys` would find, and return their number. prefix: replaces KEY_PREFIX."""
         matches = self._matcher(pattern, version, self.key_prefix if prefix is None else prefix)
-        return delete_matching(self._shared, matches, lambda keys: self._run(_Call(operations.delete_many, (keys,), 0)))
+
+        def delete(keys: list[str]) -> Any:
+            return self._run(_Call(operations.delete_many, (keys,), 0))
+
+        return delete_matching(self._shared, matches, delete, is_strict=self._is_strict)
 
     def _matcher(self, pattern: str, version: int | None, prefix: str) -> Callable[[str], object]:
         """Return a function that tests a full key against a glob pattern."""

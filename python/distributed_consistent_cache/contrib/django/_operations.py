@@ -12,6 +12,7 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
+from ... import AsyncCache
 from ..._compute import single_trip
 from ..._compute.async_driver import AsyncDriver
 from ..._compute.cas import _retry_on_conflict
@@ -23,7 +24,7 @@ from ..._transactions.state import suspended
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Mapping
 
-    from ... import AsyncCache, Cache
+    from ... import Cache
     from ..._compute.driver import Driver
 
 # The timestamp and the TTL of a key without a value.
@@ -66,8 +67,8 @@ async def read(cache: AnyCache, key: str, quorum: Literal["one"] | None = "one")
     return Entry(timestamp != MISS and not isinstance(value, SerializationError), value, timestamp)
 
 
-def _driver(cache: AnyCache) -> Driver:
-    return cache.driver if isinstance(cache, Blocking) else AsyncDriver(cache)
+def driver_of(cache: AnyCache) -> Driver:
+    return AsyncDriver(cache) if isinstance(cache, AsyncCache) else cache.driver
 
 
 def _is_present(met: single_trip.Met) -> bool:
@@ -124,7 +125,7 @@ async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str
 
 async def add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if (is_added := await _add(cache, key, value, ttl)) and ttl > 0:
-        await writes.note_added(_driver(cache), key)
+        await writes.note_added(driver_of(cache), key)
     return is_added
 
 
@@ -140,7 +141,7 @@ async def get_or_add(cache: AnyCache, key: str, value: Any, ttl: float) -> Any:
 
 async def _add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl > 0:
-        met = await single_trip.add(_driver(cache), key, value, ttl, decodes=True)
+        met = await single_trip.add(driver_of(cache), key, value, ttl, decodes=True)
         if met is not None and (met[0] or _is_present(met)):
             return met[0]
         if met is None and await cache.compare_and_put(key, value, MISS, ttl=ttl):
@@ -157,12 +158,12 @@ async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
         entry = await read(cache, key)
         return entry.is_present and (await cache.compare_and_put(key, value, entry.timestamp, ttl=ttl) or None)
 
-    return await _retry_on_conflict(_driver(cache), key, attempt)
+    return await _retry_on_conflict(driver_of(cache), key, attempt)
 
 
 async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | None:
     """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
-    if (counted := await single_trip.incr(_driver(cache), key, delta, math.inf, creates=creates)) is not None:
+    if (counted := await single_trip.incr(driver_of(cache), key, delta, math.inf, creates=creates)) is not None:
         return counted[0]
 
     async def attempt() -> tuple[int | None] | None:
@@ -179,13 +180,13 @@ async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | No
         ttl = math.inf if ttl is None else max(ttl, _TTL_MIN_SECONDS)
         return (total,) if await cache.compare_and_put(key, total, entry.timestamp, ttl=ttl) else None
 
-    return (await _retry_on_conflict(_driver(cache), key, attempt))[0]
+    return (await _retry_on_conflict(driver_of(cache), key, attempt))[0]
 
 
 async def touch(cache: AnyCache, key: str, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
-    if (met := await single_trip.touch(_driver(cache), key, ttl)) is not None:
+    if (met := await single_trip.touch(driver_of(cache), key, ttl)) is not None:
         return met[0] and _is_present(met)
     return (await read(cache, key)).is_present and await cache.touch(key, ttl)
 
@@ -216,7 +217,7 @@ async def delete_many(cache: AnyCache, keys: Collection[str]) -> int | None:
     """Remove keys, and return how many were present. Unreadable values go too, since another process may read them."""
     if not keys:
         return None
-    if (all_met := await single_trip.remove(_driver(cache), keys)) is not None:
+    if (all_met := await single_trip.remove(driver_of(cache), keys)) is not None:
         return sum(met[0] and _is_present(met) for met in all_met)
     try:
         found = await cache.get_many(keys, on_error="return")

@@ -71,6 +71,8 @@ class Translation:
         self.warnings: list[str] = []
         remaining = _flattened(options)
         sentinels, of_sentinels = remaining.pop("sentinels", None), remaining.pop("sentinel_kwargs", None)
+        # The backend reads this one itself.
+        remaining.pop("ignore_exceptions", None)
         provider = remaining.pop("credential_provider", None)
         self._query = security_query(remaining, "OPTIONS")
         for name, value in remaining.items():
@@ -112,9 +114,6 @@ class Translation:
             self._query[name] = value
         elif name in _CLASS_OPTIONS:
             self._check_class(name, value)
-        elif name == "ignore_exceptions":
-            if not value:
-                self.warnings.append("IGNORE_EXCEPTIONS=False is ignored: errors are logged, and reads then miss")
         elif name == "compressor":
             if "compression" not in options and not path_of(value).endswith(".IdentityCompressor"):
                 self.options["compression"] = "lz4" if path_of(value).endswith(".Lz4Compressor") else "zstd"

@@ -23,8 +23,8 @@ Matcher: TypeAlias = "Callable[[str], object]"
 _BATCH_KEYS: Final = 500
 
 
-def scan(shared: Shared, matches: Matcher) -> Iterator[list[str]]:
-    """Yield batches of the full keys that match. The scan ends early if the cache fails."""
+def scan(shared: Shared, matches: Matcher, *, is_strict: bool) -> Iterator[list[str]]:
+    """Yield batches of the full keys that match. If the cache fails, it raises if `is_strict`, or ends early."""
     try:
         cache = shared.cache()
         # A deferred put is not in the cache yet.
@@ -34,9 +34,11 @@ def scan(shared: Shared, matches: Matcher) -> Iterator[list[str]]:
             yield batch
     except CacheError as error:
         shared.record_failure(error)
+        if is_strict:
+            raise
 
 
-def delete_matching(shared: Shared, matches: Matcher, delete: Callable[[list[str]], int]) -> int:
+def delete_matching(shared: Shared, matches: Matcher, delete: Callable[[list[str]], int], *, is_strict: bool) -> int:
     """Delete the keys that match, and return their number.
 
     The scan is repeated when a tracked transaction commits: until then, other workers store values from the old rows.
@@ -46,11 +48,11 @@ def delete_matching(shared: Shared, matches: Matcher, delete: Callable[[list[str
         return bool(matches(key)) and not any(changes.is_final(key) for changes in all_changes)
 
     async def delete_again(driver: Driver) -> None:
-        await driver.in_thread(lambda: sum(map(delete, scan(shared, is_outdated))))
+        await driver.in_thread(lambda: sum(map(delete, scan(shared, is_outdated, is_strict=is_strict))))
 
     # The scan reports a cache that cannot be opened.
     with contextlib.suppress(CacheError):
         cache = shared.cache()
         all_changes = [transaction.changes_of(cache) for transaction in open_for(cache)]
         repeat_at_end(cache, matches, delete_again, only_if_written=True)
-    return sum(map(delete, scan(shared, matches)))
+    return sum(map(delete, scan(shared, matches, is_strict=is_strict)))

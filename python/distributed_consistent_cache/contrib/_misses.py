@@ -1,0 +1,58 @@
+"""Tells "absent" from "unreachable", for state that must not be taken for missing: sessions and task results.
+
+A read reports a miss while its server is down. So a miss is confirmed by a second request, which fails instead.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from .._core import CacheError, NoLiveNodeError, QuorumError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from .._compute.driver import Driver
+    from .._core import Cache
+
+# The errors of a call that may succeed when its server answers again.
+UNREACHABLE: Final = (NoLiveNodeError, QuorumError)
+
+
+async def confirm_misses(
+    driver: Driver, keys: list[str], read: Callable[[list[str]], Awaitable[dict[str, Any]]]
+) -> dict[str, Any]:
+    """Check keys that a read has missed. Returns what `read` finds for those that have a value after all.
+
+    Raises NoLiveNodeError if the server of a key does not answer, or withholds its value for now.
+    """
+    stored = await _stored(driver, keys)
+    if not stored:
+        return {}
+    is_recovering = _is_recovering(driver.cache)
+    found = await read(stored)
+    # Such a value has expired, unless its server is not trusted yet or has failed again.
+    if await _stored(driver, [key for key in stored if key not in found]) and is_recovering:
+        raise NoLiveNodeError("the cache server is recovering, so the key's value cannot be read yet; try again")
+    return found
+
+
+def _is_recovering(cache: Cache[Any]) -> bool:
+    try:
+        return any(server.state not in {"live", "down"} for server in cache.servers())
+    except CacheError:
+        # An in-process cache has no servers.
+        return False
+
+
+async def _stored(driver: Driver, keys: list[str]) -> list[str]:
+    """Return the keys whose last write was a put."""
+    if not keys:
+        return []
+    try:
+        writes, _ = await driver.on_server(driver.cache._last_writes, keys)
+    except NoLiveNodeError:
+        raise NoLiveNodeError(
+            "the cache server does not answer, so it is unknown whether the key has a value; try again when it is back"
+        ) from None
+    return [key for key, (timestamp, is_remove) in zip(keys, writes, strict=True) if timestamp >= 0 and not is_remove]
