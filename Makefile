@@ -73,7 +73,7 @@ beside: $(VENV)/installed ## compare with lru_cache, cachetools, diskcache and R
 simulate: $(VENV)/installed ## run the seeded fault simulation; SEEDS=1000000 for a long run
 	@$(BIN)/python -m distributed_consistent_cache simulate --seeds $(or $(SEEDS),10000) --first-seed $(or $(FIRST_SEED),0)
 faults: $(VENV)/installed $(VENV)/dev-tools ## inject faults into real servers (kill, pause, flush, partition); MINUTES=30
-	@PYTHONPATH=tests_py $(BIN)/python -m fleet.days --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
+	@PYTHONPATH=tests_py $(BIN)/python -m faults $(or $(SCENARIOS),fleet-random) --long --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
 collide: tools ## run Rust tests and the simulator with 3-bit key hashes, so that keys collide
 	@tools/collide $(or $(FIRST_SEED),0) $(or $(SEEDS),1000)
 mutants: $(VENV)/dev-tools ## mutation testing: break one rule at a time and expect a failure; takes an hour or two

@@ -17,7 +17,7 @@ import outside
 import servers
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import AsyncCache, Cache
-from fleet.line import Line
+from faults.proxy import Proxy
 from helpers import wait_until
 
 pytestmark = outside.needs("server")
@@ -177,8 +177,6 @@ def test_a_server_that_dies_in_the_middle_takes_no_answer_with_it(run: Any) -> N
 
 
 def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server, tmp_path: Any) -> None:
-    line = Line(str(tmp_path / "line"), server.socket)
-
     async def main() -> None:
         async with await connect(f"unix://{tmp_path}/line", timeout=20) as cache:
             await cache.put("key", 1, timestamp=1)
@@ -187,8 +185,8 @@ def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server
                 found = await asyncio.gather(*(cache.get("key") for _ in range(100)))
                 assert found == [(1, 1)] * 100
 
-    run(main())
-    line.close()
+    with Proxy(server.socket, str(tmp_path / "line")):
+        run(main())
 
 
 def test_long_values_come_and_go_while_short_ones_do(run: Any, server: servers.Server) -> None:

@@ -1,6 +1,7 @@
 """Writes without a timestamp beside entries of a clock that is ahead."""
 
 import asyncio
+import contextlib
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -9,8 +10,8 @@ import pytest
 
 import servers
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, TimestampWarning
-from fleet.line import Line
 from helpers import wait_until
+from single.rewriting_proxy import RewritingProxy
 
 SECOND = 1_000_000
 
@@ -34,19 +35,15 @@ BY_THE_CLOCK: dict[str, Callable[[Cache], object]] = {
 @pytest.fixture
 def told_ahead() -> Iterator[Callable[[int], str]]:
     """Gives the URL of a new server, whose time is so many seconds ahead when its clients are told of it."""
-    made: list[tuple[servers.Server, Line]] = []
 
     def start(seconds: int) -> str:
         server = servers.Server()
-        line = Line(f"{server.socket}.line", server.socket)
-        line.change = lambda data: TIME.sub(lambda said: b"%b%d" % (said[1], int(said[2]) + seconds), data)
-        made.append((server, line))
-        return f"{server.url}.line"
+        stack.callback(server.kill)
+        proxy = RewritingProxy(server, TIME, lambda said: b"%b%d" % (said[1], int(said[2]) + seconds))
+        return stack.enter_context(proxy).url
 
-    yield start
-    for server, line in made:
-        line.close()
-        server.kill()
+    with contextlib.ExitStack() as stack:
+        yield start
 
 
 @pytest.mark.parametrize("verb", BY_THE_CLOCK)

@@ -10,7 +10,7 @@ import pytest
 import outside
 import servers
 from distributed_consistent_cache import Cache
-from fleet.tcp_proxy import TcpProxy, free_port
+from faults.proxy import Proxy
 
 pytestmark = outside.needs("server")
 
@@ -32,9 +32,9 @@ CALLS = {
 @pytest.mark.timing
 @pytest.mark.parametrize("loss", ["closed", "dropped silently"])
 def test_the_first_call_after_a_freeze_works_and_is_not_stale(loss):
-    port = free_port()
+    port = servers.free_port()
     server = servers.Server("--port", str(port))
-    with TcpProxy(port) as proxy:
+    with Proxy(port) as proxy:
         url = f"redis://127.0.0.1:{proxy.port}"
         command = [sys.executable, "-c", WORKER, url]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as worker:

@@ -1,7 +1,7 @@
 """The near cache answers reads without a round trip, as long as its entries are known to be current.
 
 With servers and processes that are killed, paused and partitioned, each answer is compared with the writes
-acknowledged two seconds before: test_bad_days.py.
+acknowledged two seconds before: tests_py/faults.
 """
 
 import os

@@ -10,7 +10,7 @@ import pytest
 import outside
 import servers
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
-from fleet.tcp_proxy import TcpProxy, free_port
+from faults.proxy import Proxy
 
 pytestmark = [
     outside.needs("server"),
@@ -36,7 +36,7 @@ def serve():
     started = []
 
     def run(certificate, *options):
-        port = free_port()
+        port = servers.free_port()
         files = ("--tls-cert-file", str(certificate), "--tls-key-file", str(certificate.with_suffix(".key")))
         options = options or ("--tls-auth-clients", "no")
         started.append(servers.Server("--tls-port", str(port), *files, *options))
@@ -111,7 +111,7 @@ def test_a_client_certificate_is_sent_from_two_files_or_one(serve, tmp_path):
 
 def test_a_connection_closed_during_the_handshake_is_retried(serve, tmp_path):
     certificate = self_signed(tmp_path, "server", f"{NAMED} {CA}")
-    with TcpProxy(serve(certificate)) as proxy:
+    with Proxy(serve(certificate)) as proxy:
         proxy.to_close = 5
         url = f"rediss://localhost:{proxy.port}?cacert={certificate}"
         with Cache.connect(url, unsigned=True, near=None, timeout=20, connect_timeout=60) as cache:
@@ -126,7 +126,7 @@ def test_a_connection_closed_during_the_handshake_is_retried(serve, tmp_path):
 @pytest.mark.parametrize("connect_timeout", [5.0, None])
 def test_a_server_100_ms_away_works_from_tasks_and_forked_workers(connect_timeout, serve, tmp_path):
     certificate = self_signed(tmp_path, "server", f"{NAMED} {CA}")
-    with TcpProxy(serve(certificate), latency=0.1) as proxy:
+    with Proxy(serve(certificate), latency=0.1) as proxy:
         url = f"rediss://localhost:{proxy.port}?cacert={certificate}"
         with Cache.connect(url, unsigned=True, near=None, connect_timeout=connect_timeout) as cache:
             assert cache.put("key", 1)

@@ -12,7 +12,6 @@ import outside
 import servers
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
 from distributed_consistent_cache.contrib._shared import Shared, wants_key
-from fleet.tcp_proxy import free_port
 
 pytestmark = outside.needs("server")
 
@@ -24,7 +23,7 @@ def start():
     started = []
 
     def run(*options):
-        port = free_port()
+        port = servers.free_port()
         server = servers.Server("--port", str(port), *options)
         started.append(server)
         return server, f"127.0.0.1:{port}"
@@ -117,7 +116,7 @@ def test_socket_timeout_applies_unless_timeout_is_given(query, arguments, start)
 
 @pytest.mark.timing
 def test_socket_connect_timeout_applies_unless_connect_timeout_is_given():
-    url = f"redis://127.0.0.1:{free_port()}?socket_connect_timeout="
+    url = f"redis://127.0.0.1:{servers.free_port()}?socket_connect_timeout="
     for query, arguments in [("0.2", {}), ("600", {"connect_timeout": 0.2})]:
         began = time.monotonic()
         with pytest.raises(NoLiveNodeError, match="connection refused"):

@@ -1,37 +1,14 @@
-"""Failovers under load. Each scenario also waits until every client uses the new primary and listens to it."""
+"""A frozen shard of a Cluster delays only its own calls."""
 
 import asyncio
 
 import pytest
 
 import outside
-from deployment import scenarios
 from distributed_consistent_cache import AsyncCache
 from topologies import slot_of
 
 pytestmark = [outside.needs("server"), pytest.mark.slow, pytest.mark.timing]
-
-OPTIONS = {"rate": 300, "staleness": 1.5, "timeout": 1.5}
-# The target is 2 s. `python -m deployment` measures it; a test must also pass on a busy machine.
-RESUME_SECONDS = 20
-
-
-def check(result):
-    assert result.wrong_answers == []
-    assert result.worst_staleness <= OPTIONS["staleness"]
-    assert max(result.resumed_after.values()) < RESUME_SECONDS
-
-
-@pytest.mark.parametrize("fault", ["kill", "freeze", "planned"])
-def test_clients_follow_a_cluster_failover_and_other_shards_keep_working(fault):
-    result = scenarios.cluster_failover(fault, **OPTIONS)
-    check(result)
-    assert result.other_failures == []
-
-
-@pytest.mark.parametrize("fault", ["kill", "planned"])
-def test_clients_follow_a_sentinel_failover(fault):
-    check(scenarios.sentinel_failover(fault, **OPTIONS))
 
 
 def test_calls_to_other_shards_finish_while_calls_to_a_frozen_shard_wait(cluster, connect, options):

@@ -1,16 +1,31 @@
-"""The servers and faults of each scenario.
+"""The invalidation guarantee: computed results under faults that lose or delay invalidations.
 
-A scenario is a context manager that starts its servers and gives their URL and a function `fault(number)`. That
-function injects one fault and returns when the servers work again. `note(name)` records the time of a step.
+A set-up is a context manager that starts its servers and gives their URL and a function `fault(number)`. That function
+injects one fault and returns when the servers work again. `note(name)` records the time of a step.
 """
 
 import contextlib
+import random
 import time
 from functools import partial
 from pathlib import Path
 
-from fleet.tcp_proxy import TcpProxy
+from faults.load import Load
+from faults.oracle import STALENESS, Oracle
+from faults.proxy import Proxy
+from faults.report import Report
+from faults.workloads.rows import KINDS, READ_RATES, WRITERS
 from topologies import HOST, NEVER_MS, Cluster, Node, Sentinels, poll
+
+WARM_UP_SECONDS = 1.5
+# Long enough for each row to change and rest.
+SECONDS_MIN = 12
+# Between faults: long enough for an old row to pass the bound and be read.
+CALM_SECONDS = (STALENESS + 0.5, STALENESS + 2)
+# The end of a run, by which the cache must serve hits again.
+FINAL_SECONDS = 2.0
+# An idle machine gets about 50% or more. A cache that does not store gets none.
+HIT_RATE_MIN = 0.25
 
 # How much history a snapshot or a replica lacks.
 LAG_SECONDS = 2.5
@@ -140,7 +155,7 @@ def _replica_of(primary):
 @contextlib.contextmanager
 def proxy_failover(note):
     """A managed primary: one address, which moves to the replica."""
-    with _server() as primary, _server(*_replica_of(primary)) as replica, TcpProxy(primary.port) as proxy:
+    with _server() as primary, _server(*_replica_of(primary)) as replica, Proxy(primary.port) as proxy:
         primary.wait_for(replica)
 
         def promote(node):
@@ -203,14 +218,55 @@ def fleet(note):
         yield " ".join(member.url for member in members), fault
 
 
+def run(set_up, faults, settings):
+    chance, workload = random.Random(settings.seed), "plain_rows:PlainRows" if settings.is_plain else "rows:Rows"
+    with Load(settings.seed) as load, set_up(load.note) as (url, fault):
+        add = partial(load.add, workload=workload, url=url, signing_key="the key of the harness", connect_timeout=60)
+        for name in WRITERS:
+            add(name, workers=1, rate=20)
+        # A worker skips turns while it computes, so the readers aim higher.
+        for name, is_async in (("threads", False), ("tasks", not settings.is_plain)):
+            add(name, workers=64, rate=1.5 * sum(READ_RATES), is_async=is_async)
+        load.start()
+        earliest_end = time.monotonic() + SECONDS_MIN
+        for number in range(20 if settings.is_long else faults):
+            time.sleep(chance.uniform(*CALM_SECONDS) if number else WARM_UP_SECONDS)
+            fault(number)
+        time.sleep(max(STALENESS + FINAL_SECONDS, earliest_end - time.monotonic()))
+        ended = time.monotonic()
+        load.history.update()
+        load.ask("ping")
+        return _judge(load, ended)
+
+
+def _judge(load, ended):
+    def hit_rate(reads):
+        return round(sum(read.is_hit for read in reads) / max(1, len(reads)), 2)
+
+    oracle = Oracle(load.history.calls)
+    report = Report(load, oracle)
+    rates = {kind: hit_rate([read for read in oracle.reads if read.key.startswith(f"{kind}:")]) for kind in KINDS}
+    final_rate = hit_rate([read for read in oracle.reads if read.began > ended - FINAL_SECONDS])
+    report.figures["hit rate"] = f"{min(rates.values())} to {max(rates.values())} by kind, {final_rate} at the end"
+    errors = [read for read in oracle.reads if read.error]
+    report.expect(not errors, f"a read should only miss, but these raised: {errors[:3]}")
+    report.expect(min(rates.values()) > HIT_RATE_MIN, f"too few hits: {rates}")
+    # One pause of a busy machine can take most of this short window.
+    report.expect(final_rate > 0, "no hit at the end")
+    invalidated = {call.key.partition(":")[0] for call in oracle.calls if call.copies}
+    report.expect(invalidated == set(KINDS), f"only {invalidated} were used to invalidate")
+    return report
+
+
 POLICIES = ("allkeys-lru", "allkeys-lfu", "volatile-lru", "volatile-ttl")
+# Each with its number of faults in a short run.
 SCENARIOS = {
-    "calm": calm,
-    **{f"full-{policy}": partial(full, policy) for policy in POLICIES},
-    "stalls": stalls,
-    "restarts": restarts,
-    "failover-proxy": proxy_failover,
-    "failover-sentinel": sentinel_failover,
-    "failover-cluster": cluster_failover,
-    "fleet": fleet,
+    "calm": partial(run, calm, 3),
+    **{f"full-{policy}": partial(run, partial(full, policy), 3) for policy in POLICIES},
+    "stalls": partial(run, stalls, 2),
+    "restarts": partial(run, restarts, 2),
+    "lagging-proxy": partial(run, proxy_failover, 2),
+    "lagging-sentinel": partial(run, sentinel_failover, 1),
+    "lagging-cluster": partial(run, cluster_failover, 2),
+    "fleet-outages": partial(run, fleet, 2),
 }

@@ -1,0 +1,5 @@
+"""All scenarios by name. Each starts its own servers, takes `Settings`, and returns a `Report`."""
+
+from faults.scenarios import failover, fleet, invalidation
+
+SCENARIOS = invalidation.SCENARIOS | failover.SCENARIOS | fleet.SCENARIOS

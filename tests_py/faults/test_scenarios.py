@@ -1,0 +1,62 @@
+"""Short runs of the scenarios. A test that depends on a time bound is marked `timing`, so that it runs alone."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import outside
+from faults import oracle
+from faults.report import Settings
+from faults.scenarios import SCENARIOS, invalidation
+
+pytestmark = [outside.needs("server"), pytest.mark.slow]
+
+
+def check(name, seed=1):
+    report = SCENARIOS[name](Settings(seed))
+    assert not report.problems, f"python -m faults {name} --seed {seed}\n{report}\n{report.output[-10_000:]}"
+
+
+@pytest.mark.timing
+def test_no_old_row_is_read_on_a_full_server_under_any_eviction_policy():
+    # These runs mostly wait, and none depends on a replay within the bound, so they share the machine.
+    with ThreadPoolExecutor(len(invalidation.POLICIES)) as pool:
+        list(pool.map(check, [f"full-{policy}" for policy in invalidation.POLICIES]))
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    "name", ["stalls", "restarts", "lagging-proxy", "lagging-sentinel", "lagging-cluster", "fleet-outages"]
+)
+def test_no_old_row_is_read_after_an_outage_or_a_lagging_failover(name):
+    check(name)
+
+
+@outside.needs("django_redis")
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("full-allkeys-lru", oracle.LATE_FILL),
+        ("stalls", oracle.FAILED_CALL),
+        ("restarts", oracle.UNDONE),
+        ("lagging-proxy", oracle.UNDONE),
+    ],
+)
+def test_a_plain_client_reads_old_rows(name, cause):
+    """Late fills happen to it without any fault, so the cause shows that the scenario's fault did the harm."""
+    report = SCENARIOS[name](Settings(is_plain=True))
+    assert cause in {violation.cause for violation in report.violations}, str(report)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    "name", ["resharding", "cluster-kill", "cluster-freeze", "cluster-planned", "sentinel-kill", "sentinel-planned"]
+)
+def test_clients_follow_a_new_primary_and_healthy_shards_keep_working(name):
+    check(name)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("seed", range(1, 7))
+def test_a_fleet_keeps_its_invariants_under_random_faults(seed):
+    check("fleet-random", seed)
