@@ -219,7 +219,7 @@ fn connect(seeds: Seeds, primary: (u64, &'static str)) -> Client<Deployment<Scri
     let config = Config { seeds, keyspace: Keyspace::new("shop:"), tombstone_ms: 1_000, timeout_ms: 250 };
     let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
     block_on(backend.heartbeat());
-    Client { backend }
+    Client::new(backend)
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::model::config::Quorum;
 use distributed_consistent_cache::model::key::Key;
-use distributed_consistent_cache::model::lifetime::Lifetime;
+use distributed_consistent_cache::model::lifetime::Ttl;
 use distributed_consistent_cache::model::value::{Form, Value};
 use distributed_consistent_cache::model::version::{Timestamp, Version};
 use distributed_consistent_cache::model::write::{Condition, Write};
@@ -27,7 +27,7 @@ use distributed_consistent_cache::telemetry::counters::Miss;
 const HOUR_MS: u64 = 3_600_000;
 
 pub(crate) fn client_of<T: Transport>(transport: T, settings: Settings, list: Topology) -> Client<Fleet<T>> {
-    Client { backend: block_on(Fleet::connect(transport, Shared::new(settings), list)) }
+    Client::new(block_on(Fleet::connect(transport, Shared::new(settings), list)))
 }
 
 pub(crate) fn connect(servers: &Direct, copies: u8) -> Client<Fleet<Direct>> {
@@ -319,7 +319,7 @@ fn only_one_of_two_adds_wins_and_touch_changes_the_expiry() {
     };
     assert_eq!((add(&client, "mine"), add(&other, "theirs")), (true, false));
     assert_eq!(get(&other, "lock").as_deref(), Ok("mine"));
-    let soon = Lifetime::new(client.backend.now_ms(), Some(Duration::from_millis(500)));
+    let soon = Ttl::For(Duration::from_millis(500));
     assert_eq!(block_on(client.touch(key("lock"), soon)), Ok(true));
     assert_eq!(get(&other, "lock").as_deref(), Ok("mine"));
     block_on(client.backend.transport().sleep(600));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distributed_consistent_cache::model::lifetime::Lifetime;
+use distributed_consistent_cache::model::lifetime::{Lifetime, Ttl};
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::write::Write;
 use distributed_consistent_cache::remote::backend::{Backend, Settings, WriteOptions};
@@ -79,8 +79,7 @@ fn touch_that_read_before_learning_of_a_clear_revives_nothing() {
         evict(&servers, cleared);
         tell(&servers, cleared, Request::Clear(0, Header::clear(at(0), client.backend.now_ms() + 1)));
         block_on(servers.sleep(10));
-        block_on(client.touch(key("key"), Lifetime::new(client.backend.now_ms(), Some(Duration::from_secs(60)))))
-            .expect("open");
+        block_on(client.touch(key("key"), Ttl::For(Duration::from_secs(60)))).expect("open");
         second(&client);
         assert!(get(&client, "key").is_err());
     }

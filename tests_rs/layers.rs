@@ -42,7 +42,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("monitor", &["store", "observe", "model", "system", "telemetry"]),
     ("api", &["store", "snapshot", "model", "system", "telemetry", "values", "embedded", "remote"]),
     ("remote/deployment", &["model", "system", "telemetry", "remote/protocol", "remote/backend"]),
-    ("remote/client", &["model", "telemetry", "store", "near", "remote/protocol", "remote/backend"]),
+    ("remote/client", &["model", "telemetry", "values", "store", "near", "remote/protocol", "remote/backend"]),
     ("py/pickle", &["model", "system", "values", "py"]),
     ("py/views", &["observe", "model", "telemetry", "embedded/cluster", "remote", "py"]),
     ("py/simulation", &["model", "system", "values", "embedded/runtime", "simulation", "py"]),

@@ -100,7 +100,7 @@ fn connect(servers: &Direct) -> TestClient {
     let config = Config { seeds, keyspace, tombstone_ms: 60_000, timeout_ms: 250 };
     let backend = Deployment::new(transport, Shared::new(Settings::default()), config);
     block_on(backend.heartbeat());
-    Client { backend }
+    Client::new(backend)
 }
 
 /// Advances time by 100 ms, and runs the client's background work.

@@ -375,63 +375,6 @@ class _Conversations:
         """
     def leave(self, number: int) -> None:
         """Cancels a call. A write still runs to completion."""
-    def get(self, cache: Cache[Any], key: str, default: Any, read_quorum: _Quorum | None) -> _Answer[tuple[Any, int]]:
-        """See `Cache.get`. Used when the near cache has no answer."""
-    def contains(self, cache: Cache[Any], key: str) -> _Answer[bool]:
-        """See `Cache.__contains__`."""
-    def get_many(
-        self, cache: Cache[Any], keys: Iterable[str], on_error: str, read_quorum: _Quorum | None
-    ) -> _Answer[dict[str, tuple[Any, int]]]:
-        """See `Cache.get_many`."""
-    def put_many(
-        self,
-        cache: Cache[Any],
-        items: Mapping[str, Any] | Iterable[tuple[str, Any] | tuple[str, Any, _Int]],
-        timestamp: _Int | None,
-        ttl: _Seconds | None,
-        write_quorum: _Quorum | None,
-    ) -> _Answer[list[str]]:
-        """See `Cache.put_many`."""
-    def remove_many(
-        self, cache: Cache[Any], keys: Iterable[str], timestamp: _Int | None, write_quorum: _Quorum | None
-    ) -> _Answer[int]:
-        """See `Cache.remove_many`."""
-    def ttl(self, cache: Cache[Any], key: str) -> _Answer[float | None]:
-        """See `Cache.ttl`."""
-    def touch(self, cache: Cache[Any], key: str, ttl: _Seconds | None) -> _Answer[bool]:
-        """See `Cache.touch`."""
-    def put(
-        self,
-        cache: Cache[Any],
-        key: str,
-        value: Any,
-        timestamp: _Int | None,
-        ttl: _Seconds | None,
-        write_quorum: _Quorum | None,
-    ) -> _Answer[bool]:
-        """See `Cache.put`."""
-    def compare_and_put(
-        self,
-        cache: Cache[Any],
-        key: str,
-        value: Any,
-        expected: _Int,
-        ttl: _Seconds | None,
-        write_quorum: _Quorum | None,
-    ) -> _Answer[bool]:
-        """See `Cache.compare_and_put`."""
-    def compare_and_remove(
-        self, cache: Cache[Any], key: str, expected: _Int, write_quorum: _Quorum | None
-    ) -> _Answer[bool]:
-        """See `Cache.compare_and_remove`."""
-    def begin_fills(self, cache: Cache[Any], keys: list[str]) -> _Answer[list[_Fill]]:
-        """See `Cache._begin_fills`."""
-    def end_fills(self, cache: Cache[Any], fills: list[_Fill]) -> _Answer[list[bool | Exception]]:
-        """See `Cache._end_fills`."""
-    def remove(
-        self, cache: Cache[Any], key: str, timestamp: _Int | None, write_quorum: _Quorum | None
-    ) -> _Answer[bool]:
-        """See `Cache.remove`."""
 
 # The decorator that `cache.memoize(..)` returns.
 class _Memoize(Protocol):
@@ -824,7 +767,13 @@ class Cache(Generic[_Value]):
         (None, (None, -1))
         """
     def _put_tagged(
-        self, key: str, value: Any, timestamp: _Int, ttl: _Seconds | None, tags: list[tuple[str, int]]
+        self,
+        key: str,
+        value: Any,
+        timestamp: _Int,
+        ttl: _Seconds | None,
+        tags: list[tuple[str, int]],
+        executor: _Conversations | None = None,
     ) -> bool:
         """Writes a value with tags. Each tag is a name and the timestamp of
         its marker entry, which invalidating the tag replaces.
@@ -956,11 +905,70 @@ class Cache(Generic[_Value]):
         >>> cache.get_or_compute_many(["a", "b"], lambda keys: {"a": 1}, ttl=60)
         {'a': 1}
         """
-    def _begin_fills(self, keys: list[str]) -> list[_Fill]:
+    def _run_get(
+        self, key: str, default: Any, read_quorum: _Quorum | None, executor: _Conversations | None = None
+    ) -> Any:
+        """Continues a `get` that `_get_here` could not answer."""
+    def _run_get_many(
+        self, keys: Iterable[str], on_error: str, read_quorum: _Quorum | None, executor: _Conversations | None = None
+    ) -> Any:
+        """See `get_many`."""
+    def _run_contains(self, key: str, executor: _Conversations | None = None) -> Any:
+        """See `__contains__`."""
+    def _run_ttl(self, key: str, executor: _Conversations | None = None) -> Any:
+        """See `ttl`."""
+    def _run_touch(self, key: str, ttl: _Seconds | None, executor: _Conversations | None = None) -> Any:
+        """See `touch`."""
+    def _run_put(
+        self,
+        key: str,
+        value: Any,
+        timestamp: _Int | None,
+        ttl: _Seconds | None,
+        write_quorum: _Quorum | None,
+        executor: _Conversations | None = None,
+    ) -> Any:
+        """See `put`."""
+    def _run_compare_and_put(
+        self,
+        key: str,
+        value: Any,
+        expected: _Int,
+        ttl: _Seconds | None,
+        write_quorum: _Quorum | None,
+        executor: _Conversations | None = None,
+    ) -> Any:
+        """See `compare_and_put`."""
+    def _run_put_many(
+        self,
+        items: Any,
+        timestamp: _Int | None,
+        ttl: _Seconds | None,
+        write_quorum: _Quorum | None,
+        executor: _Conversations | None = None,
+    ) -> Any:
+        """See `put_many`."""
+    def _run_remove(
+        self, key: str, timestamp: _Int | None, write_quorum: _Quorum | None, executor: _Conversations | None = None
+    ) -> Any:
+        """See `remove`."""
+    def _run_compare_and_remove(
+        self, key: str, expected: _Int, write_quorum: _Quorum | None, executor: _Conversations | None = None
+    ) -> Any:
+        """See `compare_and_remove`."""
+    def _run_remove_many(
+        self,
+        keys: Iterable[str],
+        timestamp: _Int | None,
+        write_quorum: _Quorum | None,
+        executor: _Conversations | None = None,
+    ) -> Any:
+        """See `remove_many`."""
+    def _begin_fills(self, keys: list[str], executor: _Conversations | None = None) -> list[_Fill]:
         """Begins to fill keys. On servers this takes their leases, which are
         renewed until the fills end.
         """
-    def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
+    def _end_fills(self, fills: list[_Fill], executor: _Conversations | None = None) -> list[bool | Exception]:
         """Stores the values that were set, and ends the fills. Returns for each
         whether a value was stored, or the exception that prevented it.
         """

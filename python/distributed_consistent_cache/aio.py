@@ -163,8 +163,7 @@ class AsyncCache(Generic[_Value]):
         found = self.cache._get_here(key, default, read_quorum, copy)
         if found is not None or self._drivers is None:
             return found
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.get(self.cache, key, default, read_quorum))
+        return await self._drivers.current().call(self.cache._run_get, key, default, read_quorum)
 
     async def put(
         self,
@@ -181,8 +180,7 @@ class AsyncCache(Generic[_Value]):
         if writes.is_in_transaction(self.cache):
             again = functools.partial(AsyncCache.put, self, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
             return await writes.put(self._driver(), writes.PutCall(key, value, timestamp, ttl, write_quorum), again)
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.put(self.cache, key, value, timestamp, ttl, write_quorum))
+        return await self._drivers.current().call(self.cache._run_put, key, value, timestamp, ttl, write_quorum)
 
     async def remove(self, key: str, timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.remove`."""
@@ -191,8 +189,7 @@ class AsyncCache(Generic[_Value]):
         if is_tracking(self.cache):
             again = functools.partial(AsyncCache.remove, self, key, timestamp, write_quorum=write_quorum)
             return any(await writes.remove(self._driver(), [key], timestamp, again))
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.remove(self.cache, key, timestamp, write_quorum))
+        return await self._drivers.current().call(self.cache._run_remove, key, timestamp, write_quorum)
 
     async def get_or_compute(
         self,
@@ -272,7 +269,7 @@ class AsyncCache(Generic[_Value]):
 
         async def begin() -> list[_Fill]:
             # Start the request and wait for it in one step of the loop. A poll in between would drop its reply.
-            return await driver.wait(driver.native.begin_fills(self.cache, keys))
+            return await driver.call(self.cache._begin_fills, keys)
 
         begun = ensure_future(begin())
         try:
@@ -287,8 +284,7 @@ class AsyncCache(Generic[_Value]):
     async def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
         if self._drivers is None:
             return self.cache._end_fills(fills)
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.end_fills(self.cache, fills))
+        return await self._drivers.current().call(self.cache._end_fills, fills)
 
     async def _put_tagged(
         self, key: str, value: _Value, timestamp: int, ttl: float | None, tags: list[tuple[str, int]]
@@ -299,8 +295,7 @@ class AsyncCache(Generic[_Value]):
             await markers.outlast(self._driver(), markers.tag_key(tag), ttl)
         if self._drivers is None:
             return self.cache._put_tagged(key, value, timestamp, ttl, tags)
-        # The cost of a thread is small compared with the computation of the value.
-        return await _in_thread(self.cache._put_tagged, key, value, timestamp, ttl, tags)
+        return await self._drivers.current().call(self.cache._put_tagged, key, value, timestamp, ttl, tags)
 
     async def clear_tag(self, tag: str) -> None:
         """See `Cache.clear_tag`."""
@@ -326,8 +321,9 @@ class AsyncCache(Generic[_Value]):
         if writes.is_in_transaction(self.cache):
             call = writes.PutCall(key, value, None, ttl, write_quorum)
             return await writes.compare_and_put(self._driver(), call, expected)
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.compare_and_put(self.cache, key, value, expected, ttl, write_quorum))
+        return await self._drivers.current().call(
+            self.cache._run_compare_and_put, key, value, expected, ttl, write_quorum
+        )
 
     async def compare_and_remove(self, key: str, expected: _Int, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.compare_and_remove`."""
@@ -335,8 +331,7 @@ class AsyncCache(Generic[_Value]):
             return self.cache.compare_and_remove(key, expected, write_quorum=write_quorum)
         if is_tracking(self.cache):
             return await writes.compare_and_remove(self._driver(), key, expected, write_quorum)
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.compare_and_remove(self.cache, key, expected, write_quorum))
+        return await self._drivers.current().call(self.cache._run_compare_and_remove, key, expected, write_quorum)
 
     async def add(
         self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
@@ -373,22 +368,19 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.touch`."""
         if self._drivers is None or view.is_hidden(self.cache, key):
             return self.cache.touch(key, ttl)
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.touch(self.cache, key, ttl))
+        return await self._drivers.current().call(self.cache._run_touch, key, ttl)
 
     async def ttl(self, key: str) -> float | None:
         """See `Cache.ttl`."""
         if self._drivers is None or view.is_hidden(self.cache, key):
             return self.cache.ttl(key)
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.ttl(self.cache, key))
+        return await self._drivers.current().call(self.cache._run_ttl, key)
 
     async def contains(self, key: str) -> bool:
         """Return whether `get` would find the key. Does not affect LRU order."""
         if self._drivers is None or view.is_hidden(self.cache, key):
             return key in self.cache
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.contains(self.cache, key))
+        return await self._drivers.current().call(self.cache._run_contains, key)
 
     @overload
     async def get_many(
@@ -402,11 +394,10 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.get_many`."""
         if self._drivers is None:
             return self.cache.get_many(keys, on_error=on_error, read_quorum=read_quorum)
-        driver = self._drivers.current()
         if not is_tracking(self.cache) or isinstance(keys, (str, bytes)):
-            return await driver.wait(driver.native.get_many(self.cache, keys, on_error, read_quorum))
+            return await self._drivers.current().call(self.cache._run_get_many, keys, on_error, read_quorum)
         keys = list(keys)
-        found = await driver.wait(driver.native.get_many(self.cache, keys, on_error, read_quorum))
+        found = await self._drivers.current().call(self.cache._run_get_many, keys, on_error, read_quorum)
         return view.with_own_changes(self.cache, keys, found)
 
     async def put_many(
@@ -423,8 +414,7 @@ class AsyncCache(Generic[_Value]):
         if writes.is_in_transaction(self.cache) and not isinstance(items, (str, bytes)):
             put_one = functools.partial(self.put, ttl=ttl, write_quorum=write_quorum)
             return await writes.put_many(items, timestamp, put_one, self.put_many)
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.put_many(self.cache, items, timestamp, ttl, write_quorum))
+        return await self._drivers.current().call(self.cache._run_put_many, items, timestamp, ttl, write_quorum)
 
     async def remove_many(
         self, keys: Iterable[str], timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None
@@ -436,8 +426,7 @@ class AsyncCache(Generic[_Value]):
             keys = list(keys)
             again = functools.partial(AsyncCache.remove_many, self, keys, timestamp, write_quorum=write_quorum)
             return max(await writes.remove(self._driver(), keys, timestamp, again))
-        driver = self._drivers.current()
-        return await driver.wait(driver.native.remove_many(self.cache, keys, timestamp, write_quorum))
+        return await self._drivers.current().call(self.cache._run_remove_many, keys, timestamp, write_quorum)
 
     async def clear(self, timestamp: _Int | None = None) -> int | None:
         """See `Cache.clear`."""

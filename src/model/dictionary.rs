@@ -56,27 +56,37 @@ impl Dictionary {
     }
 }
 
-/// A registry of dictionaries, stored with the values that need them.
+/// A registry of dictionaries, stored with the values that need them. The defaults are those of a store that accepts none.
 pub trait Library: Sync {
     /// The dictionary with this id.
     fn find(&self, id: DictionaryId) -> Option<Dictionary>;
 
     /// Sends a dictionary to every node. True if it is stored, so that values may use it from now on.
-    fn register(&self, dictionary: &Dictionary) -> bool;
+    fn register(&self, _: &Dictionary) -> bool {
+        false
+    }
 
     /// Takes over the latest unclaimed dictionary from a snapshot. The caller manages it from now on.
-    fn claim(&self) -> Option<Dictionary>;
+    fn claim(&self) -> Option<Dictionary> {
+        None
+    }
 
     /// The dictionaries from snapshots that have not been claimed.
-    fn unclaimed(&self) -> Vec<DictionaryId>;
+    fn unclaimed(&self) -> Vec<DictionaryId> {
+        Vec::new()
+    }
 
     /// Those of these dictionaries that a value needs, on any node, including unreachable ones that kept their data.
-    fn needed(&self, of: &[DictionaryId]) -> Vec<DictionaryId>;
+    fn needed(&self, _: &[DictionaryId]) -> Vec<DictionaryId> {
+        Vec::new()
+    }
 
     /// The limit on a value's decompressed size. A larger declared size is rejected.
     fn unpacked_bytes_max(&self) -> u64;
 
     /// Drops from every node those of these dictionaries that no value needs, and returns them. Drops none during a
     /// save or restore, because the snapshot has values of its own.
-    fn forget(&self, of: &[DictionaryId]) -> Vec<DictionaryId>;
+    fn forget(&self, _: &[DictionaryId]) -> Vec<DictionaryId> {
+        Vec::new()
+    }
 }

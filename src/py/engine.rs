@@ -29,6 +29,15 @@ impl Engine {
         }
     }
 
+    /// The servers, unless the cache is in this process.
+    #[inline]
+    pub(super) const fn servers(&self) -> Option<&Arc<Servers>> {
+        match self {
+            Self::Nodes(_) => None,
+            Self::Servers(servers) => Some(servers),
+        }
+    }
+
     /// The engine's monitoring interface.
     pub(super) fn observed(&self) -> Arc<dyn Observe> {
         match self {

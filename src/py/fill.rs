@@ -8,14 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyList};
 
+use super::asyncio::executor::LoopExecutor;
+use super::calls::caller::{Caller, Reply, on_nodes};
 use super::convert;
 use super::engine::Engine;
 use super::errors::raise;
-use super::green::wait_for;
 use super::handle::Cache;
+use super::pickle::objects::LARGE_BYTES;
 use super::timestamps::seconds_left;
 use crate::embedded::cluster::fills::NodeFill;
 use crate::embedded::runtime::embedded::Embedded;
@@ -23,16 +26,16 @@ use crate::model::error::{Error, Need};
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
 use crate::model::version::Timestamp;
-use crate::remote::fill::ServerFill;
+use crate::remote::client;
+use crate::remote::engine::Servers;
 use crate::store::fill::{Computed, FillStart};
-use crate::system::block_on::block_on;
 use crate::system::lock::Mutex;
 use crate::system::shortage;
 use crate::values::tags;
 
 enum Open {
     Node(NodeFill<Embedded>),
-    Server(ServerFill),
+    Server(Arc<Servers>, client::fill::Fill),
 }
 
 /// A fill that has begun. Its value is stored only if its key is not
@@ -58,8 +61,9 @@ impl Fill {
         Self { is_granted: start.is_granted, remaining, timestamp, state: Mutex::new(Some((open, None))) }
     }
 
-    pub(super) fn on_servers((fill, start): (ServerFill, FillStart)) -> Self {
-        Self::new(Open::Server(fill), start)
+    pub(super) fn on_servers(servers: &Arc<Servers>, fill: client::fill::Fill) -> Self {
+        let start = fill.start;
+        Self::new(Open::Server(Arc::clone(servers), fill), start)
     }
 }
 
@@ -97,8 +101,8 @@ impl Fill {
     ) -> PyResult<bool> {
         let (key, least, ttl) = (convert::key(key)?, convert::ttl(Some(least))?, convert::ttl(Some(ttl))?);
         let mut state = self.state.lock();
-        let Some((Open::Server(fill), _)) = &mut *state else { return Ok(false) };
-        Ok(fill.extend_marker(key, least, ttl))
+        let Some((Open::Server(servers, fill), _)) = &mut *state else { return Ok(false) };
+        Ok(servers.client.extend_marker(fill, key, least, ttl))
     }
 
     /// Ends the fill without storing a value and without waiting for a server.
@@ -114,63 +118,64 @@ pub(super) fn keys_of(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Vec<u8>>> {
     keys.iter().map(|key| Ok(convert::key(key)?.bytes().to_vec())).collect()
 }
 
-/// Takes fills on servers out of their Python objects.
-pub(super) fn take_server_fills(fills: &[Bound<'_, Fill>]) -> PyResult<Vec<(ServerFill, Option<Computed>)>> {
-    let take = |fill: &Bound<'_, Fill>| match fill.get().state.lock().take() {
-        Some((Open::Server(open), computed)) => Ok((open, computed)),
-        _ => Err(Error::Closed),
-    };
-    fills.iter().map(take).collect::<Result<_, _>>().map_err(raise)
+/// Hashes keys.
+pub(super) fn as_keys(keys: &[Vec<u8>]) -> Result<Vec<Key<'_>>, Error> {
+    keys.iter().map(|key| Key::new(key)).collect()
 }
 
 /// A list with a bool or an exception for each fill.
-pub(super) fn results_of(py: Python<'_>, results: Vec<Result<bool, Error>>) -> PyResult<Bound<'_, PyList>> {
+fn results_of(py: Python<'_>, results: Vec<Result<bool, Error>>) -> Reply {
     let convert = |result| match result {
         Ok(is_stored) => PyBool::new(py, is_stored).to_owned().into_any(),
         Err(error) => raise(error).into_value(py).into_bound(py).into_any(),
     };
-    PyList::new(py, results.into_iter().map(convert))
+    PyList::new(py, results.into_iter().map(convert))?.into_py_any(py)
 }
 
 #[pymethods]
 impl Cache {
     /// Begins to fill keys. On servers this takes their leases, which are
     /// renewed until the fills end.
-    fn _begin_fills(&self, py: Python<'_>, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Vec<Fill>> {
-        let (engine, keys) = (self.engine()?, keys_of(&keys)?);
-        let begin = || match engine {
+    #[pyo3(signature = (keys, executor=None))]
+    fn _begin_fills(slf: &Bound<'_, Self>, keys: Vec<Bound<'_, PyAny>>, executor: Option<&LoopExecutor>) -> Reply {
+        let keys = keys_of(&keys)?;
+        let servers = match slf.get().engine()? {
             Engine::Nodes(cluster) => {
-                let begin = |key: &Vec<u8>| cluster.begin_fill(Key::new(key)?);
-                keys.iter().map(|key| begin(key).map(|(fill, start)| Fill::new(Open::Node(fill), start))).collect()
+                let begin = |key| cluster.begin_fill(key).map(|(fill, start)| Fill::new(Open::Node(fill), start));
+                return on_nodes(slf.py(), || as_keys(&keys)?.into_iter().map(begin).collect::<Result<Vec<_>, _>>());
             }
-            Engine::Servers(servers) => {
-                Ok(block_on(Arc::clone(servers).begin_fills(keys))?.into_iter().map(Fill::on_servers).collect())
-            }
+            Engine::Servers(servers) => Arc::clone(servers),
         };
-        wait_for(py, begin)?.map_err(raise)
+        Caller::writing(slf, executor).answer(async move {
+            let fills = servers.client.begin_fills(&as_keys(&keys)?).await?;
+            Ok(fills.into_iter().map(|fill| Fill::on_servers(&servers, fill)).collect::<Vec<_>>())
+        })
     }
 
     /// Stores the values that were set, and ends the fills. Returns for each
     /// whether a value was stored, or the exception that prevented it.
-    fn _end_fills<'py>(&self, py: Python<'py>, fills: Vec<Bound<'py, Fill>>) -> PyResult<Bound<'py, PyList>> {
-        let results = match self.engine()? {
-            Engine::Servers(servers) => {
-                let end = Arc::clone(servers).end_fills(Arc::clone(&self.codec), take_server_fills(&fills)?);
-                wait_for(py, || block_on(end))?.map_err(raise)?
-            }
-            Engine::Nodes(_) => {
-                let (states, codec) =
-                    (Vec::from_iter(fills.iter().map(|fill| fill.get().state.lock().take())), &self.codec);
-                let store = |state| match state {
-                    Some((Open::Node(fill), Some(computed))) => {
-                        fill.store(Computed::pack(&computed, Key::new(fill.key())?, codec)?.write())
-                    }
-                    _ => Ok(false),
-                };
-                py.detach(|| states.into_iter().map(store).collect())
-            }
+    #[pyo3(signature = (fills, executor=None))]
+    fn _end_fills(slf: &Bound<'_, Self>, fills: Vec<Bound<'_, Fill>>, executor: Option<&LoopExecutor>) -> Reply {
+        let (py, engine, codec) = (slf.py(), slf.get().engine()?, Arc::clone(&slf.get().codec));
+        let states = Vec::from_iter(fills.iter().map(|fill| fill.get().state.lock().take())).into_iter();
+        let Some(servers) = engine.servers().cloned() else {
+            let store = |state| match state {
+                Some((Open::Node(fill), Some(computed))) => {
+                    fill.store(Computed::pack(&computed, Key::new(fill.key())?, &codec)?.write())
+                }
+                _ => Ok(false),
+            };
+            return results_of(py, py.detach(|| states.map(store).collect()));
         };
-        results_of(py, results)
+        let on_servers = |state| match state {
+            Some((Open::Server(_, fill), computed)) => Ok((fill, computed)),
+            _ => Err(raise(Error::Closed)),
+        };
+        let fills: Vec<(_, Option<Computed>)> = states.map(on_servers).collect::<PyResult<_>>()?;
+        let bytes: usize = fills.iter().filter_map(|(_, of)| of.as_ref()).map(|of| of.value.0.len()).sum();
+        let end = async move { servers.client.end_fills(&codec, fills).await };
+        Caller { is_long: bytes >= LARGE_BYTES, ..Caller::writing(slf, executor) }
+            .run(end, |cache, all| results_of(cache.py(), all))
     }
 
     /// Cancels the running fills of the keys that start with `prefix`. For
@@ -184,7 +189,7 @@ impl Cache {
     /// timestamp `known` or is written after this call. Does nothing for nodes.
     fn _remove_later_unless(&self, key: &Bound<'_, PyAny>, known: Option<u64>) -> PyResult<()> {
         if let Engine::Servers(servers) = self.engine()? {
-            servers.remove_later_unless(convert::key(key)?, known.and_then(Timestamp::new));
+            servers.client.remove_later_unless(convert::key(key)?, known.and_then(Timestamp::new));
         }
         Ok(())
     }

@@ -28,6 +28,7 @@ use crate::model::version::Timestamp;
 use crate::remote::engine::Servers;
 use crate::store::Store;
 use crate::values::ValueCodec;
+use crate::values::lent::Entry;
 
 /// An in-process cache of N nodes that stores each entry on R of them. The
 /// newest timestamp wins. It is thread-safe. For a cache on Redis or Valkey,
@@ -232,18 +233,16 @@ impl Cache {
 
     /// Builds the result of `get` from a read whose tags have been checked.
     #[inline]
-    pub(super) fn answer_current<'py>(
+    pub(super) fn answer<'py>(
         &self,
         py: Python<'py>,
-        store: &dyn Store,
         key: Key<'_>,
-        (found, fetched): (Option<Timestamp>, FetchedValue),
+        found: Entry<FetchedValue>,
         default: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         match found {
-            Some(timestamp) => {
-                let unpacker = Unpacker { codec: &self.codec, library: store };
-                hit(py, self.format.decode(py, unpacker, fetched, key)?, timestamp)
+            Some((version, fetched)) => {
+                hit(py, self.format.decode(py, self.handle()?.unpacker(), fetched, key)?, version.timestamp)
             }
             None if default.is_none() => Ok(self.miss.bind(py).clone()),
             None => miss(py, default.unwrap_or(py.None().bind(py))),

@@ -4,7 +4,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use pyo3::{PyTraverseError, PyVisit};
 
-use super::calls::{By, put, remove};
+use super::calls::nodes::{By, put, remove};
 use super::convert;
 use super::errors::raise;
 use super::handle::{Cache, miss};
@@ -21,8 +21,8 @@ pub(super) struct NodeHandle {
 
 impl NodeHandle {
     /// Writes that go through this node.
-    const fn by(&self) -> By {
-        By { quorum: None, via: Some(self.id) }
+    fn by(&self) -> PyResult<By<'_>> {
+        Ok(By { cluster: self.cache.get().cluster()?, quorum: None, via: Some(self.id) })
     }
 }
 
@@ -47,7 +47,7 @@ impl NodeHandle {
         ttl: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<bool> {
         let cache = self.cache.get();
-        put(py, cache.handle()?, self.by(), (key, value), timestamp, ttl)
+        put(py, cache.handle()?, self.by()?, (key, value), timestamp, ttl)
     }
 
     /// Reads a key from this node only. Returns `(value, timestamp)` or
@@ -76,7 +76,7 @@ impl NodeHandle {
     /// NodeDownError.
     #[pyo3(signature = (key, timestamp=None))]
     fn remove(&self, py: Python<'_>, key: &Bound<'_, PyAny>, timestamp: Option<&Bound<'_, PyAny>>) -> PyResult<bool> {
-        remove(py, self.cache.get().handle()?, self.by(), key, timestamp)
+        remove(py, self.cache.get().handle()?, self.by()?, key, timestamp)
     }
 
     fn __repr__(&self) -> String {

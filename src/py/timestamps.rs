@@ -18,7 +18,7 @@ use crate::model::shown::Quoted;
 use crate::model::version::{Kind, Timestamp};
 use crate::model::write::Condition;
 use crate::snapshot::restore::Ahead;
-use crate::store::retry::{Attempt, retry_after_skew};
+use crate::store::retry::{Attempt, Written, retry_after_skew};
 use crate::store::{Outcome, RejectReason, Store};
 use crate::system::block_on::block_on;
 
@@ -133,9 +133,15 @@ pub(super) fn retry_put<E>(
     block_on(retry_after_skew(first, Condition::Always, why, again)).map(|(last, _)| last.outcome)
 }
 
+/// Warns about a write if it was rejected for a reason that deserves it.
+#[inline]
+pub(super) fn tell_written(py: Python<'_>, store: &dyn Store, key: Key<'_>, (tried, reason): &Written) -> PyResult<()> {
+    reason.map_or(Ok(()), |reason| tell(py, store, key, tried.timestamp, tried.by_clock, reason))
+}
+
 /// Warns about a rejected write, once per reason, if the reason deserves it. Fails if warnings are errors.
 #[cold]
-pub(super) fn tell(
+fn tell(
     py: Python<'_>,
     store: &dyn Store,
     key: Key<'_>,

@@ -41,38 +41,27 @@ impl Servers {
     }
 
     /// One round of background work. `initial` holds the servers' states when the thread was started.
-    fn tick(self: &Arc<Self>, initial: &[(NodeId, State)], (last_repair, last_audit): &mut (Option<Instant>, Instant)) {
+    fn tick(self: &Arc<Self>, initial: &[(NodeId, State)], last_repair_us: &mut Option<u64>, last_audit: &mut Instant) {
         let backend = self.backend();
         let mut reported = self.reported.lock().take();
-        block_on(backend.heartbeat());
-        block_on(self.client.recover());
-        self.track_invalidations();
-        // Also flushes the near cache periodically where no invalidations arrive.
-        self.trust_near();
-        block_on(self.client.renew_fills());
-        block_on(self.client.send_touches());
-        let status = self.status();
-        log_advice(&status);
-        let were_all_in_sync = status.iter().all(|server| server.state == State::Live);
-        let is_recovering = backend.shared().history.has_suspects(backend.now_us());
-        if let Some(reported) = &mut reported {
-            reported.report(&backend.roster(), status, &self.events);
-        }
-        // A server that has just come back may lack the latest clear.
-        if last_repair.is_none_or(|at| at.elapsed() >= HEARTBEAT) || is_recovering && !backend.is_fleet() {
-            block_on(backend.repair_tick());
-            block_on(self.client.measure_near());
-            *last_repair = Some(Instant::now());
-        }
+        let listen = || {
+            self.track_invalidations();
+            // Also flushes the near cache periodically where no invalidations arrive.
+            self.trust_near();
+        };
+        let report = || {
+            let status = self.status();
+            log_advice(&status);
+            if let Some(reported) = &mut reported {
+                reported.report(&backend.roster(), status, &self.events);
+            }
+        };
+        block_on(self.client.tick(last_repair_us, listen, report));
         if last_audit.elapsed() >= AUDIT_EVERY {
             block_on(self.audit());
             *last_audit = Instant::now();
         }
         block_on(self.publish_if_due());
-        if !were_all_in_sync && backend.is_fleet() {
-            // Start using a repaired server now, not a second later.
-            block_on(backend.heartbeat());
-        }
         let (roster, status) = (backend.roster(), self.status());
         let mut reported = reported.unwrap_or_else(|| ServerEvents::new(&roster, initial, &status));
         reported.report(&roster, status, &self.events);
@@ -102,17 +91,10 @@ pub(crate) fn heartbeat_pause(settings: &Settings) -> Duration {
 }
 
 fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) {
-    let mut last_runs = (None, Instant::now());
+    let (mut last_repair_us, mut last_audit) = (None, Instant::now());
     while let Some(servers) = open(weak) {
-        servers.backend().shared().take_heartbeat_request();
-        servers.tick(initial, &mut last_runs);
-        let ticked = Instant::now();
-        let (roster, shared) = (servers.backend().roster(), servers.backend().shared());
-        if roster.servers.len() - roster.up().count() >= usize::from(roster.replicas) {
-            // Other clients wait only briefly for this one to replay its invalidations.
-            shared.request_heartbeat();
-        }
-        let pause = heartbeat_pause(&shared.settings);
+        servers.tick(initial, &mut last_repair_us, &mut last_audit);
+        let (ticked, pause) = (Instant::now(), heartbeat_pause(&servers.backend().shared().settings));
         drop(servers);
         match woken.recv_timeout(pause) {
             Ok(()) => std::thread::sleep(EARLY_HEARTBEAT.min(pause).saturating_sub(ticked.elapsed())),

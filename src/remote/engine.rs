@@ -1,7 +1,6 @@
 //! `Servers`: a cache on Valkey or Redis servers, shared by all threads of a process.
 //!
-//! It holds the client and what a process adds to it: statistics, events and background threads. Its methods are in
-//! `connect.rs`, `store.rs` (sync), `asynchronous.rs`, `observe.rs` and here.
+//! It holds the client, which has every operation on keys, and what a process adds to it: events, reports and background threads.
 //!
 //! Invariant: a forked child continues with its own connections and threads, and closing never waits for a server.
 
@@ -10,7 +9,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
-use super::backend::{Backend, Lookup, ServerState, WriteOutcome};
+use super::backend::{Backend, ServerState};
 use super::client::Client;
 use super::client::check::Checked;
 use super::events::ServerEvents;
@@ -24,28 +23,19 @@ use super::transport::endpoint;
 use crate::model::dictionary::Dictionary;
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
-use crate::model::key::Key;
-use crate::model::known::{Known, Read};
-use crate::model::value::Value;
-use crate::model::write::Write;
-use crate::near::{Here, Near, Usage};
+use crate::near::Near;
 use crate::observe::recent::Recent;
 use crate::observe::services::Services;
-use crate::store::tags::is_function_marker;
-use crate::store::{Found, Outcome, ShouldContinue, Visit, WarnOnce, throttled};
+use crate::store::{ShouldContinue, WarnOnce, throttled};
 use crate::system::block_on::{block_on, block_on_while};
 use crate::system::lock::{Mutex, OnlyThread, RawLock, raw};
-use crate::telemetry::counters::Counters;
 use crate::telemetry::events::Events;
-use crate::telemetry::profile::{Profile, Sampled};
-use crate::values::lent::BorrowedValue;
+use crate::telemetry::profile::Profile;
 use crate::wire::ConnectionError;
 
 /// A cache on Valkey or Redis servers. Any number of threads may share it.
 pub struct Servers {
-    pub(super) client: Client<Selection>,
-    pub(super) default_ttl: Option<Duration>,
-    pub(super) counters: Counters,
+    pub(crate) client: Client<Selection>,
     pub(super) events: Arc<Events>,
     pub(super) warned: WarnOnce,
     pub(super) recent: Recent,
@@ -54,7 +44,6 @@ pub struct Servers {
     pub(super) audits: ArcSwap<Vec<Audit>>,
     /// How many keys each server had evicted when it was last asked.
     pub(super) evictions: ArcSwap<Vec<(NodeId, u64)>>,
-    pub(super) profile: Profile,
     pub(super) publisher: Publisher,
     /// The compression dictionaries of a snapshot that is being restored.
     pub(super) snapshot_dictionaries: ArcSwap<Vec<Dictionary>>,
@@ -65,9 +54,7 @@ pub struct Servers {
 impl Servers {
     pub(super) fn new(backend: Selection, default_ttl: Option<Duration>, reporting: Option<Reporting>) -> Self {
         Self {
-            client: Client { backend },
-            default_ttl,
-            counters: Counters::new(0),
+            client: Client { default_ttl, profile: Profile::new(reporting.is_some()), ..Client::new(backend) },
             events: Arc::default(),
             warned: WarnOnce::default(),
             recent: Recent::default(),
@@ -75,7 +62,6 @@ impl Servers {
             trackers: Trackers::default(),
             audits: ArcSwap::default(),
             evictions: ArcSwap::default(),
-            profile: Profile::new(reporting.is_some()),
             publisher: Publisher::new(reporting),
             snapshot_dictionaries: ArcSwap::default(),
             reported: Mutex::new(None),
@@ -85,39 +71,6 @@ impl Servers {
     #[inline]
     pub(super) const fn backend(&self) -> &Selection {
         &self.client.backend
-    }
-
-    /// Answers a read from the near cache, or returns `None` if the servers must be asked. A hit is lent to `visit`.
-    /// `promote` counts the read as a use. Without `waits`, a locked near cache gives `None`.
-    #[inline]
-    pub fn read_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Option<Found> {
-        match self.read_near_at(key, promote, waits, self.now_us(), visit) {
-            Here::Value(timestamp) => Some(Ok(Some(timestamp))),
-            Here::Nothing(_) => Some(Ok(None)),
-            Here::Unknown | Here::Busy => None,
-        }
-    }
-
-    /// [`Servers::read_near`] at a time from [`Servers::now_us`].
-    #[inline]
-    pub fn read_near_at(&self, key: Key<'_>, promote: bool, waits: bool, now_us: u64, visit: Visit<'_>) -> Here {
-        let usage = usage(key, promote);
-        let here = self.client.read_near_at(key, usage, waits, now_us, visit);
-        match (here, usage) {
-            (Here::Value(_), Usage::Counted) => self.profile.near_hit(key, self.near_hits()),
-            (Here::Nothing(why), Usage::Counted) => {
-                self.counters.miss(self.backend().first_owner(key), why);
-                self.profile.read(key, Sampled::NearMiss(why));
-            }
-            _ => {}
-        }
-        here
-    }
-
-    /// The number of near hits so far, by stripe.
-    #[inline]
-    pub(super) fn near_hits(&self) -> impl Fn(usize) -> u64 {
-        |stripe| self.client.near().map_or(0, |near| near.hits(stripe))
     }
 
     /// The near cache, if it is enabled.
@@ -144,30 +97,16 @@ impl Servers {
 
     /// The TTL of values that are put without one.
     pub const fn default_ttl(&self) -> Option<Duration> {
-        self.default_ttl
+        self.client.default_ttl
     }
 
     /// Each server's state, as this process last saw it. Sends nothing.
     pub fn status(&self) -> Vec<ServerStatus> {
-        let (roster, history) = (self.backend().roster(), &self.backend().shared().history);
-        let status = |server: &ServerState| {
-            let mut earlier = roster.up().take_while(|other| other.id() < server.id());
-            let same = earlier.find(|other| server.run != 0 && other.run == server.run);
-            let is_quarantined = history.is_suspect(server.id(), None, None, self.backend().now_us());
-            ServerStatus {
-                is_quarantined,
-                id: server.id(),
-                address: server.member.address.clone(),
-                same_as: same.map(|same| same.member.address.clone()),
-                state: if is_quarantined { server.state.min(State::Unheard) } else { server.state },
-                findings: self.findings(server),
-                problem: server.problem.clone(),
-                health: self.backend().transport().health(server.id()),
-                memory: server.memory.clone(),
-                evictions: self.evictions.load().iter().find(|of| of.0 == server.id()).map(|of| of.1),
-                missed: server.missed,
-                ahead_us: server.skew_us,
-            }
+        let roster = self.backend().roster();
+        let status = |server: &ServerState| ServerStatus {
+            findings: self.findings(server),
+            evictions: self.evictions.load().iter().find(|of| of.0 == server.id()).map(|of| of.1),
+            ..self.backend().status(&roster, server)
         };
         roster.servers.iter().map(status).collect()
     }
@@ -250,11 +189,11 @@ impl Servers {
         self.client.near().inspect(|near| near.locks(each));
         self.services.locks(each);
         self.recent.locks(each);
-        self.counters.locks(each);
+        self.client.counters.locks(each);
         self.events.locks(each);
         each(raw(&self.backend().shared().background));
         each(raw(&self.reported));
-        each(self.profile.lock());
+        each(self.client.profile.lock());
         let shared = self.backend().shared();
         [shared.journal.lock(), shared.history.lock(), shared.leases.lock()].into_iter().for_each(each);
     }
@@ -267,85 +206,12 @@ impl Servers {
         // The parent's request would keep this process from waking its own thread.
         self.backend().shared().take_heartbeat_request();
         self.client.near().inspect(|near| near.in_child());
-        self.profile.in_child(self.near_hits());
+        self.client.profile.in_child(self.client.near_hits());
         self.publisher.in_child();
         self.services.in_child();
         self.recent.in_child(alone);
         self.events.in_child(alone);
         *self.backend().shared().background.lock() = None;
-    }
-
-    /// Counts a read from the servers, and lends a hit to `visit`.
-    pub(super) fn count_read(
-        &self,
-        key: Key<'_>,
-        promote: bool,
-        read: Result<Lookup, Error>,
-        visit: Visit<'_>,
-    ) -> Found {
-        let (first, is_counted) = (self.backend().first_owner(key), usage(key, promote) == Usage::Counted);
-        match read.inspect_err(|_| self.counters.unanswered(first))? {
-            Lookup::Hit(record) => {
-                if is_counted {
-                    self.counters.hit(first);
-                    self.profile.read(key, Sampled::ServerHit(record.value.len()));
-                }
-                let (version, value) = (record.header.version, Value::stored(&record.value, record.header.form));
-                visit(Read { known: Known::Live(version), synced: true }, BorrowedValue::Now(value));
-                Ok(Some(version.timestamp))
-            }
-            Lookup::Miss(why) => {
-                if is_counted {
-                    self.counters.miss(first, why);
-                    self.profile.miss(key, why, || self.backend().time_us() / 1000);
-                }
-                Ok(None)
-            }
-        }
-    }
-
-    /// Counts a write.
-    pub(super) fn count_write(
-        &self,
-        write: &Write<'_>,
-        written: Result<WriteOutcome, Error>,
-    ) -> Result<Outcome, Error> {
-        let first = self.backend().first_owner(write.key);
-        let outcome =
-            written.inspect_err(|_| self.counters.unanswered(first)).map_err(|error| self.with_cause(error))?;
-        if !is_function_marker(write.key.bytes()) {
-            self.counters.wrote(first, write.value.is_some(), outcome.newest);
-        }
-        if outcome.newest {
-            let (backend, lifetime) = (self.backend(), write.version.lifetime);
-            let value = write.value.map(|value| (value.bytes().len(), lifetime.left(backend.now_ms())));
-            self.profile.write(write.key, value, || backend.time_us() / 1000);
-        }
-        Ok(outcome.into())
-    }
-
-    /// Names the cause of a failed write if an operator must fix it, such as a wrong password.
-    #[cold]
-    fn with_cause(&self, error: Error) -> Error {
-        if error != Error::NoLiveNode {
-            return error;
-        }
-        let all = self.status();
-        if all.iter().any(|server| server.state > State::Unheard) || !all.iter().any(ServerStatus::is_misconfigured) {
-            return error;
-        }
-        let causes: Vec<_> = all.iter().map(|server| format!("{}: {}", server.address, server.trouble())).collect();
-        Error::Unreachable { why: format!("{}; nothing was written", causes.join("; ")) }
-    }
-}
-
-/// What a read counts as. Every memoized hit also reads its function's marker, which must not count as a second hit.
-#[inline]
-fn usage(key: Key<'_>, promote: bool) -> Usage {
-    match promote {
-        false => Usage::Peek,
-        true if is_function_marker(key.bytes()) => Usage::Uncounted,
-        true => Usage::Counted,
     }
 }
 

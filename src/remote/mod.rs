@@ -1,8 +1,8 @@
 //! The remote engine: a cache on Valkey or Redis servers.
 //!
 //! ```text
-//!   engine.rs, store.rs, asynchronous.rs    `Servers`: counters, events, background threads; sync and async methods
-//!   client/                                 the near cache, guarded fills, recovery: the same on every backend
+//!   engine.rs, store.rs                     `Servers`: events, reports and background threads; runs the operations
+//!   client/                                 every operation, the near cache and recovery: the same on every backend
 //!   backend/                                the `Backend` trait: where a key lives and how it is replicated
 //!     deployment/                           a single server, Sentinel or a Cluster; the servers replicate
 //!     fleet/                                independent servers; the clients replicate
@@ -15,19 +15,16 @@
 //! event loop with the `LocalExecutor`, and the simulator in virtual time. From `client/` down to `protocol/`, no code reads
 //! a clock, opens a socket or starts a thread.
 
-pub mod asynchronous;
 mod audit;
 pub mod backend;
 pub(crate) mod background;
 pub mod client;
 pub mod connect;
 pub mod deployment;
-pub mod edits;
 pub mod engine;
 mod events;
 pub mod executor;
 mod explain;
-pub mod fill;
 pub mod fleet;
 mod invalidation;
 mod observe;

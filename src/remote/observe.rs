@@ -51,8 +51,10 @@ impl Servers {
             bytes_max: memory.bytes_max,
             ..NodeStats::default()
         });
-        let activity =
-            self.counters.activity(node, &NodeStats { evictions: evictions.unwrap_or(0), ..NodeStats::default() });
+        let activity = self
+            .client
+            .counters
+            .activity(node, &NodeStats { evictions: evictions.unwrap_or(0), ..NodeStats::default() });
         NodeReport { node, state: state.name(), is_live, holds, activity, server: Some(server) }
     }
 }
@@ -67,7 +69,7 @@ impl Observe for Servers {
         let nodes: Vec<_> = self.status().into_iter().map(|status| self.report(status)).collect();
         let mut report = Statistics {
             epoch: self.backend().roster().epoch.into(),
-            latency: Call::ALL.map(|call| self.counters.latency(call)),
+            latency: Call::ALL.map(|call| self.client.counters.latency(call)),
             fleet: Some(self.backend().shared().counts.report(self.backend().shared().journal.report())),
             ..Statistics::default()
         };

@@ -61,7 +61,7 @@ impl IntoServers<'_> {
         let options = WriteOptions { as_copy: true, ..WriteOptions::default() };
         for (write, result) in writes.iter().zip(block_on(self.servers.client.write_many(writes, &options))?) {
             let is_expired = write.version.lifetime.is_expired(self.servers.backend().now_ms());
-            each(match self.servers.count_write(write, result)?.newest {
+            each(match self.servers.client.count_write(write, result)?.newest {
                 true if write.value.is_some() && is_expired => Fate::Expired,
                 true => Fate::Applied,
                 false => Fate::Superseded,

@@ -92,7 +92,8 @@ impl Servers {
         let (nodes, copies) = (roster.servers.len(), usize::from(roster.replicas));
         let used = roster.servers.iter().filter_map(|of| of.memory.as_ref()).map(|memory| memory.bytes_used).max();
         let bytes = used.map_or(NODE_BYTES, |used| used.saturating_mul(2).min(NODE_BYTES_MAX));
-        let config = Config::new(nodes, Some(copies.min(nodes)))?.node_bytes(bytes)?.default_ttl(self.default_ttl)?;
+        let config =
+            Config::new(nodes, Some(copies.min(nodes)))?.node_bytes(bytes)?.default_ttl(self.client.default_ttl)?;
         let quorums = |config: Config| config.write_quorum(settings.write_quorum)?.read_quorum(settings.read_quorum);
         // There may be fewer servers than a quorum needs.
         Ok(quorums(config.clone()).unwrap_or(config))

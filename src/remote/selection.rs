@@ -13,25 +13,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backend::leases::{LeaseRequest, Leased};
-use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
-use super::client::Client;
+use super::backend::{
+    Backend, Fetch, ReadOutcome, Reads, Repaired, Replica, Roster, ServerState, Shared, WriteOptions, WriteOutcome,
+};
 use super::deployment::Deployment;
 use super::fleet::Fleet;
 use super::protocol::edit::Edited;
-use super::protocol::member::MemberId;
+use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
 use super::protocol::transport::{ServerBatch, Transport};
+use super::status::ServerStatus;
 use super::transport::RespTransport;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
+use crate::model::lifetime::Lifetime;
 use crate::model::write::Write;
 use crate::system::lock::RawLock;
 
 /// The backend of a cache on real servers.
-pub(super) struct Selection {
+pub(crate) struct Selection {
     shared: Arc<Shared>,
     deployment: Deployment<RespTransport>,
     fleet: Fleet<RespTransport>,
@@ -74,22 +77,24 @@ impl Selection {
         (self.is_fleet() || self.deployment.is_single_server()).then_some(&self.fleet)
     }
 
-    /// The deployment, unless this is a fleet.
-    fn deployment(&self) -> Option<&Deployment<RespTransport>> {
-        (!self.is_fleet()).then_some(&self.deployment)
-    }
-
-    /// Adds to a counter on its server. `None` if the caller must read the key and write on a condition.
-    pub(super) async fn increment(
-        &self,
-        counter: &Write<'_>,
-        creates: bool,
-        verified: Option<(Header, i64)>,
-        quorum: Option<Quorum>,
-    ) -> Result<Option<Edited>, Error> {
-        match self.deployment() {
-            Some(deployment) => deployment.increment(counter, creates, verified).await.map(Some),
-            None => self.fleet.increment(counter, verified, quorum).await,
+    /// The state of a server of `roster`, without what only the audit knows.
+    pub(super) fn status(&self, roster: &Roster, server: &ServerState) -> ServerStatus {
+        let mut earlier = roster.up().take_while(|other| other.id() < server.id());
+        let same = earlier.find(|other| server.run != 0 && other.run == server.run);
+        let is_quarantined = self.shared.history.is_suspect(server.id(), None, None, self.now_us());
+        ServerStatus {
+            is_quarantined,
+            id: server.id(),
+            address: server.member.address.clone(),
+            same_as: same.map(|same| same.member.address.clone()),
+            state: if is_quarantined { server.state.min(State::Unheard) } else { server.state },
+            findings: Vec::new(),
+            problem: server.problem.clone(),
+            health: self.transport().health(server.id()),
+            memory: server.memory.clone(),
+            evictions: None,
+            missed: server.missed,
+            ahead_us: server.skew_us,
         }
     }
 
@@ -146,15 +151,6 @@ impl Selection {
     }
 }
 
-impl Client<Selection> {
-    /// The deployment, if its scripts may decide from the stored records. While some of those may be stale, the client must look
-    /// at a record first.
-    pub(super) async fn deployment_without_doubts(&self) -> Result<Option<&Deployment<RespTransport>>, Error> {
-        self.backend.ready().await?;
-        Ok(self.backend.deployment().filter(|_| !self.has_doubts()))
-    }
-}
-
 impl Backend for Selection {
     type Transport = RespTransport;
 
@@ -164,7 +160,7 @@ impl Backend for Selection {
     }
 
     #[inline]
-    fn shared(&self) -> &Shared {
+    fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
@@ -201,6 +197,24 @@ impl Backend for Selection {
         chosen!(self, backend => backend.last_clear())
     }
 
+    fn request_bytes_max(&self, server: NodeId) -> Option<u64> {
+        self.transport().health(server)?.facts?.value_bytes_max
+    }
+
+    #[cold]
+    fn with_cause(&self, error: Error) -> Error {
+        if error != Error::NoLiveNode {
+            return error;
+        }
+        let roster = self.roster();
+        let all: Vec<_> = roster.servers.iter().map(|server| self.status(&roster, server)).collect();
+        if all.iter().any(|server| server.state > State::Unheard) || !all.iter().any(ServerStatus::is_misconfigured) {
+            return error;
+        }
+        let causes: Vec<_> = all.iter().map(|server| format!("{}: {}", server.address, server.trouble())).collect();
+        Error::Unreachable { why: format!("{}; nothing was written", causes.join("; ")) }
+    }
+
     async fn ready(&self) -> Result<(), Error> {
         chosen!(self, backend => backend.ready().await)?;
         if !self.is_fleet() && self.deployment.is_fleet_member() {
@@ -232,6 +246,33 @@ impl Backend for Selection {
 
     async fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> bool {
         chosen!(self, backend => backend.touch(key, held, renewed).await)
+    }
+
+    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, Leased)> {
+        self.deployment.read_and_claim(keys, lease).await
+    }
+
+    async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>) {
+        self.deployment.read_and_touch(keys, key, lifetime).await
+    }
+
+    async fn read_and_write<'a>(
+        &self,
+        keys: &[Key<'a>],
+        writes: &[Write<'a>],
+        options: &'a WriteOptions,
+    ) -> (Reads, Vec<Result<WriteOutcome, Error>>) {
+        self.deployment.read_and_write(keys, writes, options).await
+    }
+
+    async fn increment(
+        &self,
+        counter: &Write<'_>,
+        creates: bool,
+        verified: Option<(Header, i64)>,
+        quorum: Option<Quorum>,
+    ) -> Result<Option<Edited>, Error> {
+        chosen!(self, backend => backend.increment(counter, creates, verified, quorum).await)
     }
 
     async fn lease(&self, requests: &[LeaseRequest<'_>]) -> Vec<Leased> {

@@ -1,10 +1,10 @@
-//! The synchronous methods of `Servers`: the [`Store`] trait. Each runs its async form on the calling thread.
+//! The synchronous methods of `Servers`: the [`Store`] trait. Each runs an operation of the client on the calling thread.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::asynchronous::VALUE_BYTES_MAX;
 use super::backend::{Backend, Repaired, WriteOptions};
+use super::client::put::VALUE_BYTES_MAX;
 use super::engine::Servers;
 use crate::model::config::Quorum;
 use crate::model::dictionary::{Dictionary, DictionaryId, Library};
@@ -12,6 +12,7 @@ use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::lifetime::{Lifetime, Ttl};
+use crate::model::value::Value;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
 use crate::store::{
@@ -29,51 +30,35 @@ impl Library for Servers {
         self.snapshot_dictionaries.load().iter().find(|known| known.id() == id).cloned()
     }
 
-    fn register(&self, _: &Dictionary) -> bool {
-        false
-    }
-
-    fn claim(&self) -> Option<Dictionary> {
-        None
-    }
-
-    fn unclaimed(&self) -> Vec<DictionaryId> {
-        Vec::new()
-    }
-
-    fn needed(&self, _: &[DictionaryId]) -> Vec<DictionaryId> {
-        Vec::new()
-    }
-
     fn unpacked_bytes_max(&self) -> u64 {
         VALUE_BYTES_MAX
-    }
-
-    fn forget(&self, _: &[DictionaryId]) -> Vec<DictionaryId> {
-        Vec::new()
     }
 }
 
 impl Store for Servers {
     fn read(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>, visit: Visit<'_>) -> Found {
-        block_on(self.get(key, promote, quorum, visit))
+        block_on(self.client.get_stored(key, promote, quorum, visit))
     }
 
     fn read_many(&self, keys: &[Key<'_>], quorum: Option<Quorum>, visit: VisitMany<'_>) -> Vec<Found> {
-        block_on(self.get_many(keys, quorum, visit))
+        block_on(self.client.get_many_stored(keys, quorum, visit))
+    }
+
+    fn keep_current(&self, key: Key<'_>, seen: Timestamp, stored: Value<'_>) -> bool {
+        block_on(self.client.keep_if_current(key, seen, stored))
     }
 
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {
-        block_on(self.write_one(write, quorum))
+        block_on(self.client.write_one(write, quorum))
     }
 
     fn write_many(&self, writes: &[Write<'_>], quorum: Option<Quorum>) -> Vec<Result<Outcome, Error>> {
-        block_on(self.write_all(writes, quorum))
+        block_on(self.client.write_all(writes, quorum))
     }
 
     fn remove_by_clock(&self, key: Key<'_>, stamp: Timestamp, quorum: Option<Quorum>) -> Result<Outcome, Error> {
         let ended = block_on(self.client.remove_by_clock(key, quorum));
-        self.count_write(&Write::remove(key, stamp), ended)
+        self.client.count_write(&Write::remove(key, stamp), ended)
     }
 
     fn newest_timestamp(&self, key: Key<'_>) -> Option<Timestamp> {
@@ -89,11 +74,11 @@ impl Store for Servers {
     }
 
     fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
-        block_on(self.set_ttl(key, ttl))
+        block_on(self.client.touch(key, ttl))
     }
 
     fn time_left(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
-        block_on(self.ttl(key))
+        block_on(self.client.ttl(key))
     }
 
     fn some_keys(&self, from: u64) -> Result<Option<(Vec<Keys>, u64)>, Error> {
@@ -134,7 +119,7 @@ impl Store for Servers {
             let removes: Vec<_> = live.iter().map(|(key, _)| Write::remove(*key, timestamp)).collect();
             for (write, ended) in removes.iter().zip(self.client.write_many(&removes, &WriteOptions::default()).await?)
             {
-                let outcome = self.count_write(write, ended)?;
+                let outcome = self.client.count_write(write, ended)?;
                 cleared.removed += usize::from(outcome.newest && outcome.was_live);
                 if !outcome.newest && cleared.of_other_unit.is_none() {
                     cleared.of_other_unit = Some(write.key.bytes().into());
@@ -164,11 +149,11 @@ impl Store for Servers {
     }
 
     fn check_fits(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {
-        self.check_size(key, value_bytes)
+        self.client.check_size(key, value_bytes)
     }
 
     fn lifetime(&self, ttl: Ttl) -> Lifetime {
-        self.lifetime_from_now(ttl)
+        self.client.lifetime_from_now(ttl)
     }
 
     fn now(&self) -> Timestamp {
@@ -184,7 +169,7 @@ impl Store for Servers {
     }
 
     fn counters(&self) -> &Counters {
-        &self.counters
+        &self.client.counters
     }
 
     fn events(&self) -> &Arc<Events> {

@@ -39,7 +39,7 @@ impl Servers {
     /// The counts that this process publishes.
     #[inline]
     pub const fn profile(&self) -> &Profile {
-        &self.profile
+        &self.client.profile
     }
 
     pub(super) fn current_period(&self) -> Period {
@@ -78,7 +78,7 @@ impl Servers {
             cleared_ms: backend.last_clear().map_or(0, |cleared| cleared.version.timestamp.get() / 1000),
             pending: backend.shared().journal.report().pending,
             staleness: self.client.near().map(|near| near.report(backend.now_us()).staleness).unwrap_or_default(),
-            keys: self.profile.summary(settings.shows_keys, self.near_hits(), time_ms),
+            keys: self.client.profile.summary(settings.shows_keys, self.client.near_hits(), time_ms),
         };
         let ttl_ms = ((period + 2) * PERIOD_MS).checked_sub(time_ms)?;
         let requests = [Monitoring::Publish(period, process, json(&summary)?), Monitoring::Expire(period, ttl_ms)];
@@ -95,19 +95,19 @@ impl Servers {
         let interval_us = u64::try_from(settings.interval.as_micros()).unwrap_or(u64::MAX);
         _ = publisher.due_us.compare_exchange(0, now_us, Relaxed, Relaxed);
         let is_due = now_us.saturating_sub(publisher.due_us.load(Relaxed)) >= interval_us || current != period;
-        let has_news = is_due && self.profile.is_dirty();
+        let has_news = is_due && self.client.profile.is_dirty();
         if has_news {
             [&publisher.due_us, &publisher.used_us].iter().for_each(|time| time.store(now_us, Relaxed));
         }
         let batch = if has_news || self.was_evicted(now_us).await { self.summary_batch() } else { None };
         if current != period {
-            self.profile.roll_over(self.backend().time_us() / 1000);
+            self.client.profile.roll_over(self.backend().time_us() / 1000);
             publisher.period.store(current, Relaxed);
         }
         if let Some(batch) = batch {
             let replies = self.backend().transport().execute(vec![batch]).await;
             if current == period && replies.iter().any(|batch| batch.reply.is_err()) {
-                self.profile.mark_dirty();
+                self.client.profile.mark_dirty();
             }
         }
     }
@@ -115,7 +115,7 @@ impl Servers {
     /// Whether a full server has lost this process's summary. The report is needed most when a server evicts fast.
     async fn was_evicted(&self, now_us: u64) -> bool {
         let ((process, period), used_us) = (self.publishing(), self.publisher.used_us.load(Relaxed));
-        let is_recent = used_us > 0 && (now_us.saturating_sub(used_us) < GUARD_US || self.profile.is_dirty());
+        let is_recent = used_us > 0 && (now_us.saturating_sub(used_us) < GUARD_US || self.client.profile.is_dirty());
         // Nothing was published in this period yet.
         let is_new = self.backend().shared().clock.time_us(used_us) / 1000 / PERIOD_MS != period;
         if !is_recent || !self.may_evict() {
@@ -128,7 +128,7 @@ impl Servers {
 
     /// Publishes what is left, without waiting for a reply. For closing and for the exit of the process.
     pub fn publish_last(&self) {
-        if self.profile.is_dirty() && !self.backend().shared().is_closed() {
+        if self.client.profile.is_dirty() && !self.backend().shared().is_closed() {
             self.backend().transport().send_no_reply(self.summary_batch().into_iter().collect());
         }
     }

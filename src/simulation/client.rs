@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use crate::model::config::Config;
 use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::known::Read;
@@ -11,10 +12,10 @@ use crate::model::write::Write;
 use crate::near::{Here, Usage};
 use crate::remote::backend::{Backend, Lookup, WriteOptions, WriteOutcome};
 use crate::remote::client::Client;
-use crate::remote::client::fill::Begun;
 use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::transport::Transport;
-use crate::store::retry::Attempt;
+use crate::store::fill::Computed;
+use crate::store::retry::{Attempt, retry_after_skew};
+use crate::values::ValueCodec;
 use crate::values::lent::BorrowedValue;
 
 /// What the near cache of a client answers.
@@ -38,15 +39,14 @@ pub(super) async fn fill(
     key: Key<'_>,
     compute: impl AsyncFnOnce() -> Vec<u8>,
 ) -> Result<WriteOutcome, Error> {
-    let fills = [(key, client.backend.transport().ticket())];
-    let Begun { timestamp, guard, .. } = client.begin_fills(&fills).await?.pop().ok_or(Error::Closed)?;
-    let value = compute().await;
-    let options = WriteOptions { guards: vec![guard], releases: vec![fills[0].1], ..WriteOptions::default() };
-    client
-        .store_and_end_fills(&[Write::put(key, timestamp, Value::new(&value)?)], options)
-        .await?
-        .pop()
-        .ok_or(Error::Closed)?
+    let fill = client.begin_fills(&[key]).await?.pop().ok_or(Error::Closed)?;
+    let (timestamp, bytes) = (fill.start.timestamp, compute().await);
+    let (version, form) = (Write::put(key, timestamp, Value::new(&bytes)?).version, Value::new(&bytes)?.form());
+    let value = (Value::new(&bytes)?.bytes().to_vec(), form);
+    let computed = Computed { value, timestamp, lifetime: version.lifetime, tags: Vec::new() };
+    let codec = ValueCodec::new(&Config::new(1, None)?);
+    let newest = client.end_fills(&codec, vec![(fill, Some(computed))]).await?.pop().ok_or(Error::Closed)??;
+    Ok(WriteOutcome { version, newest, was_live: false, reached: 0 })
 }
 
 /// Writes as a `Cache` does, and returns the last try.
@@ -55,12 +55,12 @@ pub(super) async fn write_as_users_do(client: &Client<impl Backend>, write: Writ
         return client.remove_by_clock(write.key, None).await;
     }
     let last = &Cell::new(client.write(write, &WriteOptions::default()).await?);
-    let write_at = |timestamp| async move {
-        let again = Write { version: Version { timestamp, ..write.version }, ..write };
+    let again = || async move {
+        let again = Write { version: Version { timestamp: client.backend.stamp(), ..write.version }, ..write };
         last.set(client.write(again, &WriteOptions::default()).await?);
-        Ok(last.get().into())
+        Ok::<_, Error>(Attempt::of(&again, last.get().into()))
     };
-    let first = Attempt { timestamp: write.version.timestamp, by_clock: write.by_clock, outcome: last.get().into() };
-    client.retry_put((write.key, write.only), first, write_at).await?;
+    let why = |tried: Attempt| async move { Ok(client.why_refused(write.key, tried.timestamp, tried.by_clock).await) };
+    retry_after_skew(Attempt::of(&write, last.get().into()), write.only, why, again).await?;
     Ok(last.get())
 }

@@ -3,6 +3,7 @@
 //!
 //! Invariant: a call has the same result, errors and effect on every engine.
 
+pub mod compare;
 pub mod fill;
 pub mod retry;
 pub mod tags;

@@ -6,7 +6,7 @@
 
 use super::{Outcome, RejectReason, TRIES_MAX};
 use crate::model::version::Timestamp;
-use crate::model::write::Condition;
+use crate::model::write::{Condition, Write};
 
 /// One try of a write.
 #[derive(Clone, Copy, Debug)]
@@ -17,6 +17,13 @@ pub struct Attempt {
     pub by_clock: bool,
     /// The result.
     pub outcome: Outcome,
+}
+
+impl Attempt {
+    /// The try that sent `write`.
+    pub const fn of(write: &Write<'_>, outcome: Outcome) -> Self {
+        Self { timestamp: write.version.timestamp, by_clock: write.by_clock, outcome }
+    }
 }
 
 /// The last try of a write, and why it was rejected. There is no reason if it was applied or if its condition failed.

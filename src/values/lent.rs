@@ -4,7 +4,9 @@
 //!                               later:   a reference to a large value, copied after the lock is released
 //! ```
 
+use crate::model::known::Read;
 use crate::model::value::{Form, Value};
+use crate::model::version::Version;
 use crate::system::shared::SharedBytes;
 use crate::values::layout::tags_of;
 
@@ -64,6 +66,33 @@ impl OwnedValue {
             Self::Copy(bytes, form) => Value::stored(bytes, *form),
             Self::Shared(share) => share.value(),
         }
+    }
+}
+
+/// What a reader keeps of a borrowed value.
+pub trait Kept {
+    /// Keeps a hit. It runs while the value's owner is locked, so it must not block.
+    fn keep(read: Read, lent: BorrowedValue<'_>) -> Self;
+
+    /// The value as it is stored, if it has tags.
+    fn tagged(&self) -> Option<Value<'_>>;
+}
+
+/// A value that a read found and its version, or `None` for a miss.
+pub type Entry<K> = Option<(Version, K)>;
+
+/// Keeps a hit with its version.
+pub fn entry<K: Kept>(read: Read, lent: BorrowedValue<'_>) -> Entry<K> {
+    read.known.version().map(|version| (version, K::keep(read, lent)))
+}
+
+impl Kept for OwnedValue {
+    fn keep(_: Read, lent: BorrowedValue<'_>) -> Self {
+        lent.keep()
+    }
+
+    fn tagged(&self) -> Option<Value<'_>> {
+        Some(self.value()).filter(|&value| !tags_of(value).is_empty())
     }
 }
 

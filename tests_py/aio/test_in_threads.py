@@ -1,18 +1,33 @@
-"""On Windows threads ask servers for tasks: they know every verb that an event loop knows elsewhere."""
+"""On Windows, `AsyncCache` makes each request to servers in a thread."""
 
-from inspect import signature
+import asyncio
 
-from distributed_consistent_cache._aio.thread_fallback import ThreadedCalls
-from distributed_consistent_cache._core import _Conversations
-
-NO_VERBS = {"are_for", "are_here", "fileno", "leave", "turn"}
-
-
-def arguments(kind: type) -> dict[str, list[str]]:
-    verbs = {name for name in vars(kind) if not name.startswith("_")} - NO_VERBS
-    # `read_quorum` and `write_quorum` are `quorum` there.
-    return {verb: [name.rpartition("_")[2] for name in signature(getattr(kind, verb)).parameters] for verb in verbs}
+import outside
+import servers
+from distributed_consistent_cache import AsyncCache, Cache
+from distributed_consistent_cache._aio.thread_fallback import ThreadFallback
 
 
-def test_threads_have_the_verbs_of_a_loop_with_the_same_arguments() -> None:
-    assert arguments(ThreadedCalls) == arguments(_Conversations)
+@outside.needs("server")
+def test_every_request_of_an_event_loop_also_runs_in_a_thread() -> None:
+    async def main(cache: AsyncCache) -> None:
+        assert await cache.put("a", 1, 1)
+        assert await cache.compare_and_put("a", 2, 1)
+        assert (await cache.get("a"), await cache.contains("a")) == ((2, 2), True)
+        assert await cache.touch("a", 600)
+        assert await cache.ttl("a") > 0
+        assert await cache.compare_and_remove("a", 2)
+        assert await cache.put_many({"b": 1, "c": 2}, 1) == []
+        assert await cache.get_many(["a", "b"]) == {"b": (1, 1)}
+        assert (await cache.incr("d"), await cache.remove("b"), await cache.remove_many(["b", "c"])) == (1, True, 1)
+        assert await cache.get_or_compute_many(["e"], lambda _: {"e": 5}, ttl=600) == {"e": 5}
+        assert await cache.get_value("e") == 5
+
+    server = servers.Server()
+    try:
+        with Cache.connect(server.url, timeout=60, near=None) as cache:
+            awaited = AsyncCache(cache)
+            awaited._drivers = ThreadFallback()
+            asyncio.run(main(awaited))
+    finally:
+        server.kill()

@@ -73,6 +73,16 @@ def requests_overlap(cache):
     assert together(*(lambda number=number: cache.get(f"held:{number}")[0] for number in range(100))) == [*range(100)]
 
 
+def retry_yields(cache):
+    """The test's proxy holds back the retry of the put until another greenlet has sent a request."""
+    with package.Cache.connect(URL, **options) as ahead:
+        ahead.put("skewed", "from a fast clock", cache.now() + 4_900_000)
+    rejected = []
+    green.spawn(lambda: rejected.append(cache.put_many({"skewed": "sent twice"})))
+    wait_until(lambda: cache.put("meanwhile", 1) and rejected)
+    assert (rejected, cache.get("skewed")[0]) == ([[]], "sent twice")
+
+
 def one_computes(cache):
     computed = []
 

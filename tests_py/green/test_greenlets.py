@@ -64,6 +64,24 @@ def test_requests_of_100_greenlets_are_in_flight_together(server, library):
         run(library, "before", "requests_overlap", proxy.url)
 
 
+@libraries
+def test_other_greenlets_run_while_put_many_retries_after_clock_skew(server, library):
+    class Holding(RewritingProxy):
+        tries, held = 0, b""
+
+        def forward(self, data):
+            self.tries += data.count(b"sent twice")
+            if self.tries == 2 and b"sent twice" in data and b"dcc:meanwhile" not in data:
+                self.held, data = data, b""
+            if b"dcc:meanwhile" in data:
+                self.held, data = b"", self.held + data
+            return data
+
+    with Holding(server, rb"(?!)", b"") as proxy:
+        run(library, "before", "retry_yields", proxy.url)
+    assert proxy.tries == 2
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="it finds the server in /proc")
 @libraries
 def test_local_cache_opens_and_its_server_is_restarted(library):

@@ -12,17 +12,15 @@ import contextlib
 import sys
 import weakref
 from asyncio import AbstractEventLoop, Future, get_running_loop
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from .._core import Cache, _Answer, _Conversations
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
 if sys.platform == "win32":
     from .thread_fallback import ThreadFallback
-
-_Result = TypeVar("_Result")
 
 
 class LoopDriver:
@@ -37,8 +35,9 @@ class LoopDriver:
         self._is_poll_scheduled = self._is_timer_set = self._is_detaching = False
         loop.add_reader(self.native.fileno(), self._poll)
 
-    async def wait(self, answer: _Answer[_Result]) -> _Result:
-        """Wait for a request to finish, and return its result."""
+    async def call(self, method: Callable[..., Any], *args: Any) -> Any:
+        """Call a native method of the cache that takes an executor as its last argument, and wait for its result."""
+        answer = method(*args, self.native)
         while True:
             if answer.number is not None:
                 await self._wait_for_reply(answer, answer.number)
@@ -47,10 +46,6 @@ class LoopDriver:
                 return result
             # A bulk call has finished one batch; wait for the next.
             answer = result
-
-    def call(self, method: Callable[..., Any], *args: Any) -> Awaitable[Any]:
-        """Call a native method of the cache that takes an executor as its last argument."""
-        return self.wait(method(*args, self.native))
 
     async def _wait_for_reply(self, answer: _Answer[Any], number: int) -> None:
         loop = self.loop()

@@ -1,4 +1,4 @@
-//! The class `_Conversations`. Its calls are in `awaited.rs`.
+//! The class `_Conversations`. A binding in `calls/` runs on the event loop when it is given one.
 
 use std::sync::Arc;
 
@@ -8,5 +8,39 @@ use crate::remote::executor::LocalExecutor;
 
 /// Runs the server calls of one event loop. Only the loop's thread may use
 /// it.
+#[derive(Clone)]
 #[pyclass(frozen, name = "_Conversations", module = "distributed_consistent_cache")]
 pub(in crate::py) struct LoopExecutor(pub(in crate::py) Arc<LocalExecutor>);
+
+#[pymethods]
+impl LoopExecutor {
+    #[new]
+    fn new() -> PyResult<Self> {
+        Ok(Self(Arc::new(LocalExecutor::new()?)))
+    }
+
+    /// The descriptor for the loop to watch. Call `turn` when it is
+    /// readable.
+    #[cfg(unix)]
+    fn fileno(&self) -> i32 {
+        self.0.descriptor()
+    }
+
+    /// False in a forked child.
+    #[getter]
+    fn are_here(&self) -> bool {
+        self.0.are_here()
+    }
+
+    /// Advances all calls that are ready. Returns the numbers of the
+    /// finished calls, and the most seconds until the next turn.
+    fn turn(&self) -> (Vec<u64>, Option<f64>) {
+        let (finished, due) = self.0.turn();
+        (finished, due.map(|due| due.as_secs_f64()))
+    }
+
+    /// Cancels a call. A write still runs to completion.
+    fn leave(&self, number: u64) {
+        self.0.leave(number);
+    }
+}

@@ -1,6 +1,4 @@
 //! The native side of `AsyncCache`: calls to servers that run on an event loop and never block it.
 
 pub(super) mod answer;
-pub(super) mod awaited;
-pub(super) mod awaited_many;
 pub(super) mod executor;

@@ -14,7 +14,9 @@ use crate::model::hash::KeyHash;
 use crate::model::key::Key;
 use crate::py::convert;
 use crate::py::errors::raise;
-use crate::store::Outcome;
+use crate::py::timestamps::tell_written;
+use crate::store::retry::Written;
+use crate::store::{Outcome, Store};
 use crate::system::workers;
 
 /// Entries per batch. Encoding them takes a fraction of a millisecond, which is how long other threads may wait for the
@@ -91,6 +93,24 @@ impl Since {
             unsure: count(|tried| matches!(tried, Some(Err(Error::Quorum { .. })))),
         }
     }
+}
+
+/// Warns about the rejected writes of a batch on servers. Returns an outcome for each key, and the first warning that is an error.
+pub(in crate::py) fn outcomes_of(
+    py: Python<'_>,
+    store: &dyn Store,
+    keys: &[Bound<'_, PyString>],
+    results: Vec<Result<Written, Error>>,
+) -> (Vec<Tried>, PyResult<()>) {
+    let mut warned = Ok(());
+    for (key, written) in keys.iter().zip(&results) {
+        if let Ok(written @ (_, Some(_))) = written {
+            warned = warned.and(convert::key(key).and_then(|key| tell_written(py, store, key, written)));
+        }
+    }
+    let mut outcomes: Vec<Tried> = results.into_iter().map(|of| Some(of.map(|(tried, _)| tried.outcome))).collect();
+    outcomes.resize_with(keys.len(), || None);
+    (outcomes, warned)
 }
 
 /// Passes each outcome of a batch to `done`, in order. The first failure raises an error that says how far the call

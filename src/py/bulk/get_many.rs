@@ -13,6 +13,7 @@ use crate::embedded::cluster::get::Answer;
 use crate::embedded::runtime::Wait;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::config::Quorum;
+use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::py::convert;
 use crate::py::engine::Engine;
@@ -21,7 +22,8 @@ use crate::py::green::wait_for;
 use crate::py::handle::Handle;
 use crate::py::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::store::{Found, Store};
-use crate::values::lent::BorrowedValue;
+use crate::system::block_on::block_on;
+use crate::values::lent::{BorrowedValue, Entry};
 
 /// Unpack in parallel from this many bytes. Less takes no longer than waking the workers.
 const UNPACKED_BYTES_MIN: usize = 32 * 1024;
@@ -116,39 +118,18 @@ impl Reads {
 pub(in crate::py) fn get_many<'py>(
     py: Python<'py>,
     cache: Handle<'_>,
-    keys: &Bound<'py, PyAny>,
-    on_error: OnError,
+    mut reads: Reads,
     quorum: Option<Quorum>,
 ) -> PyResult<Bound<'py, PyDict>> {
-    let Handle { engine, format, codec } = cache;
-    let mut reads = Reads::begin(cache, keys, on_error)?;
     let mut turn = Instant::now();
     loop {
         let (batch, ending) = reads.batch(py);
         let hashed = reads.hashed(py, &batch)?;
-        let mut fetched: Vec<FetchedValue> = Vec::new();
-        fetched.resize_with(hashed.len(), || FetchedValue::Nothing);
-        let mut take = |at: usize, read, lent: BorrowedValue<'_>| fetched[at] = format.take(py, codec, read, lent);
-        let mut answers: Vec<Found> = match engine {
-            Engine::Nodes(cluster) => {
-                let mut answers = cluster.read_many(&hashed, quorum, Wait::Never, &mut take);
-                if answers.contains(&Answer::Busy) {
-                    py.detach(|| read_busy(cluster, &hashed, quorum, &mut answers, &mut fetched));
-                }
-                answers.into_iter().map(Answer::found).collect()
-            }
-            Engine::Servers(servers) => wait_for(py, || {
-                servers.read_many(&hashed, quorum, &mut |at, read, lent| fetched[at] = FetchedValue::keep(read, lent))
-            })?,
+        let found = match cache.engine {
+            Engine::Nodes(cluster) => read_nodes(py, cache, cluster, &hashed, quorum),
+            Engine::Servers(servers) => wait_for(py, || split(block_on(servers.client.get_many(&hashed, quorum))))?,
         };
-        for (key, (answer, fetched)) in hashed.iter().zip(answers.iter_mut().zip(&fetched)) {
-            if let (Ok(Some(seen)), Some(value)) = (&*answer, fetched.tagged())
-                && !wait_for(py, || cache.store().keep_current(*key, *seen, value))?
-            {
-                *answer = Ok(None);
-            }
-        }
-        if reads.read(py, cache, &batch, &hashed, (answers, fetched), ending)? == Ended::All {
+        if reads.read(py, cache, &batch, &hashed, found, ending)? == Ended::All {
             return Ok(reads.found.into_bound(py));
         }
         if turn.elapsed() > TURN {
@@ -157,6 +138,41 @@ pub(in crate::py) fn get_many<'py>(
             turn = Instant::now();
         }
     }
+}
+
+/// Separates the values that servers returned from their timestamps, so that they can be unpacked together.
+pub(in crate::py) fn split(all: Vec<Result<Entry<FetchedValue>, Error>>) -> (Vec<Found>, Vec<FetchedValue>) {
+    let split = |entry: Result<Entry<FetchedValue>, Error>| match entry {
+        Ok(Some((version, fetched))) => (Ok(Some(version.timestamp)), fetched),
+        other => (other.map(|_| None), FetchedValue::Nothing),
+    };
+    all.into_iter().map(split).unzip()
+}
+
+/// Reads a batch from nodes in this process, and checks the values' tags.
+fn read_nodes(
+    py: Python<'_>,
+    cache: Handle<'_>,
+    cluster: &Cluster<Embedded>,
+    keys: &[Key<'_>],
+    quorum: Option<Quorum>,
+) -> (Vec<Found>, Vec<FetchedValue>) {
+    let mut fetched: Vec<_> = keys.iter().map(|_| FetchedValue::Nothing).collect();
+    let mut take =
+        |at: usize, read, lent: BorrowedValue<'_>| fetched[at] = cache.format.take(py, cache.codec, read, lent);
+    let mut answers = cluster.read_many(keys, quorum, Wait::Never, &mut take);
+    if answers.contains(&Answer::Busy) {
+        py.detach(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
+    }
+    let mut answers: Vec<Found> = answers.into_iter().map(Answer::found).collect();
+    for (key, (answer, fetched)) in keys.iter().zip(answers.iter_mut().zip(&fetched)) {
+        if let (Ok(Some(seen)), Some(value)) = (&*answer, fetched.tagged())
+            && !py.detach(|| cluster.keep_current(*key, *seen, value))
+        {
+            *answer = Ok(None);
+        }
+    }
+    (answers, fetched)
 }
 
 /// Unpacks the leading values in parallel if they are large enough. Returns how many values it considered.

@@ -6,7 +6,7 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyIterator, PyList, PyMapping, PyString, PyTuple};
 
-use super::batches::{BATCH, Ended, Ending, PARALLEL_FROM, TURN, Tried, check_all, each};
+use super::batches::{BATCH, Ended, Ending, PARALLEL_FROM, TURN, Tried, check_all, each, outcomes_of};
 use super::stopped::{Call, PUT_MANY};
 use super::unreached::Unreached;
 use crate::model::config::Quorum;
@@ -22,10 +22,12 @@ use crate::py::green::wait_for;
 use crate::py::handle::Handle;
 use crate::py::pickle::encode::{Encoded, Later};
 use crate::py::runtime::unwinding::Run;
+use crate::py::stamp::{OwnedPut, Stamp};
 use crate::py::{convert, timestamps};
-use crate::remote::asynchronous;
-use crate::store::retry::Attempt;
-use crate::store::{Outcome, Store};
+use crate::remote::engine::Servers;
+use crate::store::Outcome;
+use crate::store::retry::{Attempt, Written};
+use crate::system::block_on::block_on;
 use crate::values::ValueCodec;
 
 /// Writes per batch. Waking the workers costs as much as tens of writes.
@@ -117,83 +119,83 @@ fn rows_of<'py>(items: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
 pub(in crate::py) fn put_many<'py>(
     py: Python<'py>,
     cache: Handle<'_>,
-    items: &Bound<'py, PyAny>,
-    timestamp: Option<&Bound<'py, PyAny>>,
+    mut writes: Writes,
     ttl: Ttl,
     quorum: Option<Quorum>,
 ) -> PyResult<Bound<'py, PyList>> {
-    let (Handle { engine, codec, .. }, store) = (cache, cache.store());
-    let mut writes = Writes::begin(cache, items, timestamp)?;
     loop {
         let (batch, ending) = writes.batch(py, cache);
-        let lifetime = store.lifetime(ttl);
-        let puts = batch.iter().map(Item::put).collect::<PyResult<Vec<_>>>();
+        let lifetime = cache.store().lifetime(ttl);
+        let puts = batch.iter().map(|item| item.put(lifetime)).collect::<PyResult<Vec<_>>>();
         let puts = puts.map_err(|error| writes.not_written(py, error))?;
-        let write = |put: &BorrowedItem<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
-            let write = Write::put_expiring(put.key, timestamp, put.value(buffer)?, lifetime).by_clock(put.by_clock);
-            let store = engine.store();
-            if codec.passes_through(&write) {
-                return store.write(write, quorum);
+        let keys: Vec<_> = batch.iter().map(|item| item.key.clone()).collect();
+        let (outcomes, warned) = match cache.engine {
+            Engine::Nodes(_) => write_to_nodes(py, cache, &puts, quorum)?,
+            Engine::Servers(servers) => {
+                let results = wait_for(py, || write_to_servers(servers, cache.codec, &puts, quorum))?;
+                outcomes_of(py, cache.store(), &keys, results)
             }
-            store.write(codec.pack(write)?.write(), quorum)
         };
-        let mut outcomes = wait_for(py, || match engine {
-            Engine::Nodes(_) => each(&puts, |put| put.key.hash(), |put, buffer| write(put, put.timestamp, buffer)),
-            Engine::Servers(servers) => write_together(&**servers, codec, &puts, lifetime, quorum),
-        })?;
-        let mut warned = Ok(());
-        for (put, tried) in puts.iter().zip(&mut outcomes) {
-            let Some(Ok(outcome @ Outcome { newest: false, .. })) = *tried else { continue };
-            let first = Attempt { timestamp: put.timestamp, by_clock: put.by_clock, outcome };
-            // A warning that is an error ends the call only after the whole batch is written.
-            let keep_first = |warning, _| {
-                warned = std::mem::replace(&mut warned, Ok(())).and(warning);
-                Ok(())
-            };
-            let write_at = |timestamp| py.detach(|| write(put, timestamp, &mut Vec::new()));
-            *tried = Some(timestamps::retry_put((py, store), put.key, first, keep_first, write_at));
-        }
-        drop(puts);
-        let keys: Vec<_> = batch.into_iter().map(|item| item.key).collect();
         if writes.wrote(py, &keys, outcomes, warned, ending)? == Ended::All {
             return Ok(writes.refused.into_bound(py));
         }
     }
 }
 
-/// Packs all values and writes them with one message per server.
-fn write_together(
-    store: &dyn Store,
+/// Writes a batch on all cores. Returns its outcomes, and the first warning that is an error.
+fn write_to_nodes(
+    py: Python<'_>,
+    cache: Handle<'_>,
+    puts: &[BorrowedItem<'_>],
+    quorum: Option<Quorum>,
+) -> PyResult<(Vec<Tried>, PyResult<()>)> {
+    let (codec, store) = (cache.codec, cache.store());
+    let write = |put: &BorrowedItem<'_>, timestamp: Timestamp, buffer: &mut Vec<u8>| {
+        let write = Stamp { timestamp, ..put.stamp }.put(put.key, put.value(buffer)?);
+        if codec.passes_through(&write) {
+            return store.write(write, quorum);
+        }
+        store.write(codec.pack(write)?.write(), quorum)
+    };
+    let mut outcomes =
+        wait_for(py, || each(puts, |put| put.key.hash(), |put, buffer| write(put, put.stamp.timestamp, buffer)))?;
+    let mut warned = Ok(());
+    for (put, tried) in puts.iter().zip(&mut outcomes) {
+        let Some(Ok(outcome @ Outcome { newest: false, .. })) = *tried else { continue };
+        let first = Attempt { timestamp: put.stamp.timestamp, by_clock: put.stamp.by_clock, outcome };
+        // A warning that is an error ends the call only after the whole batch is written.
+        let keep_first = |warning, _| {
+            warned = std::mem::replace(&mut warned, Ok(())).and(warning);
+            Ok(())
+        };
+        let write_at = |timestamp| py.detach(|| write(put, timestamp, &mut Vec::new()));
+        *tried = Some(timestamps::retry_put((py, store), put.key, first, keep_first, write_at));
+    }
+    Ok((outcomes, warned))
+}
+
+/// Writes a batch with one message per server. The results end with the first value that cannot be assembled or packed.
+fn write_to_servers(
+    servers: &Servers,
     codec: &ValueCodec,
     puts: &[BorrowedItem<'_>],
-    lifetime: Lifetime,
     quorum: Option<Quorum>,
-) -> Vec<Tried> {
-    let mut buffers: Vec<Vec<u8>> = puts.iter().map(|_| Vec::new()).collect();
-    let mut packed = Vec::with_capacity(puts.len());
-    let mut failed = None;
+) -> Vec<Result<Written, Error>> {
     // Each value needs its own buffer until all are written.
-    for (put, buffer) in puts.iter().zip(&mut buffers) {
-        match put.write(buffer, lifetime).and_then(|write| codec.pack(write)) {
-            Ok(one) => packed.push(one),
-            Err(error) => {
-                failed = Some(error);
-                break;
-            }
-        }
-    }
-    let writes: Vec<_> = packed.iter().map(|packed| packed.write()).collect();
-    let mut outcomes: Vec<Tried> = store.write_many(&writes, quorum).into_iter().map(Some).collect();
-    outcomes.extend(failed.map(|error| Some(Err(error))));
-    outcomes.resize_with(puts.len(), || None);
-    outcomes
+    let (mut buffers, mut writes) = (vec![Vec::new(); puts.len()], Vec::with_capacity(puts.len()));
+    let mut each = puts.iter().zip(&mut buffers);
+    let assembled =
+        each.try_for_each(|(put, buffer)| put.value(buffer).map(|value| writes.push(put.stamp.put(put.key, value))));
+    let mut results = block_on(servers.client.put_many(codec, &writes, quorum));
+    results.extend(assembled.err().filter(|_| results.len() == writes.len()).map(Err));
+    results
 }
 
 /// One serialized item. A string is encoded later, by the thread that writes it.
 pub(in crate::py) struct Item<'py> {
     pub(in crate::py) key: Bound<'py, PyString>,
     timestamp: Timestamp,
-    pub(in crate::py) by_clock: bool,
+    by_clock: bool,
     value: Bound<'py, PyAny>,
     /// Boxed, because it has inline space for a short value and items are moved.
     encoded: Option<Box<Encoded<'py>>>,
@@ -201,31 +203,18 @@ pub(in crate::py) struct Item<'py> {
 
 impl Item<'_> {
     /// An owned copy, for an awaited call.
-    pub(in crate::py) fn own(&self, lifetime: Lifetime) -> PyResult<asynchronous::OwnedPut> {
-        let (put, mut buffer) = (self.put()?, Vec::new());
-        let value = put.value(&mut buffer).map_err(raise)?;
-        let (key, value) = (put.key.bytes().to_vec(), (value.bytes().to_vec(), value.form()));
-        Ok(asynchronous::OwnedPut {
-            key,
-            value,
-            timestamp: self.timestamp,
-            by_clock: self.by_clock,
-            lifetime,
-            only: Condition::Always,
-        })
+    pub(in crate::py) fn own(&self, lifetime: Lifetime) -> PyResult<OwnedPut> {
+        let put = self.put(lifetime)?;
+        Ok(OwnedPut::new(put.key, put.value(&mut Vec::new()).map_err(raise)?, put.stamp))
     }
 
-    fn put(&self) -> PyResult<BorrowedItem<'_>> {
+    fn put(&self, lifetime: Lifetime) -> PyResult<BorrowedItem<'_>> {
         let value = match &self.encoded {
             Some(encoded) => Ok(encoded.value()?),
             None => Err(Later::of(&self.value).ok_or_else(|| PyTypeError::new_err("no string"))?),
         };
-        Ok(BorrowedItem {
-            key: convert::key(self.key.as_any())?,
-            timestamp: self.timestamp,
-            by_clock: self.by_clock,
-            value,
-        })
+        let stamp = Stamp { timestamp: self.timestamp, by_clock: self.by_clock, only: Condition::Always, lifetime };
+        Ok(BorrowedItem { key: convert::key(self.key.as_any())?, stamp, value })
     }
 }
 
@@ -255,8 +244,7 @@ fn item<'py>(cache: Handle<'_>, row: &Bound<'py, PyAny>, timestamp: Option<Times
 /// A borrowed view of an [`Item`] that can be written without the GIL.
 struct BorrowedItem<'a> {
     key: Key<'a>,
-    timestamp: Timestamp,
-    by_clock: bool,
+    stamp: Stamp,
     value: Result<Value<'a>, Later<'a>>,
 }
 
@@ -270,14 +258,6 @@ impl<'a> BorrowedItem<'a> {
             Ok(value) => Ok(*value),
             Err(later) => later.value(buffer),
         }
-    }
-
-    /// The write that stores this item.
-    fn write<'b>(&self, buffer: &'b mut Vec<u8>, lifetime: Lifetime) -> Result<Write<'b>, Error>
-    where
-        'a: 'b,
-    {
-        Ok(Write::put_expiring(self.key, self.timestamp, self.value(buffer)?, lifetime).by_clock(self.by_clock))
     }
 
     /// A close upper bound on the value's size.
@@ -308,7 +288,7 @@ fn collect<'py>(
             None => return (batch, Ending::Last),
         };
         let item = item(cache, &row, timestamp).and_then(|item| {
-            let fits = check_fits(py, cache, &item.put()?).map_err(raise);
+            let fits = check_fits(py, cache, &item.put(Lifetime::NONE)?).map_err(raise);
             fits.map(|taken| (item, taken))
         });
         match item {
@@ -331,7 +311,7 @@ fn check_fits(py: Python<'_>, cache: Handle<'_>, put: &BorrowedItem<'_>) -> Resu
     store.check_fits(put.key, put.value_bytes()).or_else(|_| {
         let fits = py.detach(|| {
             let mut buffer = Vec::new();
-            let packed = cache.codec.pack(Write::put(put.key, put.timestamp, put.value(&mut buffer)?))?;
+            let packed = cache.codec.pack(Write::put(put.key, put.stamp.timestamp, put.value(&mut buffer)?))?;
             store.check_fits(put.key, packed.write().value_bytes())
         });
         fits.inspect_err(|error| store.tell_refused(put.key, error))

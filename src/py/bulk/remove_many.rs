@@ -3,10 +3,11 @@
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyString};
 
-use super::batches::{Ended, Ending, Tried, check_all, each, hashed, take_keys};
+use super::batches::{Ended, Ending, Tried, check_all, each, hashed, outcomes_of, take_keys};
 use super::stopped::{Call, REMOVE_MANY};
 use super::unreached::Unreached;
 use crate::model::config::Quorum;
+use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
@@ -14,6 +15,7 @@ use crate::py::engine::Engine;
 use crate::py::errors::raise;
 use crate::py::green::wait_for;
 use crate::py::{convert, timestamps};
+use crate::store::retry::Written;
 use crate::store::{Outcome, Store};
 use crate::system::block_on::block_on;
 
@@ -49,23 +51,19 @@ impl Removes {
         hashed(batch).map_err(|error| self.call.after(py, error, self.done))
     }
 
-    /// Records the outcomes of a batch. `refused` warns about a rejected remove. A warning that is an error stops the
-    /// call now that the whole batch is done.
+    /// Records the outcomes of a batch. A warning that is an error stops the call now that the whole batch is done.
     pub(in crate::py) fn removed(
         &mut self,
         py: Python<'_>,
         batch: &[Bound<'_, PyString>],
         outcomes: Vec<Tried>,
-        mut refused: impl FnMut(usize, Timestamp) -> PyResult<()>,
+        warned: PyResult<()>,
         ending: Ending,
     ) -> PyResult<Ended> {
         self.unreached.record(batch.iter().map(Bound::as_any), &outcomes, self.keys.bind(py));
-        let (mut warned, mut removed) = (Ok(()), 0);
-        let done = |at: usize, outcome: Outcome| {
+        let mut removed = 0;
+        let done = |_, outcome: Outcome| {
             removed += usize::from(outcome.newest && outcome.was_live);
-            if let (false, Some(timestamp)) = (outcome.newest, self.timestamp) {
-                warned = std::mem::replace(&mut warned, Ok(())).and(refused(at, timestamp));
-            }
             Ok(())
         };
         check_all(py, &self.call, outcomes, self.done, |at| batch[at].as_any(), done)?;
@@ -79,27 +77,39 @@ impl Removes {
 pub(in crate::py) fn remove_many(
     py: Python<'_>,
     engine: &Engine,
-    keys: &Bound<'_, PyAny>,
-    timestamp: Option<&Bound<'_, PyAny>>,
+    mut removes: Removes,
     quorum: Option<Quorum>,
 ) -> PyResult<usize> {
-    let store = engine.store();
-    let mut removes = Removes::begin(engine, keys, timestamp)?;
+    let (store, timestamp) = (engine.store(), removes.timestamp);
     loop {
         let (batch, ending) = removes.batch(py);
         let hashed = removes.hashed(py, &batch)?;
-        let timestamp = removes.timestamp;
-        let outcomes = wait_for(py, || match engine {
-            Engine::Nodes(_) => remove_each(store, &hashed, timestamp, quorum),
-            Engine::Servers(servers) => {
-                block_on(servers.remove_all(&hashed, timestamp, quorum)).into_iter().map(Some).collect()
+        let (outcomes, warned) = match engine {
+            Engine::Nodes(_) => {
+                let outcomes = wait_for(py, || remove_each(store, &hashed, timestamp, quorum))?;
+                let mut warned = Ok(());
+                for (&key, tried) in hashed.iter().zip(&outcomes) {
+                    if let (Some(Ok(Outcome { newest: false, .. })), Some(timestamp)) = (tried, timestamp) {
+                        warned = warned.and(timestamps::explain_rejection(py, store, key, timestamp, false).1);
+                    }
+                }
+                (outcomes, warned)
             }
-        })?;
-        let refused = |at: usize, timestamp| timestamps::explain_rejection(py, store, hashed[at], timestamp, false).1;
-        if removes.removed(py, &batch, outcomes, refused, ending)? == Ended::All {
+            Engine::Servers(servers) => {
+                let results = wait_for(py, || block_on(servers.client.remove_many(&hashed, timestamp, quorum)))?;
+                outcomes_of(py, store, &batch, without_clock_warnings(results))
+            }
+        };
+        if removes.removed(py, &batch, outcomes, warned, ending)? == Ended::All {
             return Ok(removes.removed);
         }
     }
+}
+
+/// Drops the reasons of rejected removes without a timestamp, about which a bulk call does not warn on any engine.
+pub(in crate::py) fn without_clock_warnings(mut results: Vec<Result<Written, Error>>) -> Vec<Result<Written, Error>> {
+    results.iter_mut().flatten().filter(|(tried, _)| tried.by_clock).for_each(|(_, reason)| *reason = None);
+    results
 }
 
 /// Removes each key with this timestamp. Without one, removes each key's current value.

@@ -13,6 +13,7 @@ use crate::py::convert;
 use crate::py::engine::Engine;
 use crate::py::runtime::unwinding::{Run, next};
 use crate::remote::engine::Servers;
+use crate::store::Store;
 
 /// Records the keys that a failed bulk call did not reach.
 pub(super) struct Unreached {
@@ -26,7 +27,7 @@ pub(super) struct Unreached {
 
 impl Unreached {
     pub(super) fn new(engine: &Engine, source: &Bound<'_, PyAny>, timestamp: Option<Timestamp>, is_put: bool) -> Self {
-        let servers = if let Engine::Servers(servers) = engine { Some(Arc::clone(servers)) } else { None };
+        let servers = engine.servers().cloned();
         Self { servers, source: source.clone().unbind(), timestamp, is_put }
     }
 
@@ -48,7 +49,13 @@ impl Unreached {
         let record = |key: &Bound<'_, PyAny>, own: Option<Timestamp>| {
             // An invalid key has no stored value.
             if let Ok(key) = convert::key(key) {
-                servers.invalidate_later(key, own.or(self.timestamp), self.is_put);
+                let given = own.or(self.timestamp);
+                servers.client.invalidate_later(
+                    key,
+                    given.unwrap_or_else(|| servers.now()),
+                    given.is_none(),
+                    self.is_put,
+                );
             }
         };
         let is_skipped = |at: usize| outcomes.get(at).is_none_or(Option::is_none);

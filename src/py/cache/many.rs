@@ -4,11 +4,8 @@ use crate::py::green::wait_for;
 use crate::py::keys;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyList};
 
-use crate::py::bulk::get_many::{OnError, get_many};
-use crate::py::bulk::put_many::put_many;
-use crate::py::bulk::remove_many::remove_many;
+use crate::py::calls::caller::Reply;
 use crate::py::convert::{self};
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
@@ -46,17 +43,14 @@ impl Cache {
     /// `__init__` or `__new__` but no `__reduce__`. An exception that is
     /// raised again describes only the later call.
     #[pyo3(signature = (items, timestamp=None, *, ttl=None, write_quorum=None))]
-    fn put_many<'py>(
-        &self,
-        py: Python<'py>,
-        items: &Bound<'py, PyAny>,
-        timestamp: Option<&Bound<'py, PyAny>>,
-        ttl: Option<&Bound<'py, PyAny>>,
-        write_quorum: Option<&Bound<'py, PyAny>>,
-    ) -> PyResult<Bound<'py, PyList>> {
-        let (quorum, ttl) = (self.quorum("write_quorum", write_quorum)?, convert::ttl(ttl)?);
-        convert::check_iterable("items", "a mapping or an iterable of (key, value)", items)?;
-        put_many(py, self.handle()?, items, timestamp, ttl, quorum)
+    fn put_many(
+        slf: &Bound<'_, Self>,
+        items: &Bound<'_, PyAny>,
+        timestamp: Option<&Bound<'_, PyAny>>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+    ) -> Reply {
+        Self::_run_put_many(slf, items, timestamp, ttl, write_quorum, None)
     }
 
     /// Reads many keys; see `get`. Returns a dict from each key that was
@@ -71,15 +65,13 @@ impl Cache {
     /// `put_many`. The keys before it were read and count as used.
     #[pyo3(signature = (keys, *, on_error=None, read_quorum=None))]
     #[pyo3(text_signature = "($self, keys, *, on_error=\"raise\", read_quorum=None)")]
-    fn get_many<'py>(
-        &self,
-        py: Python<'py>,
-        keys: &Bound<'py, PyAny>,
-        on_error: Option<&Bound<'py, PyAny>>,
-        read_quorum: Option<&Bound<'py, PyAny>>,
-    ) -> PyResult<Bound<'py, PyDict>> {
-        let (quorum, on_error) = (self.quorum("read_quorum", read_quorum)?, OnError::new(on_error)?);
-        get_many(py, self.handle()?, keys, on_error, quorum)
+    fn get_many(
+        slf: &Bound<'_, Self>,
+        keys: &Bound<'_, PyAny>,
+        on_error: Option<&Bound<'_, PyAny>>,
+        read_quorum: Option<&Bound<'_, PyAny>>,
+    ) -> Reply {
+        Self::_run_get_many(slf, keys, on_error, read_quorum, None)
     }
 
     /// Removes many keys; see `remove`. Returns the number of values
@@ -89,14 +81,12 @@ impl Cache {
     /// stopped, as in `put_many`. The keys before it are removed.
     #[pyo3(signature = (keys, timestamp=None, *, write_quorum=None))]
     fn remove_many(
-        &self,
-        py: Python<'_>,
+        slf: &Bound<'_, Self>,
         keys: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<usize> {
-        let quorum = self.quorum("write_quorum", write_quorum)?;
-        remove_many(py, self.engine()?, keys, timestamp, quorum)
+    ) -> Reply {
+        Self::_run_remove_many(slf, keys, timestamp, write_quorum, None)
     }
 
     /// Removes everything at once, however large the cache is. Afterwards a

@@ -6,13 +6,12 @@ use pyo3::types::PyTuple;
 use crate::embedded::cluster::get::Answer;
 use crate::embedded::runtime::Wait;
 use crate::model::known::Read;
+use crate::py::calls::caller::Reply;
 use crate::py::convert;
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
-use crate::py::green::wait_for;
 use crate::py::handle::Cache;
 use crate::py::lookup::{Lookup, Options, Reader};
-use crate::py::timestamps::seconds_left;
 use crate::values::lent::BorrowedValue;
 
 #[pymethods]
@@ -92,8 +91,8 @@ impl Cache {
     }
 
     /// True if `get` would find the key. Does not affect LRU order.
-    fn __contains__(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let (engine, key) = (self.engine()?, convert::key(key)?);
+    fn __contains__(slf: &Bound<'_, Self>, given: &Bound<'_, PyAny>) -> PyResult<bool> {
+        let (engine, key) = (slf.get().engine()?, convert::key(given)?);
         let mut tagged = None;
         let look = &mut |_: Read, lent: BorrowedValue<'_>| tagged = lent.tagged();
         let known = match engine {
@@ -101,17 +100,12 @@ impl Cache {
                 Answer::Busy => None,
                 answer => Some(answer.found()),
             },
-            Engine::Servers(servers) => servers.read_near(key, false, false, look),
+            Engine::Servers(servers) => servers.client.get_near(key, false, false, look),
         };
-        let store = engine.store();
-        let found = match known {
-            Some(found) => found,
-            None => wait_for(py, || store.read(key, false, None, look))?,
-        };
-        Ok(match (found.map_err(raise)?, tagged) {
-            (Some(seen), Some(value)) => wait_for(py, || store.keep_current(key, seen, value.value()))?,
-            (found, _) => found.is_some(),
-        })
+        match known {
+            Some(found) if tagged.is_none() => Ok(found.map_err(raise)?.is_some()),
+            _ => Self::_run_contains(slf, given, None)?.extract(slf.py()),
+        }
     }
 
     /// Returns the key's remaining TTL in seconds as a float, None if it
@@ -126,10 +120,7 @@ impl Cache {
     /// True
     /// >>> cache.ttl("missing")
     /// -1.0
-    fn ttl(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Option<f64>> {
-        let key = convert::key(key)?;
-        let store = self.engine()?.store();
-        let left = wait_for(py, || store.time_left(key))?.map_err(raise)?;
-        Ok(seconds_left(left))
+    fn ttl(slf: &Bound<'_, Self>, key: &Bound<'_, PyAny>) -> Reply {
+        Self::_run_ttl(slf, key, None)
     }
 }

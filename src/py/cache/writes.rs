@@ -3,8 +3,7 @@
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 
-use crate::py::calls::{By, put, put_tagged, remove};
-use crate::py::compared;
+use crate::py::calls::caller::Reply;
 use crate::py::convert::{self};
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
@@ -12,7 +11,6 @@ use crate::py::green::wait_for;
 use crate::py::handle::Cache;
 use crate::py::timestamps::seconds_left;
 use crate::system::block_on::block_on;
-use crate::telemetry::counters::Call;
 
 #[pymethods]
 impl Cache {
@@ -52,8 +50,7 @@ impl Cache {
         reason = "the last three are other caches' names for ttl; `**kwargs` would slow every call"
     )]
     fn put(
-        &self,
-        py: Python<'_>,
+        slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
@@ -62,17 +59,11 @@ impl Cache {
         timeout: Option<&Bound<'_, PyAny>>,
         ex: Option<&Bound<'_, PyAny>>,
         expire: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<bool> {
+    ) -> Reply {
         if timeout.or(ex).or(expire).is_some() {
             return Err(PyTypeError::new_err("put() takes an expiry time as ttl=, in seconds; nothing was done"));
         }
-        let quorum = self.quorum("write_quorum", write_quorum)?;
-        let (cache, by) = (self.handle()?, By { quorum, via: None });
-        if cache.engine.counters().is_timed(Call::Put) {
-            let run = || put(py, cache, by, (key, value), timestamp, ttl);
-            return cache.engine.counters().timed(Call::Put, run);
-        }
-        put(py, cache, by, (key, value), timestamp, ttl)
+        Self::_run_put(slf, key, value, timestamp, ttl, write_quorum, None)
     }
 
     /// Gives a key a new TTL that starts now. Its value and timestamp do
@@ -95,10 +86,8 @@ impl Cache {
     /// >>> cache.touch("missing", 3600)
     /// False
     #[pyo3(signature = (key, ttl))]
-    fn touch(&self, py: Python<'_>, key: &Bound<'_, PyAny>, ttl: Option<&Bound<'_, PyAny>>) -> PyResult<bool> {
-        let (key, ttl) = (convert::key(key)?, convert::ttl(ttl)?);
-        let store = self.engine()?.store();
-        wait_for(py, || store.touch(key, ttl))?.map_err(raise)
+    fn touch(slf: &Bound<'_, Self>, key: &Bound<'_, PyAny>, ttl: Option<&Bound<'_, PyAny>>) -> Reply {
+        Self::_run_touch(slf, key, ttl, None)
     }
 
     /// Removes a key unless its timestamp is newer than this one. It leaves
@@ -119,18 +108,12 @@ impl Cache {
     /// True
     #[pyo3(signature = (key, timestamp=None, *, write_quorum=None))]
     fn remove(
-        &self,
-        py: Python<'_>,
+        slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         timestamp: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<bool> {
-        let quorum = self.quorum("write_quorum", write_quorum)?;
-        let (cache, by) = (self.handle()?, By { quorum, via: None });
-        if cache.engine.counters().is_timed(Call::Remove) {
-            return cache.engine.counters().timed(Call::Remove, || remove(py, cache, by, key, timestamp));
-        }
-        remove(py, cache, by, key, timestamp)
+    ) -> Reply {
+        Self::_run_remove(slf, key, timestamp, write_quorum, None)
     }
 
     /// Compare-and-swap: writes a value if the key is unchanged since it
@@ -157,16 +140,14 @@ impl Cache {
     /// False
     #[pyo3(signature = (key, value, expected, *, ttl=None, write_quorum=None))]
     fn compare_and_put(
-        &self,
-        py: Python<'_>,
+        slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
         expected: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<bool> {
-        let quorum = self.quorum("write_quorum", write_quorum)?;
-        compared::compare_and_put(py, self.handle()?, quorum, (key, value), expected, ttl)
+    ) -> Reply {
+        Self::_run_compare_and_put(slf, key, value, expected, ttl, write_quorum, None)
     }
 
     /// Removes a key if it is unchanged since it was read.
@@ -179,14 +160,12 @@ impl Cache {
     /// as `put` does.
     #[pyo3(signature = (key, expected, *, write_quorum=None))]
     fn compare_and_remove(
-        &self,
-        py: Python<'_>,
+        slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         expected: &Bound<'_, PyAny>,
         write_quorum: Option<&Bound<'_, PyAny>>,
-    ) -> PyResult<bool> {
-        let quorum = self.quorum("write_quorum", write_quorum)?;
-        compared::compare_and_remove(py, self.handle()?, quorum, key, expected)
+    ) -> Reply {
+        Self::_run_compare_and_remove(slf, key, expected, write_quorum, None)
     }
 
     /// Takes the lease to compute a key's value for `ms` milliseconds; 0
@@ -202,23 +181,9 @@ impl Cache {
         let (engine, key) = (self.engine()?, convert::key(key)?);
         let lease = || match engine {
             Engine::Nodes(cluster) => cluster.time_left(key).map(|left| (true, left)),
-            Engine::Servers(servers) => block_on(servers.lease_fill(key, holder, ms)),
+            Engine::Servers(servers) => block_on(servers.client.lease_fill(key, holder, ms)),
         };
         wait_for(py, lease)?.map(|(may, left)| (may, seconds_left(left))).map_err(raise)
-    }
-
-    /// Writes a value with tags. Each tag is a name and the timestamp of
-    /// its marker entry, which invalidating the tag replaces.
-    fn _put_tagged(
-        &self,
-        py: Python<'_>,
-        key: &Bound<'_, PyAny>,
-        value: &Bound<'_, PyAny>,
-        timestamp: &Bound<'_, PyAny>,
-        ttl: Option<&Bound<'_, PyAny>>,
-        tags: Vec<(String, u64)>,
-    ) -> PyResult<bool> {
-        put_tagged(py, self.handle()?, (key, value), timestamp, ttl, &tags)
     }
 
     /// Returns the timestamp that a write without one would get now:

@@ -24,10 +24,13 @@ use crate::model::known::Read;
 use crate::model::lifetime::Lifetime;
 use crate::model::version::Timestamp;
 use crate::near::Here;
+use crate::store::Store;
 use crate::store::Visit;
 use crate::store::tags::{all_markers_match, stale_value_removal};
+use crate::system::block_on::block_on;
 use crate::telemetry::counters::{self, Counters};
 use crate::values::lent::BorrowedValue;
+use crate::values::lent::entry;
 
 /// A shorter string or number that is stored as it is is decoded each time: in a large working set, a copy costs less
 /// than the processor cache misses of the hot values.
@@ -143,7 +146,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         match self.engine {
             Engine::Nodes(cluster) => cluster.read_as_of(key, true, quorum, Wait::Never, || self.now(), visit),
             Engine::Servers(_) if quorum.is_some() => Answer::Busy,
-            Engine::Servers(servers) => match servers.read_near_at(key, true, false, self.now(), visit) {
+            Engine::Servers(servers) => match servers.client.get_near_at(key, true, false, self.now(), visit) {
                 Here::Value(timestamp) => Answer::Hit(timestamp),
                 Here::Nothing(_) => Answer::Miss,
                 Here::Unknown | Here::Busy => Answer::Busy,
@@ -309,16 +312,20 @@ impl<'c, 'py> Reader<'c, 'py> {
     /// Looks a key up with the GIL released: waits for a busy node, or asks the servers. Never [`Lookup::Unknown`].
     #[inline(never)]
     fn lookup_waiting(&self, key: Key<'_>, quorum: Option<Quorum>) -> PyResult<Lookup<'py>> {
-        let (store, mut fetched, mut lifetime) = (self.engine.store(), FetchedValue::Nothing, Lifetime::NONE);
-        let read = || {
-            let found = store.read(key, true, quorum, &mut |read, lent| {
-                lifetime = read.known.version().map_or(lifetime, |version| version.lifetime);
-                fetched = FetchedValue::keep(read, lent);
-            })?;
-            Ok(found.filter(|&seen| fetched.tagged().is_none_or(|value| store.keep_current(key, seen, value))))
+        let engine = self.engine;
+        let read = || match engine {
+            Engine::Nodes(cluster) => {
+                let (store, mut kept): (&dyn Store, _) = (&**cluster, None);
+                let found =
+                    store.read(key, true, quorum, &mut |read, lent| kept = entry::<FetchedValue>(read, lent))?;
+                Ok(found.and(kept).filter(|(version, of)| {
+                    of.tagged().is_none_or(|value| store.keep_current(key, version.timestamp, value))
+                }))
+            }
+            Engine::Servers(servers) => block_on(servers.client.get(key, true, quorum)),
         };
         Ok(match wait_for(self.py, read)?.map_err(raise)? {
-            Some(timestamp) => Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime),
+            Some((version, fetched)) => Lookup::Hit(self.decode(key, fetched)?, version.timestamp, version.lifetime),
             None => Lookup::Miss,
         })
     }

@@ -32,7 +32,7 @@ use crate::py::runtime::unwinding::call;
 use crate::system::shortage;
 use crate::system::workers;
 use crate::values::layout::{Parts, tags_of};
-use crate::values::lent::{BorrowedValue, OwnedValue};
+use crate::values::lent::{BorrowedValue, Kept, OwnedValue};
 use crate::values::{Opened, ValueCodec};
 
 /// A value that was lent by a node. Small, because it is moved in the middle of every read.
@@ -54,6 +54,16 @@ pub(crate) struct Unpacker<'a> {
     pub(crate) codec: &'a ValueCodec,
     /// Where the dictionaries are.
     pub(crate) library: &'a dyn Library,
+}
+
+impl Kept for FetchedValue {
+    fn keep(read: Read, lent: BorrowedValue<'_>) -> Self {
+        Self::keep(read, lent)
+    }
+
+    fn tagged(&self) -> Option<Value<'_>> {
+        self.tagged()
+    }
 }
 
 impl FetchedValue {

@@ -19,6 +19,9 @@ mod shared;
 pub mod skew;
 pub mod writes;
 
+use std::sync::Arc;
+
+use super::protocol::edit::Edited;
 use super::protocol::member::MemberId;
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{AHEAD_MAX_MS, Request};
@@ -27,10 +30,13 @@ use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
+use crate::model::lifetime::Lifetime;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
 use leases::{LeaseRequest, Leased};
-pub use outcome::{Fetch, Lookup, Other, ReadOutcome, Repaired, Replica, WriteOptions, WriteOutcome, foreign_key};
+pub use outcome::{
+    Fetch, Lookup, Other, ReadOutcome, Reads, Repaired, Replica, WriteOptions, WriteOutcome, foreign_key,
+};
 pub use problem::Problem;
 pub use roster::{Roster, ServerState};
 pub use shared::{OnDataLoss, Settings, Shared};
@@ -54,7 +60,7 @@ pub trait Backend {
     fn transport(&self) -> &Self::Transport;
 
     /// The state that the backend shares with its client.
-    fn shared(&self) -> &Shared;
+    fn shared(&self) -> &Arc<Shared>;
 
     /// The primaries and their state, as last seen. Sends nothing.
     fn roster(&self) -> Roster;
@@ -78,6 +84,16 @@ pub trait Backend {
 
     /// The marker of the latest `clear` that this client knows of.
     fn last_clear(&self) -> Option<Header>;
+
+    /// The largest argument that a server accepts, if it has said so.
+    fn request_bytes_max(&self, _server: NodeId) -> Option<u64> {
+        None
+    }
+
+    /// Names the cause of a failed write if an operator must fix it, such as a wrong password.
+    fn with_cause(&self, error: Error) -> Error {
+        error
+    }
 
     /// Refreshes what is known about the servers if it is too old to act on.
     ///
@@ -115,6 +131,48 @@ pub trait Backend {
 
     /// Replaces the header `held` with `renewed` without sending the value. True if every replica did so.
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool>;
+
+    /// Reads keys, and takes a lease and a guard if its key has no value. `None` if no server ran that script.
+    fn read_and_claim(
+        &self,
+        _keys: &[Key<'_>],
+        _lease: LeaseRequest<'_>,
+    ) -> impl Future<Output = Option<(Reads, Leased)>> {
+        async { None }
+    }
+
+    /// Reads keys, and then gives a value a new expiry time. The result is `None` if no script could decide.
+    fn read_and_touch(
+        &self,
+        _keys: &[Key<'_>],
+        _key: Key<'_>,
+        _lifetime: Lifetime,
+    ) -> impl Future<Output = (Reads, Option<bool>)> {
+        async { (Reads::new(), None) }
+    }
+
+    /// Reads keys and then applies writes: in one round trip with [`Backend::decides_on_server`].
+    fn read_and_write<'a>(
+        &self,
+        keys: &[Key<'a>],
+        writes: &[Write<'a>],
+        options: &'a WriteOptions,
+    ) -> impl Future<Output = (Reads, Vec<Result<WriteOutcome, Error>>)> {
+        async { (self.read_many(keys, Fetch::Value, None).await, self.write_many(writes, options).await) }
+    }
+
+    /// Adds to a counter on its server: see [`writes::increment`]. `None` if the caller must read the key and write on a
+    /// condition; nothing has changed then.
+    ///
+    /// # Errors
+    /// Those of a write. After [`Error::Quorum`], the number may have been added.
+    fn increment(
+        &self,
+        counter: &Write<'_>,
+        creates: bool,
+        verified: Option<(Header, i64)>,
+        quorum: Option<Quorum>,
+    ) -> impl Future<Output = Result<Option<Edited>, Error>>;
 
     /// Takes or releases stampede-protection leases, and reads the keys' headers after that.
     fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>>;

@@ -40,6 +40,9 @@ pub struct ReadOutcome {
     pub is_cacheable: bool,
 }
 
+/// The results of reads that were sent ahead of another request.
+pub type Reads = Vec<Result<ReadOutcome, Error>>;
+
 /// What one replica holds for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {

@@ -9,41 +9,112 @@
 //! Invariant: a put, a remove, a clear or an eviction in between makes the fill fail. No clock decides, and no tombstone has to
 //! survive.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Client;
 use crate::model::error::Error;
 use crate::model::key::Key;
+use crate::model::known::Known;
+use crate::model::lifetime::Ttl;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
-use crate::remote::backend::leases::{Guard, LeaseRequest, Leased};
-use crate::remote::backend::{Backend, WriteOptions, WriteOutcome};
+use crate::remote::backend::leases::{Extension, Guard, LeaseRequest, Leased};
+use crate::remote::backend::{Backend, Shared, WriteOptions, WriteOutcome};
+use crate::remote::protocol::record::Record;
 use crate::remote::protocol::request::FILL_LEASE_MS;
+use crate::remote::protocol::transport::Transport;
+use crate::store::fill::{Computed, FillStart};
+use crate::values::{Packed, ValueCodec};
 
-/// A fill that has begun.
-#[derive(Clone, Debug)]
-pub struct Begun {
-    /// No other process is computing this key, as far as the servers can tell.
-    pub is_granted: bool,
-    /// The TTL of the key's current value: `Some(None)` if it never expires, `None` if there is no value.
-    pub time_left: Option<Option<Duration>>,
-    /// The timestamp for the value.
-    pub timestamp: Timestamp,
+/// A hit, or a miss and perhaps its fill.
+pub type ValueOrFill = (Option<Record<'static>>, Option<Fill>);
+
+/// A fill that has begun. Its lease is renewed until [`Client::end_fills`].
+pub struct Fill {
+    /// What the caller learned when it began.
+    pub start: FillStart,
+    key: Vec<u8>,
+    ticket: Ticket,
     /// Empty if no server answered. The value cannot be stored then.
-    pub guard: Guard,
+    guard: Guard,
+    extensions: Vec<Extension>,
+}
+
+/// Identifies the holder of a lease. If it is dropped before its fill has ended, the background tick releases the lease.
+struct Ticket {
+    shared: Arc<Shared>,
+    holder: u64,
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        if self.shared.leases.abandon(self.holder) {
+            self.shared.request_heartbeat();
+        }
+    }
 }
 
 impl<B: Backend> Client<B> {
-    /// Begins to fill keys, each under its holder's ticket. The leases are renewed until [`Client::end_fills`].
+    fn ticket(&self) -> Ticket {
+        Ticket { shared: Arc::clone(self.backend.shared()), holder: self.backend.transport().ticket() }
+    }
+
+    /// Reads a key, and begins to fill it in the same round trip if it has no value and no other process is computing it.
+    /// `markers` are read along into the near cache. `None` if the caller must read the key by itself.
+    ///
+    /// # Errors
+    /// Those of [`Client::get`].
+    pub async fn get_or_begin_fill(&self, key: Key<'_>, markers: &[Key<'_>]) -> Result<Option<ValueOrFill>, Error> {
+        if !self.trusts_scripts().await? {
+            return Ok(None);
+        }
+        let (backend, ticket) = (&self.backend, self.ticket());
+        let (holder, leases) = (ticket.holder, &backend.shared().leases);
+        let is_unknown =
+            |&marker: &Key<'_>| self.near().is_some() && self.get_near(marker, false, true, &mut |_, _| {}).is_none();
+        let keys: Vec<_> = std::iter::once(key).chain(markers.iter().copied().filter(is_unknown)).collect();
+        let (time_us, cleared, mut leased) = (backend.time_us(), backend.last_clear(), None);
+        let read = async {
+            let lease = LeaseRequest { key, holder, ms: FILL_LEASE_MS, guards: true };
+            let (reads, of_key) = backend.read_and_claim(&keys, lease).await.unzip();
+            leased = of_key;
+            reads.unwrap_or_default()
+        };
+        let read = self.read_through(&keys, read).await.into_iter().next();
+        if leased.as_ref().is_none_or(|leased| !leased.is_taken && !leased.guard.is_empty()) {
+            // From here on, dropping the ticket releases the lease. Without a reply, the server may have granted it too.
+            leases.insert(holder, key.bytes(), backend.now_us());
+        }
+        let (Some(read), Some(leased)) = (read, leased) else { return Ok(None) };
+        if let Some(record) = self.current_record(key, read).await? {
+            return Ok(Some((Some(record), None)));
+        }
+        if leased.is_taken {
+            return Ok(Some((None, None)));
+        }
+        // A guard from before a clear that the client has only now learned of is useless.
+        if leased.guard.is_empty() || backend.last_clear() != cleared {
+            self.release_leases(&[(key, holder)]).await;
+            return Ok(Some((None, None)));
+        }
+        Ok(Some((None, Some(self.begun(key, ticket, leased, time_us)))))
+    }
+
+    /// Begins to fill keys, with one message per server.
     ///
     /// # Errors
     /// [`Error::Closed`].
-    pub async fn begin_fills(&self, fills: &[(Key<'_>, u64)]) -> Result<Vec<Begun>, Error> {
+    pub async fn begin_fills(&self, keys: &[Key<'_>]) -> Result<Vec<Fill>, Error> {
         let backend = &self.backend;
         backend.ready().await?;
-        fills.iter().for_each(|(key, holder)| backend.shared().leases.insert(*holder, key.bytes(), backend.now_us()));
-        let request = |&(key, holder)| LeaseRequest { key, holder, ms: FILL_LEASE_MS, guards: true };
-        let requests: Vec<_> = fills.iter().map(request).collect();
+        let (mut tickets, mut requests) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
+        for &key in keys {
+            let ticket = self.ticket();
+            backend.shared().leases.insert(ticket.holder, key.bytes(), backend.now_us());
+            requests.push(LeaseRequest { key, holder: ticket.holder, ms: FILL_LEASE_MS, guards: true });
+            tickets.push(ticket);
+        }
         // Not `stamp`, which may have followed a clock that is ahead: a later remove must have the higher timestamp.
         let (time_us, cleared) = (backend.time_us(), backend.last_clear());
         let mut all = backend.lease(&requests).await;
@@ -51,42 +122,79 @@ impl<B: Backend> Client<B> {
             // The guards are from before a clear that the client has only now learned of.
             all = backend.lease(&requests).await;
         }
-        Ok(fills.iter().zip(all).map(|(&(key, _), leased)| self.begun(key, leased, time_us)).collect())
+        let all = keys.iter().zip(tickets).zip(all);
+        Ok(all.map(|((&key, ticket), leased)| self.begun(key, ticket, leased, time_us)).collect())
     }
 
     /// The fill that began at `time_us` with this lease.
-    pub(in crate::remote) fn begun(&self, key: Key<'_>, leased: Leased, time_us: u64) -> Begun {
+    fn begun(&self, key: Key<'_>, ticket: Ticket, leased: Leased, time_us: u64) -> Fill {
         let backend = &self.backend;
         let before = leased.held.into_iter().chain(backend.last_clear()).map(|header| header.version.timestamp);
         let time_us = before.filter(|&before| backend.follows(before)).fold(time_us, |us, of| us.max(of.get() + 1));
         let timestamp = Timestamp::new(time_us).unwrap_or(Timestamp::MAX);
         // Later writes of this process are newer.
         backend.follows(timestamp);
-        Begun {
-            is_granted: !leased.is_taken,
-            time_left: self.time_left_of(key, &leased),
-            timestamp,
-            guard: leased.guard,
+        let start = FillStart { is_granted: !leased.is_taken, time_left: self.time_left_of(key, &leased), timestamp };
+        Fill { start, key: key.bytes().to_vec(), ticket, guard: leased.guard, extensions: Vec::new() }
+    }
+
+    /// When the fill's value is stored, gives a marker the TTL `ttl` if it has less than `least`. Returns false if the caller must do that.
+    pub fn extend_marker(&self, fill: &mut Fill, key: Key<'_>, least: Ttl, ttl: Ttl) -> bool {
+        let (before_ms, mut known) = (self.lifetime_from_now(least).expires_at_ms(), Known::Nothing);
+        self.get_near(key, false, false, &mut |read, _| known = read.known);
+        if known.version().is_some_and(|version| version.lifetime.expires_at_ms() >= before_ms) {
+            return true;
         }
+        let lifetime = self.lifetime_from_now(ttl);
+        fill.extensions.push(Extension { key: key.bytes().to_vec(), before_ms, lifetime });
+        self.backend.decides_on_server()
     }
 
-    /// Stores computed values, each only if its guard holds.
+    /// Stores the values of those fills that have one, and releases all leases. Returns whether each value was stored.
     ///
     /// # Errors
-    /// Those of [`Client::write_many`].
-    pub async fn store_fills(
+    /// [`Error::Closed`]. Per fill, those of a put.
+    pub async fn end_fills(
         &self,
-        writes: &[Write<'_>],
-        guards: Vec<Guard>,
-    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
-        self.write_many(writes, &WriteOptions { guards, ..WriteOptions::default() }).await
+        codec: &ValueCodec,
+        fills: Vec<(Fill, Option<Computed>)>,
+    ) -> Result<Vec<Result<bool, Error>>, Error> {
+        let (mut results, mut packed, mut guards, mut indexes) =
+            (vec![Ok(false); fills.len()], Vec::new(), Vec::new(), Vec::new());
+        for (index, (fill, computed)) in fills.iter().enumerate() {
+            let (key, Some(computed)) = (Key::new(&fill.key)?, computed) else { continue };
+            match computed.pack(key, codec).and_then(|one| self.check_size(key, one.write().value_bytes()).map(|_| one))
+            {
+                Ok(one) => {
+                    packed.push(one);
+                    guards.push(fill.guard.clone());
+                    indexes.push(index);
+                }
+                Err(error) => results[index] = Err(error),
+            }
+        }
+        let writes: Vec<_> = packed.iter().map(Packed::write).collect();
+        if !writes.is_empty() {
+            let releases = indexes.iter().map(|&index| fills[index].0.ticket.holder).collect();
+            let extensions = fills.iter().flat_map(|(fill, _)| fill.extensions.iter().cloned()).collect();
+            let options = WriteOptions { guards, releases, extensions, ..WriteOptions::default() };
+            let stored = self.store_and_release(&writes, options).await?;
+            for ((&index, write), result) in indexes.iter().zip(&writes).zip(stored) {
+                results[index] = self.count_write(write, result).map(|outcome| outcome.newest);
+            }
+        }
+        // A caller that only found the lease taken has nothing to release. One that computed anyway may have got it by a renewal.
+        fills.iter().for_each(|(fill, _)| self.backend.shared().leases.remove(fill.ticket.holder));
+        let unstored = fills.iter().enumerate().filter(|(index, _)| indexes.binary_search(index).is_err());
+        let holding = unstored.map(|(_, of)| of).filter(|(fill, computed)| fill.start.is_granted || computed.is_some());
+        let leases = holding.map(|(fill, _)| Ok((Key::new(&fill.key)?, fill.ticket.holder)));
+        let leases = leases.collect::<Result<Vec<_>, Error>>()?;
+        self.release_leases(&leases).await;
+        Ok(results)
     }
 
-    /// [`Client::store_fills`] and [`Client::end_fills`] with the guards and releases of `options`, in one round trip where the backend can do that.
-    ///
-    /// # Errors
-    /// Those of [`Client::write_many`].
-    pub async fn store_and_end_fills(
+    /// Stores values whose guards hold, and releases their leases: in one round trip where the backend can do that.
+    async fn store_and_release(
         &self,
         writes: &[Write<'_>],
         options: WriteOptions,
@@ -96,13 +204,13 @@ impl<B: Backend> Client<B> {
             options.releases.iter().for_each(|&holder| self.backend.shared().leases.remove(holder));
             return self.write_many(writes, &options).await;
         }
-        let stored = self.store_fills(writes, options.guards).await;
-        self.end_fills(&writes.iter().map(|write| write.key).zip(options.releases).collect::<Vec<_>>()).await;
+        let stored = self.write_many(writes, &WriteOptions { guards: options.guards, ..WriteOptions::default() }).await;
+        self.release_leases(&writes.iter().map(|write| write.key).zip(options.releases).collect::<Vec<_>>()).await;
         stored
     }
 
     /// Releases leases. One that cannot be released expires.
-    pub async fn end_fills(&self, fills: &[(Key<'_>, u64)]) {
+    async fn release_leases(&self, fills: &[(Key<'_>, u64)]) {
         fills.iter().for_each(|&(_, holder)| self.backend.shared().leases.remove(holder));
         let releases: Vec<_> =
             fills.iter().map(|&(key, holder)| LeaseRequest { key, holder, ms: 0, guards: false }).collect();
@@ -125,11 +233,11 @@ impl<B: Backend> Client<B> {
         self.backend.lease(&requests).await;
         // A renewal may have come after the release.
         let ended = requests.iter().filter(|request| request.ms > 0 && !leases.contains(request.holder));
-        self.end_fills(&ended.map(|request| (request.key, request.holder)).collect::<Vec<_>>()).await;
+        self.release_leases(&ended.map(|request| (request.key, request.holder)).collect::<Vec<_>>()).await;
     }
 
     /// Takes a key's lease for `ms` milliseconds without a guard, and does not renew it; 0 releases it. Returns whether `holder`
-    /// may compute the value, and the current value's TTL in the form of [`Begun::time_left`].
+    /// may compute the value, and the current value's TTL in the form of [`FillStart::time_left`].
     ///
     /// The lease saves work and is not a lock: after a partition or an eviction two holders compute.
     ///

@@ -1,34 +1,63 @@
-//! Reads and writes through a backend, with the near cache in front. Used by `Servers` and by the simulator.
+//! Every operation on servers, once, over any backend. `Servers` runs them on a thread or an event loop, and the simulator in
+//! virtual time. Callers use `get.rs`, `put.rs`, `remove.rs`, `edits.rs`, `fill.rs`, `operations.rs` and `tick.rs`. This file has the
+//! reads and writes below them, which keep the near cache and the journal in step with the servers.
 //!
 //! Invariant: a read fills the near cache only if the key was not invalidated after the read began, and a write invalidates
 //! its key before it returns. So a process always reads its own writes.
 
 pub mod check;
 pub mod count_keys;
+mod counting;
+pub mod edits;
 pub mod fill;
+pub mod get;
 mod operations;
+pub(super) mod put;
+mod recency;
 mod recovery;
-mod touch;
+mod remove;
+mod tick;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
 use super::protocol::record::{Header, Record};
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::key::Key;
+use crate::model::lifetime::{Lifetime, Ttl};
 use crate::model::value::Value;
 use crate::model::write::Write;
 use crate::near::{Here, Near, Usage};
 use crate::store::Visit;
+use crate::telemetry::counters::Counters;
+use crate::telemetry::profile::Profile;
 
 /// One process's client of a cache on servers.
 pub struct Client<B> {
     /// Where the records are stored. Writing to it directly bypasses the near cache's invalidation.
     pub backend: B,
+    pub(super) default_ttl: Option<Duration>,
+    pub(super) counters: Counters,
+    pub(super) profile: Profile,
 }
 
 impl<B: Backend> Client<B> {
+    /// A client without a default TTL, which collects no summary.
+    pub fn new(backend: B) -> Self {
+        Self { backend, default_ttl: None, counters: Counters::new(0), profile: Profile::new(false) }
+    }
+
+    /// The expiry of a write that is made now.
+    pub fn lifetime_from_now(&self, ttl: Ttl) -> Lifetime {
+        match ttl {
+            Ttl::OfCache => Lifetime::new(self.backend.now_ms(), self.default_ttl),
+            Ttl::Forever => Lifetime::NONE,
+            Ttl::For(ttl) => Lifetime::new(self.backend.now_ms(), Some(ttl)),
+        }
+    }
+
     /// The near cache, if it is enabled.
     #[inline]
     pub fn near(&self) -> Option<&Arc<Near>> {
@@ -211,6 +240,6 @@ impl<B: Backend> Client<B> {
 }
 
 /// The result of a bulk call with one item.
-pub(super) fn single<T>(mut results: Vec<Result<T, Error>>) -> Result<T, Error> {
+fn single<T>(mut results: Vec<Result<T, Error>>) -> Result<T, Error> {
     results.pop().unwrap_or(Err(Error::Closed))
 }

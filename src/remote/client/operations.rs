@@ -1,118 +1,23 @@
-//! Operations that are built from a backend's reads and writes: touch, remove without a timestamp, iteration, clear.
+//! Operations that are built from a backend's reads and writes: inspection of replicas, iteration, clear, sync.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use super::{Client, single};
-use crate::model::config::Quorum;
+use super::Client;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::hybrid_clock;
 use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
-use crate::model::value::Value;
 use crate::model::version::{Kind, Timestamp, Version};
-use crate::model::write::{Condition, Write};
 use crate::near::Sample;
 use crate::remote::backend::scan::Scan;
-use crate::remote::backend::{Backend, Fetch, Lookup, Repaired, Replica, WriteOptions, WriteOutcome};
+use crate::remote::backend::{Backend, Fetch, Lookup, Repaired, Replica};
 use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::{Header, Record};
-use crate::store::retry::{Attempt, Written, retry_after_skew};
+use crate::remote::protocol::record::Header;
+use crate::store::RejectReason;
 use crate::store::tags::is_function_marker;
-use crate::store::{Outcome, RejectReason};
 
 impl<B: Backend> Client<B> {
-    /// Sets a new TTL for a key's value. Returns false for a miss.
-    ///
-    /// # Errors
-    /// Those of [`Client::read_many`] and [`Client::write_many`].
-    pub async fn touch(&self, key: Key<'_>, lifetime: Lifetime) -> Result<bool, Error> {
-        let Some(header) = self.header(key).await? else { return Ok(false) };
-        self.touch_held(key, header, lifetime).await
-    }
-
-    /// Sets a new TTL for a value that was just found with the header `held`.
-    pub(in crate::remote) async fn touch_held(
-        &self,
-        key: Key<'_>,
-        held: Header,
-        lifetime: Lifetime,
-    ) -> Result<bool, Error> {
-        if let Some(lifetime) = lifetime.after(held.version.lifetime) {
-            let renewed = Header { version: held.version.with_expiry(lifetime), ..held };
-            let is_done = self.backend.touch(key, held, renewed).await;
-            self.invalidate(key);
-            if is_done {
-                return Ok(true);
-            }
-        }
-        // A replica is down or has another version: write the whole record instead.
-        let Lookup::Hit(Record { header, value }) = self.read(key).await? else { return Ok(false) };
-        let Some(lifetime) = lifetime.after(header.version.lifetime) else { return Ok(false) };
-        let version = header.version.with_expiry(lifetime);
-        let write = Write::new(key, version, Some(Value::stored(&value, header.form)));
-        // The original write time is kept, so that a clear since the read still removes the value.
-        let options = WriteOptions { since_ms: Some(header.written_ms), ..WriteOptions::default() };
-        Ok(self.write(write, &options).await?.newest)
-    }
-
-    /// Repeats a rejected put if it lost only to clock skew: see [`retry_after_skew`]. `write_at` writes with the given
-    /// timestamp.
-    ///
-    /// # Errors
-    /// Those of `write_at`.
-    pub async fn retry_put<Again: Future<Output = Result<Outcome, Error>>>(
-        &self,
-        (key, condition): (Key<'_>, Condition),
-        first: Attempt,
-        mut write_at: impl FnMut(Timestamp) -> Again,
-    ) -> Result<Written, Error> {
-        let why = |tried: Attempt| async move { Ok(self.why_refused(key, tried.timestamp, tried.by_clock).await) };
-        let again = || {
-            let timestamp = self.backend.stamp();
-            let write = write_at(timestamp);
-            async move { Ok(Attempt { timestamp, by_clock: true, outcome: write.await? }) }
-        };
-        retry_after_skew(first, condition, why, again).await
-    }
-
-    /// Removes a key's current value.
-    ///
-    /// The tombstone gets the clock's timestamp. If the entry has a user's version number, or a timestamp far in the future,
-    /// the tombstone gets that one, so that the next version can still be written.
-    ///
-    /// # Errors
-    /// Those of [`Client::write_many`].
-    pub async fn remove_by_clock(&self, key: Key<'_>, quorum: Option<Quorum>) -> Result<WriteOutcome, Error> {
-        single(self.remove_many_by_clock(&[key], quorum).await?)
-    }
-
-    /// Removes the current values of keys, each as [`Client::remove_by_clock`] does, with one message per server.
-    ///
-    /// # Errors
-    /// Those of [`Client::write_many`].
-    pub async fn remove_many_by_clock(
-        &self,
-        keys: &[Key<'_>],
-        quorum: Option<Quorum>,
-    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
-        self.backend.ready().await?;
-        let (removes_current, mut own) = (self.backend.decides_on_server(), vec![None; keys.len()]);
-        if !removes_current {
-            for (own, replicas) in own.iter_mut().zip(self.backend.inspect(keys).await) {
-                let newest =
-                    replicas.iter().filter_map(|of| of.held.flatten()).map(|held| held.version.timestamp).max();
-                *own = newest.filter(|&timestamp| !self.backend.follows(timestamp));
-            }
-        }
-        // Not retried if it loses: the newer value may have been written because the key was already gone.
-        let stamp = self.backend.stamp();
-        let remove = |(&key, own): (_, Option<_>)| Write::remove(key, own.unwrap_or(stamp)).by_clock(own.is_none());
-        let removes: Vec<_> = keys.iter().zip(own).map(remove).collect();
-        self.write_many(&removes, &WriteOptions { quorum, removes_current, ..WriteOptions::default() }).await
-    }
-
     /// What every replica of a key holds.
     ///
     /// # Errors

@@ -11,14 +11,11 @@ use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
 use crate::model::write::Write;
 use crate::remote::backend::leases::{LeaseRequest, Leased};
-use crate::remote::backend::{Backend, ReadOutcome, writes};
+use crate::remote::backend::{Backend, Reads, writes};
 use crate::remote::protocol::edit::{Change, Claim, Edit, Edited};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{LeaseKind, Request, Response};
 use crate::remote::protocol::transport::Transport;
-
-/// The results of reads that were sent ahead of another request.
-type Reads = Vec<Result<ReadOutcome, Error>>;
 
 impl<T: Transport> Deployment<T> {
     fn edit<'a>(&self, key: Key<'a>, cleared: Option<Header>, change: Change) -> Request<'a> {
@@ -83,13 +80,18 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// Reads keys, and takes a lease and a guard if its key has no value. `None` if the server did not run that script.
-    pub async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, Leased)> {
+    pub(super) async fn claim_after_reads(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, Leased)> {
         let (reads, reply) = self.after_reads(keys, self.claim(lease, true)).await;
         reply.response.is_ok().then(|| (reads, self.leased(&lease, &reply)))
     }
 
     /// Reads keys, and then gives a value a new expiry time. The result is `None` if the script could not decide.
-    pub async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>) {
+    pub(super) async fn touch_after_reads(
+        &self,
+        keys: &[Key<'_>],
+        key: Key<'_>,
+        lifetime: Lifetime,
+    ) -> (Reads, Option<bool>) {
         let (reads, reply) = self.after_reads(keys, self.touch_request(key, lifetime, u64::MAX)).await;
         let Ok(Response::Edited(edited)) = reply.response else { return (reads, None) };
         let is_cleared = |record: &Record<'_>| self.last_clear().is_some_and(|cleared| cleared.clears(&record.header));
@@ -101,10 +103,7 @@ impl<T: Transport> Deployment<T> {
     }
 
     /// Adds to a counter: see [`writes::increment`].
-    ///
-    /// # Errors
-    /// Those of a write. After [`Error::Quorum`], the number may have been added.
-    pub async fn increment(
+    pub(super) async fn add_to_counter(
         &self,
         counter: &Write<'_>,
         creates: bool,

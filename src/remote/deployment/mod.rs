@@ -30,7 +30,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 
 use super::backend::leases::{LeaseRequest, Leased};
-use super::backend::{Backend, Fetch, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome};
+use super::backend::{
+    Backend, Fetch, ReadOutcome, Reads, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome,
+};
+use super::protocol::edit::Edited;
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::{MemberId, State};
 use super::protocol::record::{Header, Record};
@@ -41,6 +44,7 @@ use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
+use crate::model::lifetime::Lifetime;
 use crate::model::write::Write;
 use crate::system::lock::{Mutex, RawLock, raw};
 use layout::Layout;
@@ -157,7 +161,7 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     #[inline]
-    fn shared(&self) -> &Shared {
+    fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
@@ -228,11 +232,38 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
-        self.read_and_write(&[], writes, options).await.1
+        self.write_after_reads(&[], writes, options).await.1
     }
 
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {
         self.touch_key(key, held, renewed)
+    }
+
+    async fn read_and_claim(&self, keys: &[Key<'_>], lease: LeaseRequest<'_>) -> Option<(Reads, Leased)> {
+        self.claim_after_reads(keys, lease).await
+    }
+
+    async fn read_and_touch(&self, keys: &[Key<'_>], key: Key<'_>, lifetime: Lifetime) -> (Reads, Option<bool>) {
+        self.touch_after_reads(keys, key, lifetime).await
+    }
+
+    async fn read_and_write<'a>(
+        &self,
+        keys: &[Key<'a>],
+        writes: &[Write<'a>],
+        options: &'a WriteOptions,
+    ) -> (Reads, Vec<Result<WriteOutcome, Error>>) {
+        self.write_after_reads(keys, writes, options).await
+    }
+
+    async fn increment(
+        &self,
+        counter: &Write<'_>,
+        creates: bool,
+        verified: Option<(Header, i64)>,
+        _: Option<Quorum>,
+    ) -> Result<Option<Edited>, Error> {
+        self.add_to_counter(counter, creates, verified).await.map(Some)
     }
 
     fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>> {

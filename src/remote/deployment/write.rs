@@ -88,7 +88,7 @@ impl Writing<'_> {
 
 impl<T: Transport> Deployment<T> {
     /// Reads keys and then applies writes, in one pipeline per primary.
-    pub async fn read_and_write<'a>(
+    pub(super) async fn write_after_reads<'a>(
         &self,
         keys: &[Key<'a>],
         writes: &[Write<'a>],

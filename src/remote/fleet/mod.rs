@@ -29,6 +29,7 @@ use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{
     Backend, Fetch, Problem, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome,
 };
+use super::protocol::edit::Edited;
 use super::protocol::member::MemberId;
 use super::protocol::record::{Header, Record};
 use super::protocol::request::{Request, Response};
@@ -110,7 +111,7 @@ impl<T: Transport> Backend for Fleet<T> {
     }
 
     #[inline]
-    fn shared(&self) -> &Shared {
+    fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
@@ -175,6 +176,16 @@ impl<T: Transport> Backend for Fleet<T> {
 
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {
         self.touch_replicas(key, held, renewed)
+    }
+
+    async fn increment(
+        &self,
+        counter: &Write<'_>,
+        _: bool,
+        verified: Option<(Header, i64)>,
+        quorum: Option<Quorum>,
+    ) -> Result<Option<Edited>, Error> {
+        self.add_to_counter(counter, verified, quorum).await
     }
 
     fn lease(&self, requests: &[LeaseRequest<'_>]) -> impl Future<Output = Vec<Leased>> {

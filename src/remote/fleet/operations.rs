@@ -57,10 +57,7 @@ impl<T: Transport> Fleet<T> {
 
     /// Adds the number in `counter` to the key's counter on the replica that decides, and copies the sum to the others. Creates no
     /// counter, since that replica may have evicted one that others have. `None` if it cannot be trusted; nothing has changed then.
-    ///
-    /// # Errors
-    /// Those of a write. After [`Error::Quorum`], the number may have been added.
-    pub async fn increment(
+    pub(super) async fn add_to_counter(
         &self,
         counter: &Write<'_>,
         verified: Option<(Header, i64)>,

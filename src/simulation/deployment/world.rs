@@ -153,7 +153,7 @@ impl World {
         let config = config(&self.network.borrow().nodes, plan);
         let backend = Deployment::new(SimulatedTransport::new(number, &self.network, plan.ahead_us), shared, config);
         let (network, keys) = (Rc::clone(&self.network), Rc::clone(&self.keys));
-        let process = Rc::new(Process { number, client: Client { backend }, network, keys });
+        let process = Rc::new(Process { number, client: Client::new(backend), network, keys });
         let task = self.tasks.insert(number, Rc::clone(&process).run_background());
         self.network.borrow_mut().events.after(0, Event::Wake(task));
         (process, task)

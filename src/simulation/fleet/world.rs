@@ -17,7 +17,7 @@ use super::network::{Client, Event, Line, Network, members};
 use super::oracle::Oracle;
 use super::server::{Memory, Server};
 use crate::model::key::Key;
-use crate::model::lifetime::Lifetime;
+use crate::model::lifetime::{Lifetime, Ttl};
 use crate::model::value::Value;
 use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
@@ -195,7 +195,7 @@ impl World {
         let near = near::Settings { bytes: 64 << 10, ..near::Settings::default() };
         let settings = Settings { near: Some(near).filter(|_| client.is_multiple_of(2)), ..Settings::default() };
         self.spawn(client, async move {
-            let fleet = Rc::new(client::Client { backend: Fleet::connect(line, Shared::new(settings), list).await });
+            let fleet = Rc::new(client::Client::new(Fleet::connect(line, Shared::new(settings), list).await));
             clients.borrow_mut().insert(client, Rc::clone(&fleet));
             loop {
                 crate::remote::protocol::transport::Transport::sleep(fleet.backend.transport(), HEARTBEAT_MS).await;
@@ -243,10 +243,10 @@ impl World {
             let (name, write, only, by_clock) = match operation {
                 Operation::Get { keys } => return run_read(&fleet, client, &keys, &network, &oracle, &counts).await,
                 Operation::Touch { key, ttl_ms } => {
-                    let lifetime = Lifetime::new(fleet.backend.now_ms(), ttl_ms.map(Duration::from_millis));
+                    let ttl = ttl_ms.map_or(Ttl::Forever, |ms| Ttl::For(Duration::from_millis(ms)));
                     if let Ok(key) = Key::new(&key) {
                         // Later reads check its effect.
-                        let _ = fleet.touch(key, lifetime).await;
+                        let _ = fleet.touch(key, ttl).await;
                     }
                     return;
                 }

@@ -1,22 +1,21 @@
-//! Calls that depend on a key's value and still take one round trip to a deployment: `incr`, and writes that also return the value
-//! that they met.
+//! Calls that depend on a key's value and still take one round trip to a deployment: `touch`, `incr`, and writes that also return
+//! the value that they met.
 //!
-//! Each returns `None` if it does not apply: in a fleet (except for an existing counter), while records may be stale, or for an unusual value. Nothing has changed
-//! then, and the caller reads the key first and writes on a condition.
+//! The last two return `None` if they do not apply: in a fleet (except for an existing counter), while records may be stale, or for
+//! an unusual value. Nothing has changed then, and the caller, which can decode values, reads the key and writes on a condition.
 
-use std::sync::Arc;
-
-use super::backend::{Backend, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
-use super::client::single;
-use super::engine::Servers;
-use super::protocol::record::{Header, Record};
+use super::put::VALUE_BYTES_MAX;
+use super::{Client, single};
 use crate::model::config::Quorum;
+use crate::model::dictionary::{Dictionary, DictionaryId, Library};
 use crate::model::error::Error;
 use crate::model::key::Key;
-use crate::model::lifetime::Ttl;
+use crate::model::lifetime::{Lifetime, Ttl};
 use crate::model::value::{Form, Value};
-use crate::model::version::{Timestamp, Version};
+use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
+use crate::remote::backend::{Backend, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
+use crate::remote::protocol::record::{Header, Record};
 use crate::values::{Packed, ValueCodec, counter};
 
 /// How often `incr` tries to turn a value into a counter while others replace it or clear the cache.
@@ -42,21 +41,80 @@ pub struct Met {
     pub before: Option<Record<'static>>,
 }
 
-impl Servers {
+/// Values on servers use no compression dictionaries, because every process would need the same ones.
+struct NoDictionaries;
+
+impl Library for NoDictionaries {
+    fn find(&self, _: DictionaryId) -> Option<Dictionary> {
+        None
+    }
+
+    fn unpacked_bytes_max(&self) -> u64 {
+        VALUE_BYTES_MAX
+    }
+}
+
+impl<B: Backend> Client<B> {
+    /// Whether the servers' scripts may decide from the stored records. While some of those may be stale, the client must look at
+    /// a record first.
+    pub(super) async fn trusts_scripts(&self) -> Result<bool, Error> {
+        self.backend.ready().await?;
+        Ok(self.backend.decides_on_server() && !self.has_doubts())
+    }
+
+    /// Sets a new TTL for a key's value. Returns false for a miss.
+    ///
+    /// # Errors
+    /// Those of a read and of a write.
+    pub async fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
+        if self.trusts_scripts().await? {
+            let (_, is_touched) = self.backend.read_and_touch(&[], key, self.lifetime_from_now(ttl)).await;
+            self.invalidate(key);
+            if let Some(is_touched) = is_touched {
+                return Ok(is_touched);
+            }
+        }
+        match self.current_header(key).await? {
+            Some(header) => self.touch_held(key, header, self.lifetime_from_now(ttl)).await,
+            None => Ok(false),
+        }
+    }
+
+    /// Sets a new TTL for a value that was just found with the header `held`.
+    async fn touch_held(&self, key: Key<'_>, held: Header, lifetime: Lifetime) -> Result<bool, Error> {
+        if let Some(lifetime) = lifetime.after(held.version.lifetime) {
+            let renewed = Header { version: held.version.with_expiry(lifetime), ..held };
+            let is_done = self.backend.touch(key, held, renewed).await;
+            self.invalidate(key);
+            if is_done {
+                return Ok(true);
+            }
+        }
+        // A replica is down or has another version: write the whole record instead.
+        let Lookup::Hit(Record { header, value }) = self.read(key).await? else { return Ok(false) };
+        let Some(lifetime) = lifetime.after(header.version.lifetime) else { return Ok(false) };
+        let version = header.version.with_expiry(lifetime);
+        let write = Write::new(key, version, Some(Value::stored(&value, header.form)));
+        // The original write time is kept, so that a clear since the read still removes the value.
+        let options = WriteOptions { since_ms: Some(header.written_ms), ..WriteOptions::default() };
+        Ok(self.write(write, &options).await?.newest)
+    }
+
     /// Reads keys and applies a verb to each. A touch is for one key.
     ///
     /// # Errors
     /// The first error of a write.
     pub async fn read_and_apply(
-        self: Arc<Self>,
-        codec: Arc<ValueCodec>,
-        keys: Vec<Vec<u8>>,
-        verb: Verb,
+        &self,
+        codec: &ValueCodec,
+        keys: &[Key<'_>],
+        verb: &Verb,
     ) -> Result<Option<Vec<Met>>, Error> {
-        let Some(deployment) = self.client.deployment_without_doubts().await? else { return Ok(None) };
-        let keys = keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?;
-        let stamp = deployment.stamp();
-        let pack = |&key| match &verb {
+        if !self.trusts_scripts().await? {
+            return Ok(None);
+        }
+        let stamp = self.backend.stamp();
+        let pack = |&key| match verb {
             Verb::Add(bytes, form, ttl) => {
                 let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));
                 let packed = codec.pack(put.only(Condition::IfAbsent).by_clock(true))?;
@@ -65,10 +123,10 @@ impl Servers {
             _ => codec.pack(Write::remove(key, stamp).by_clock(true)),
         };
         let (mut reads, mut done) = (Vec::new(), Vec::with_capacity(keys.len()));
-        if let Verb::Touch(ttl) = verb {
+        if let Verb::Touch(ttl) = *verb {
             let [key] = keys[..] else { return Ok(None) };
-            let touched = deployment.read_and_touch(&keys, key, self.lifetime_from_now(ttl)).await;
-            self.client.invalidate(key);
+            let touched = self.backend.read_and_touch(keys, key, self.lifetime_from_now(ttl)).await;
+            self.invalidate(key);
             let (read, Some(is_touched)) = touched else { return Ok(None) };
             (reads, done) = (read, vec![is_touched]);
         } else {
@@ -77,16 +135,16 @@ impl Servers {
             let options = WriteOptions { removes_current: matches!(verb, Verb::Remove), ..WriteOptions::default() };
             let send = async {
                 let written;
-                (reads, written) = deployment.read_and_write(&keys, &writes, &options).await;
+                (reads, written) = self.backend.read_and_write(keys, &writes, &options).await;
                 written
             };
-            let written = self.client.write_through(&writes, &options, || send).await;
+            let written = self.write_through(&writes, &options, || send).await;
             for (write, written) in writes.iter().zip(written) {
                 let outcome = self.count_write(write, written)?;
                 done.push(outcome.newest && (outcome.was_live || write.value.is_some()));
             }
         }
-        self.client.hide_doubtful(&keys, &mut reads);
+        self.hide_doubtful(keys, &mut reads);
         let mut all = Vec::with_capacity(keys.len());
         for ((&key, read), is_done) in keys.iter().zip(reads).zip(done) {
             let before = match read {
@@ -105,18 +163,19 @@ impl Servers {
     /// # Errors
     /// Those of a write. After [`Error::Quorum`], the number may have been added.
     pub async fn increment(
-        self: Arc<Self>,
-        codec: Arc<ValueCodec>,
-        key: Vec<u8>,
+        &self,
+        codec: &ValueCodec,
+        key: Key<'_>,
         by: i64,
-        (creates, quorum): (Option<Ttl>, Option<Quorum>),
+        creates: Option<Ttl>,
+        quorum: Option<Quorum>,
     ) -> Result<Option<Option<i64>>, Error> {
-        let (key, mut verified) = (Key::new(&key)?, None);
+        let mut verified = None;
         let (bytes, form) = codec.counter(key, by);
         for _ in 0..INCREMENT_TRIES {
-            let backend = self.backend();
+            let backend = &self.backend;
             backend.ready().await?;
-            if self.client.has_doubts() {
+            if self.has_doubts() {
                 break;
             }
             let (journal, lifetime) = (&backend.shared().journal, self.lifetime_from_now(creates.unwrap_or_default()));
@@ -132,7 +191,7 @@ impl Servers {
                 });
                 vec![outcome]
             };
-            let written = single(self.client.write_through(&[put], &WriteOptions::default(), || send).await);
+            let written = single(self.write_through(&[put], &WriteOptions::default(), || send).await);
             if !written.as_ref().is_ok_and(|written| !written.newest) {
                 self.count_write(&put, written.clone())?;
             }
@@ -144,37 +203,25 @@ impl Servers {
                 continue;
             }
             if !written?.newest {
-                verified = self.integer_of(&codec, key, header, &value).map(|number| (header, number));
+                verified = integer_of(codec, key, header, &value).map(|number| (header, number));
                 if verified.is_none() {
                     break;
                 }
-            } else if journal.epoch() == epoch || backend.is_fleet() {
+            } else if journal.epoch() == epoch || !backend.decides_on_server() {
                 return Ok(counter::number_of(&value).map(Some));
             } else {
                 // The server has restarted or failed over, and may have added to a counter that was invalidated.
-                self.client.remove_by_clock(key, None).await?;
+                self.remove_by_clock(key, None).await?;
             }
         }
         Ok(None)
     }
+}
 
-    /// The newest version of each key, and the timestamp of the last clear. It also applies to a fleet.
-    ///
-    /// # Errors
-    /// [`Error::Closed`], and [`Error::NoLiveNode`] if no replica of one of the keys answers.
-    pub async fn newest_versions(
-        self: Arc<Self>,
-        keys: Vec<Vec<u8>>,
-    ) -> Result<(Vec<Option<Version>>, Option<Timestamp>), Error> {
-        let keys = keys.iter().map(|key| Key::new(key)).collect::<Result<Vec<_>, _>>()?;
-        self.client.newest_versions(&keys).await
+/// The number in a stored value that is correctly signed and has no tags, if it is an integer of 64 bits.
+fn integer_of(codec: &ValueCodec, key: Key<'_>, header: Header, value: &[u8]) -> Option<i64> {
+    if value.is_empty() || header.has_tags {
+        return None;
     }
-
-    /// The number in a stored value that is correctly signed and has no tags, if it is an integer of 64 bits.
-    fn integer_of(&self, codec: &ValueCodec, key: Key<'_>, header: Header, value: &[u8]) -> Option<i64> {
-        if value.is_empty() || header.has_tags {
-            return None;
-        }
-        counter::integer_of(&codec.unpack(key, header.version, Value::stored(value, header.form), self).ok()?.0)
-    }
+    counter::integer_of(&codec.unpack(key, header.version, Value::stored(value, header.form), &NoDictionaries).ok()?.0)
 }

@@ -1,43 +1,47 @@
-//! A single put or remove, on a whole cache or through one node. The value is serialized (`Format`), compressed or
+//! A single put or remove on nodes in this process, or through one of them. The value is serialized (`Format`), compressed or
 //! signed (`ValueCodec`), and written by the engine. A put that loses to a clock that is ahead is retried with a new
 //! timestamp.
 
+use std::future::ready;
+
 use pyo3::prelude::*;
 
-use super::bulk::stopped::saying;
-use super::engine::Engine;
-use super::errors::raise;
-use super::green::wait_for;
-use super::handle::Handle;
-use super::pickle::objects::LARGE_BYTES;
-use super::{convert, timestamps};
 use crate::embedded::cluster::{Cluster, Progress};
 use crate::embedded::runtime::Wait;
 use crate::embedded::runtime::embedded::Embedded;
 use crate::model::config::Quorum;
+use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
 use crate::model::value::Value;
-use crate::model::version::Timestamp;
+use crate::model::version::{Timestamp, Version};
 use crate::model::write::Write;
-use crate::store::retry::Attempt;
+use crate::py::bulk::stopped::saying;
+use crate::py::errors::raise;
+use crate::py::green::wait_for;
+use crate::py::handle::Handle;
+use crate::py::pickle::objects::LARGE_BYTES;
+use crate::py::{convert, timestamps};
+use crate::store::retry::{Attempt, Written, retry_after_skew};
 use crate::store::{Outcome, RejectReason, Store};
-use crate::values::tags;
+use crate::system::block_on::block_on;
+use crate::values::ValueCodec;
 
-/// How a write is routed: its quorum, and the node that it goes through, if any.
-#[derive(Clone, Copy, Default)]
-pub(super) struct By {
-    pub(super) quorum: Option<Quorum>,
-    pub(super) via: Option<NodeId>,
+/// How a write is routed: its cluster, its quorum, and the node that it goes through, if any.
+#[derive(Clone, Copy)]
+pub(in crate::py) struct By<'a> {
+    pub(in crate::py) cluster: &'a Cluster<Embedded>,
+    pub(in crate::py) quorum: Option<Quorum>,
+    pub(in crate::py) via: Option<NodeId>,
 }
 
 /// Encodes a value and writes it.
 #[inline]
-pub(super) fn put(
+pub(in crate::py) fn put(
     py: Python<'_>,
     cache: Handle<'_>,
-    by: By,
+    by: By<'_>,
     (key, value): (&Bound<'_, PyAny>, &Bound<'_, PyAny>),
     timestamp: Option<&Bound<'_, PyAny>>,
     ttl: Option<&Bound<'_, PyAny>>,
@@ -63,24 +67,18 @@ pub(super) fn put(
     timestamps::retry_put((py, cache.store()), key, first, warned, put).map(|outcome| outcome.newest)
 }
 
-/// Serializes a value and writes it with tags. Each tag is a name and the timestamp of its marker entry.
-pub(super) fn put_tagged(
-    py: Python<'_>,
-    cache: Handle<'_>,
-    (key, value): (&Bound<'_, PyAny>, &Bound<'_, PyAny>),
-    timestamp: &Bound<'_, PyAny>,
-    ttl: Option<&Bound<'_, PyAny>>,
-    tags: &[(String, u64)],
-) -> PyResult<bool> {
-    let (key, timestamp, ttl) = (convert::key(key)?, convert::timestamp(timestamp)?, convert::ttl(ttl)?);
-    let encoded = cache.format.encode(value)?;
-    let value = encoded.value()?;
-    let put = || {
-        let stamped = tags.iter().map(|(name, stamp)| (&**name, Timestamp::new(*stamp).unwrap_or_default()));
-        let put = Write::put_expiring(key, timestamp, value, cache.store().lifetime(ttl));
-        cache.store().write(cache.codec.pack_with(put, &tags::write(stamped))?.write(), None)
-    };
-    wait_for(py, put)?.map(|outcome| outcome.newest).map_err(raise)
+/// Writes a value with a condition or tags. It may wait, so call it without the GIL.
+pub(super) fn put_waiting(
+    store: &dyn Store,
+    codec: &ValueCodec,
+    put: Write<'_>,
+    tags: &[u8],
+    quorum: Option<Quorum>,
+) -> Result<Written, Error> {
+    let write = |put: Write<'_>| Ok(Attempt::of(&put, store.write(codec.pack_with(put, tags)?.write(), quorum)?));
+    let why = |tried: Attempt| ready(Ok(store.why_refused(put.key, tried.timestamp, true)));
+    let again = || ready(write(Write { version: Version { timestamp: store.now(), ..put.version }, ..put }));
+    block_on(retry_after_skew(write(put)?, put.only, why, again))
 }
 
 /// Compresses, signs and writes a value.
@@ -88,45 +86,39 @@ pub(super) fn put_tagged(
 fn put_at(
     py: Python<'_>,
     cache: Handle<'_>,
-    by: By,
+    by: By<'_>,
     (key, value): (Key<'_>, Value<'_>),
     (timestamp, by_clock, lifetime): (Timestamp, bool, Lifetime),
 ) -> PyResult<Outcome> {
-    let Handle { engine, codec, .. } = cache;
+    let codec = cache.codec;
     if value.bytes().len() >= LARGE_BYTES || codec.packs_long(value) {
         let put = || {
             let packed = codec.pack(Write::put_expiring(key, timestamp, value, lifetime).by_clock(by_clock))?;
-            match engine {
-                Engine::Nodes(cluster) => cluster.write(packed.write(), by.quorum, by.via),
-                Engine::Servers(servers) => servers.write(packed.write(), by.quorum),
-            }
+            by.cluster.write(packed.write(), by.quorum, by.via)
         };
         return wait_for(py, put)?.map_err(raise);
     }
     let put = Write::put_expiring(key, timestamp, value, lifetime).by_clock(by_clock);
     if codec.passes_through(&put) {
-        return write(py, engine, by, put);
+        return write(py, by, put);
     }
     let packed = codec.pack(put).map_err(raise)?;
-    write(py, engine, by, packed.write())
+    write(py, by, packed.write())
 }
 
-pub(super) fn remove(
+pub(in crate::py) fn remove(
     py: Python<'_>,
     cache: Handle<'_>,
-    by: By,
+    by: By<'_>,
     key: &Bound<'_, PyAny>,
     timestamp: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<bool> {
     let (key, stamp) = (convert::key(key)?, cache.timestamp(timestamp)?);
     let outcome = if timestamp.is_none() {
-        let remove = || match cache.engine {
-            Engine::Nodes(cluster) => cluster.remove_by_clock(key, stamp, by.quorum, by.via),
-            Engine::Servers(servers) => servers.remove_by_clock(key, stamp, by.quorum),
-        };
+        let remove = || by.cluster.remove_by_clock(key, stamp, by.quorum, by.via);
         wait_for(py, remove)?.map_err(raise)?
     } else {
-        write(py, cache.engine, by, Write::remove(key, stamp))?
+        write(py, by, Write::remove(key, stamp))?
     };
     if !outcome.newest {
         timestamps::explain_rejection(py, cache.store(), key, stamp, timestamp.is_none()).1?;
@@ -134,17 +126,10 @@ pub(super) fn remove(
     Ok(outcome.newest && outcome.was_live)
 }
 
-#[inline]
-fn write(py: Python<'_>, engine: &Engine, by: By, write: Write<'_>) -> PyResult<Outcome> {
-    match engine {
-        Engine::Nodes(cluster) => write_on_nodes(py, cluster, by, write),
-        Engine::Servers(servers) => wait_for(py, || servers.write(write, by.quorum))?.map_err(raise),
-    }
-}
-
 /// Writes with the GIL held, and releases it if a node is busy.
 #[inline]
-fn write_on_nodes(py: Python<'_>, cluster: &Cluster<Embedded>, by: By, write: Write<'_>) -> PyResult<Outcome> {
+fn write(py: Python<'_>, by: By<'_>, write: Write<'_>) -> PyResult<Outcome> {
+    let cluster = by.cluster;
     let mut writing = match cluster.begin(write, by.quorum, by.via) {
         Ok(writing) => writing,
         Err(error) => return Err(raise(error)),

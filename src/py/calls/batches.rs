@@ -1,0 +1,104 @@
+//! Bulk calls on an event loop. Each batch is encoded, sent and decoded before the next one starts, and other tasks run in
+//! between. `bulk/batches.rs` defines the batches and the errors that stop a call.
+
+use std::sync::Arc;
+
+use pyo3::IntoPyObjectExt;
+use pyo3::prelude::*;
+use pyo3::types::PyString;
+
+use super::caller::{Caller, Reply};
+use crate::model::config::Quorum;
+use crate::model::lifetime::Ttl;
+use crate::py::asyncio::executor::LoopExecutor;
+use crate::py::bulk::batches::{Ended, outcomes_of};
+use crate::py::bulk::get_many::{Reads, split};
+use crate::py::bulk::put_many::Writes;
+use crate::py::bulk::remove_many::{Removes, without_clock_warnings};
+use crate::py::errors::not_for_nodes;
+use crate::py::fill::as_keys;
+use crate::py::handle::Cache;
+use crate::py::stamp::OwnedPut;
+use crate::remote::engine::Servers;
+use crate::store::Store;
+
+fn servers_of(cache: &Bound<'_, Cache>) -> PyResult<Arc<Servers>> {
+    cache.get().engine()?.servers().cloned().ok_or_else(not_for_nodes)
+}
+
+fn bound<'py>(py: Python<'py>, keys: Vec<Py<PyString>>) -> Vec<Bound<'py, PyString>> {
+    keys.into_iter().map(|key| key.into_bound(py)).collect()
+}
+
+/// Reads the next batch of keys, and chains the batches after it.
+pub(super) fn read_next(
+    cache: &Bound<'_, Cache>,
+    executor: &LoopExecutor,
+    mut reads: Reads,
+    quorum: Option<Quorum>,
+) -> Reply {
+    let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
+    let (batch, ending) = reads.batch(py);
+    let keys: Vec<_> = reads.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
+    let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
+    let read = async move { Ok(split(servers.client.get_many(&as_keys(&keys)?, quorum).await)) };
+    Caller::reading(cache, Some(executor)).run(read, move |cache, found| {
+        let (py, batch) = (cache.py(), bound(cache.py(), batch));
+        let hashed = reads.hashed(py, &batch)?;
+        if reads.read(py, cache.get().handle()?, &batch, &hashed, found, ending)? == Ended::All {
+            return Ok(reads.found.into_any());
+        }
+        read_next(cache, &next, reads, quorum)
+    })
+}
+
+/// Writes the next batch of items, and chains the batches after it.
+pub(super) fn write_next(
+    cache: &Bound<'_, Cache>,
+    executor: &LoopExecutor,
+    mut writes: Writes,
+    ttl: Ttl,
+    quorum: Option<Quorum>,
+) -> Reply {
+    let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
+    let (batch, ending) = writes.batch(py, cache.get().handle()?);
+    let (lifetime, codec) = (servers.lifetime(ttl), Arc::clone(&cache.get().codec));
+    let puts = batch.iter().map(|item| item.own(lifetime)).collect::<PyResult<Vec<_>>>();
+    let puts = puts.map_err(|error| writes.not_written(py, error))?;
+    let batch: Vec<_> = batch.into_iter().map(|item| item.key.unbind()).collect();
+    let write = async move {
+        let puts = puts.iter().map(OwnedPut::write).collect::<Result<Vec<_>, _>>()?;
+        Ok(servers.client.put_many(&codec, &puts, quorum).await)
+    };
+    Caller { is_long: true, ..Caller::writing(cache, Some(executor)) }.run(write, move |cache, results| {
+        let (py, batch) = (cache.py(), bound(cache.py(), batch));
+        let (outcomes, warned) = outcomes_of(py, cache.get().engine()?.store(), &batch, results);
+        if writes.wrote(py, &batch, outcomes, warned, ending)? == Ended::All {
+            return Ok(writes.refused.into_any());
+        }
+        write_next(cache, &next, writes, ttl, quorum)
+    })
+}
+
+/// Removes the next batch of keys, and chains the batches after it.
+pub(super) fn remove_next(
+    cache: &Bound<'_, Cache>,
+    executor: &LoopExecutor,
+    mut removes: Removes,
+    quorum: Option<Quorum>,
+) -> Reply {
+    let (py, servers, next) = (cache.py(), servers_of(cache)?, executor.clone());
+    let ((batch, ending), timestamp) = (removes.batch(py), removes.timestamp);
+    let keys: Vec<_> = removes.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
+    let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
+    let remove = async move { Ok(servers.client.remove_many(&as_keys(&keys)?, timestamp, quorum).await) };
+    Caller::writing(cache, Some(executor)).run(remove, move |cache, results| {
+        let (py, batch) = (cache.py(), bound(cache.py(), batch));
+        let (outcomes, warned) =
+            outcomes_of(py, cache.get().engine()?.store(), &batch, without_clock_warnings(results));
+        if removes.removed(py, &batch, outcomes, warned, ending)? == Ended::All {
+            return removes.removed.into_py_any(py);
+        }
+        remove_next(cache, &next, removes, quorum)
+    })
+}

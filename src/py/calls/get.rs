@@ -1,0 +1,93 @@
+//! The bindings of the reads. The hit path of `get` is in `lookup/`.
+
+use std::sync::Arc;
+
+use pyo3::IntoPyObjectExt;
+use pyo3::prelude::*;
+
+use super::batches;
+use super::caller::{Caller, Reply, on_nodes};
+use crate::model::key::Key;
+use crate::py::asyncio::answer::Timed;
+use crate::py::asyncio::executor::LoopExecutor;
+use crate::py::bulk::get_many::{OnError, Reads, get_many};
+use crate::py::convert;
+use crate::py::engine::Engine;
+use crate::py::handle::Cache;
+use crate::py::pickle::decode::FetchedValue;
+use crate::py::timestamps::seconds_left;
+use crate::store::Store;
+use crate::telemetry::counters::Call;
+
+#[pymethods]
+impl Cache {
+    /// Continues a `get` that `_get_here` could not answer.
+    #[pyo3(signature = (key, default, read_quorum, executor=None))]
+    pub(in crate::py) fn _run_get(
+        slf: &Bound<'_, Self>,
+        key: &Bound<'_, PyAny>,
+        default: Option<&Bound<'_, PyAny>>,
+        read_quorum: Option<&Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let (quorum, servers) = (slf.get().quorum("read_quorum", read_quorum)?, Arc::clone(slf.get().on_servers()?));
+        let caller = Caller { timed: Timed::begin(&servers, Call::Get), ..Caller::reading(slf, executor) };
+        let bytes = convert::key(key)?.bytes().to_vec();
+        let get = async move { servers.client.get::<FetchedValue>(Key::new(&bytes)?, true, quorum).await };
+        let (key, default) = (key.clone().unbind(), default.map(|default| default.clone().unbind()));
+        caller.run(get, move |cache, found| {
+            let (py, cache) = (cache.py(), cache.get());
+            let (key, default) = (convert::key(key.bind(py))?, default.as_ref().map(|default| default.bind(py)));
+            cache.answer(py, key, found, default)?.into_py_any(py)
+        })
+    }
+
+    /// See `get_many`.
+    #[pyo3(signature = (keys, on_error, read_quorum, executor=None))]
+    pub(in crate::py) fn _run_get_many(
+        slf: &Bound<'_, Self>,
+        keys: &Bound<'_, PyAny>,
+        on_error: Option<&Bound<'_, PyAny>>,
+        read_quorum: Option<&Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let (quorum, on_error) = (slf.get().quorum("read_quorum", read_quorum)?, OnError::new(on_error)?);
+        let (py, cache) = (slf.py(), slf.get().handle()?);
+        let reads = Reads::begin(cache, keys, on_error)?;
+        match executor {
+            Some(executor) => batches::read_next(slf, executor, reads, quorum),
+            None => get_many(py, cache, reads, quorum)?.into_py_any(py),
+        }
+    }
+
+    /// See `__contains__`.
+    #[pyo3(signature = (key, executor=None))]
+    pub(in crate::py) fn _run_contains(
+        slf: &Bound<'_, Self>,
+        key: &Bound<'_, PyAny>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let key = convert::key(key)?;
+        let (servers, key) = match slf.get().engine()? {
+            Engine::Nodes(cluster) => return on_nodes(slf.py(), || cluster.contains(key)),
+            Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
+        };
+        Caller::reading(slf, executor).answer(async move { servers.client.contains(Key::new(&key)?).await })
+    }
+
+    /// See `ttl`.
+    #[pyo3(signature = (key, executor=None))]
+    pub(in crate::py) fn _run_ttl(
+        slf: &Bound<'_, Self>,
+        key: &Bound<'_, PyAny>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let key = convert::key(key)?;
+        let (servers, key) = match slf.get().engine()? {
+            Engine::Nodes(cluster) => return on_nodes(slf.py(), || cluster.time_left(key).map(seconds_left)),
+            Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
+        };
+        Caller::reading(slf, executor)
+            .answer(async move { servers.client.ttl(Key::new(&key)?).await.map(seconds_left) })
+    }
+}

@@ -1,0 +1,179 @@
+//! The bindings of the puts. On servers, all but `put_many` end in `Client::put`.
+
+use std::sync::Arc;
+
+use pyo3::IntoPyObjectExt;
+use pyo3::prelude::*;
+
+use super::batches;
+use super::caller::{Caller, Reply};
+use super::nodes::{self, By};
+use crate::model::config::Quorum;
+use crate::model::key::Key;
+use crate::model::lifetime::Ttl;
+use crate::model::version::Timestamp;
+use crate::model::write::Condition;
+use crate::py::asyncio::answer::Timed;
+use crate::py::asyncio::executor::LoopExecutor;
+use crate::py::bulk::put_many::{Writes, put_many};
+use crate::py::engine::Engine;
+use crate::py::errors::raise;
+use crate::py::green::wait_for;
+use crate::py::handle::Cache;
+use crate::py::pickle::objects::LARGE_BYTES;
+use crate::py::stamp::{OwnedPut, Stamp};
+use crate::py::{convert, timestamps};
+use crate::store::retry::Written;
+use crate::store::{Store, compare};
+use crate::system::block_on::block_on;
+use crate::telemetry::counters::Call;
+use crate::values::tags;
+
+/// A put with its arguments converted, and its value not yet serialized.
+struct Put<'a, 'py> {
+    key: Key<'a>,
+    value: &'a Bound<'py, PyAny>,
+    timestamp: Timestamp,
+    by_clock: bool,
+    only: Condition,
+    ttl: Ttl,
+    tags: Vec<u8>,
+    quorum: Option<Quorum>,
+    /// Whether a rejection may be a mistake that deserves a warning.
+    warns: bool,
+}
+
+impl<'a, 'py> Put<'a, 'py> {
+    /// An unconditional put without tags.
+    #[inline]
+    fn new(
+        cache: &Cache,
+        key: &'a Bound<'py, PyAny>,
+        value: &'a Bound<'py, PyAny>,
+        timestamp: Option<&Bound<'_, PyAny>>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        quorum: Option<Quorum>,
+    ) -> PyResult<Self> {
+        let (key, by_clock, timestamp) =
+            (convert::key(key)?, timestamp.is_none(), cache.handle()?.timestamp(timestamp)?);
+        let (only, ttl) = (Condition::Always, convert::ttl(ttl)?);
+        Ok(Self { key, value, timestamp, by_clock, only, ttl, tags: Vec::new(), quorum, warns: true })
+    }
+
+    fn run(self, slf: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
+        let Self { key, value, timestamp, by_clock, only, ttl, tags, quorum, warns } = self;
+        let (py, cache) = (slf.py(), slf.get().handle()?);
+        let timed = cache.engine.servers().and_then(|servers| Timed::begin(servers, Call::Put));
+        let encoded = cache.format.encode(value)?;
+        let value = encoded.value()?;
+        // The TTL starts now, after serialization.
+        let stamp = Stamp { timestamp, by_clock, only, lifetime: cache.store().lifetime(ttl) };
+        let finish = move |py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written| {
+            if warns {
+                timestamps::tell_written(py, store, key, &written)?;
+            }
+            written.0.outcome.newest.into_py_any(py)
+        };
+        // A caller that waits lends its key and value. A task's put may outlive them, and so takes copies.
+        let (Engine::Servers(servers), Some(_)) = (cache.engine, executor) else {
+            let written = wait_for(py, || match cache.engine {
+                Engine::Nodes(cluster) => {
+                    nodes::put_waiting(&**cluster, cache.codec, stamp.put(key, value), &tags, quorum)
+                }
+                Engine::Servers(servers) => {
+                    block_on(servers.client.put(cache.codec, stamp.put(key, value), &tags, quorum))
+                }
+            });
+            return finish(py, cache.store(), key, written?.map_err(raise)?);
+        };
+        let is_long = value.bytes().len() >= LARGE_BYTES || cache.codec.packs_long(value);
+        let (servers, codec, put) =
+            (Arc::clone(servers), Arc::clone(&slf.get().codec), OwnedPut::new(key, value, stamp));
+        let put = async move { Ok((servers.client.put(&codec, put.write()?, &tags, quorum).await?, put.key)) };
+        Caller { timed, is_long, ..Caller::writing(slf, executor) }.run(put, move |cache, (written, key)| {
+            finish(cache.py(), cache.get().engine()?.store(), Key::new(&key).map_err(raise)?, written)
+        })
+    }
+}
+
+#[pymethods]
+impl Cache {
+    /// See `put`.
+    #[pyo3(signature = (key, value, timestamp, ttl, write_quorum, executor=None))]
+    #[inline(always)]
+    pub(in crate::py) fn _run_put(
+        slf: &Bound<'_, Self>,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        timestamp: Option<&Bound<'_, PyAny>>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let (py, quorum) = (slf.py(), slf.get().quorum("write_quorum", write_quorum)?);
+        let cache = slf.get().handle()?;
+        let Engine::Nodes(cluster) = cache.engine else {
+            return Put::new(slf.get(), key, value, timestamp, ttl, quorum)?.run(slf, executor);
+        };
+        let by = By { cluster, quorum, via: None };
+        if cluster.counters().is_timed(Call::Put) {
+            let put = || nodes::put(py, cache, by, (key, value), timestamp, ttl);
+            return cluster.counters().timed(Call::Put, put)?.into_py_any(py);
+        }
+        nodes::put(py, cache, by, (key, value), timestamp, ttl)?.into_py_any(py)
+    }
+
+    /// See `compare_and_put`.
+    #[pyo3(signature = (key, value, expected, ttl, write_quorum, executor=None))]
+    pub(in crate::py) fn _run_compare_and_put(
+        slf: &Bound<'_, Self>,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        expected: &Bound<'_, PyAny>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let (quorum, store) = (slf.get().quorum("write_quorum", write_quorum)?, slf.get().engine()?.store());
+        let (key, only, ttl) = (convert::key(key)?, convert::expected(expected)?, convert::ttl(ttl)?);
+        let (by_clock, timestamp) = compare::of_put(only, || store.now());
+        Put { key, value, timestamp, by_clock, only, ttl, tags: Vec::new(), quorum, warns: by_clock }.run(slf, executor)
+    }
+
+    /// Writes a value with tags. Each tag is a name and the timestamp of
+    /// its marker entry, which invalidating the tag replaces.
+    #[pyo3(signature = (key, value, timestamp, ttl, tags, executor=None))]
+    fn _put_tagged(
+        slf: &Bound<'_, Self>,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        timestamp: &Bound<'_, PyAny>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        tags: Vec<(String, u64)>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let put = Put::new(slf.get(), key, value, Some(timestamp), ttl, None)?;
+        let tags = tags::write(tags.iter().map(|(name, stamp)| (&**name, Timestamp::new(*stamp).unwrap_or_default())));
+        Put { tags, warns: false, ..put }.run(slf, executor)
+    }
+
+    /// See `put_many`.
+    #[pyo3(signature = (items, timestamp, ttl, write_quorum, executor=None))]
+    pub(in crate::py) fn _run_put_many(
+        slf: &Bound<'_, Self>,
+        items: &Bound<'_, PyAny>,
+        timestamp: Option<&Bound<'_, PyAny>>,
+        ttl: Option<&Bound<'_, PyAny>>,
+        write_quorum: Option<&Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
+        let (quorum, ttl) = (slf.get().quorum("write_quorum", write_quorum)?, convert::ttl(ttl)?);
+        convert::check_iterable("items", "a mapping or an iterable of (key, value)", items)?;
+        let (py, cache) = (slf.py(), slf.get().handle()?);
+        let writes = Writes::begin(cache, items, timestamp)?;
+        match executor {
+            Some(executor) => batches::write_next(slf, executor, writes, ttl, quorum),
+            None => put_many(py, cache, writes, ttl, quorum)?.into_py_any(py),
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The parts of a put besides its key and value, and a put that owns those for an event loop.
+
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::lifetime::Lifetime;
+use crate::model::value::{Form, Value};
+use crate::model::version::Timestamp;
+use crate::model::write::{Condition, Write};
+
+/// When a put is made, when it expires, and on what condition.
+#[derive(Clone, Copy)]
+pub(super) struct Stamp {
+    pub(super) timestamp: Timestamp,
+    /// The cache's clock made the timestamp.
+    pub(super) by_clock: bool,
+    pub(super) only: Condition,
+    pub(super) lifetime: Lifetime,
+}
+
+impl Stamp {
+    /// The write. It hashes the value, so a large one is passed here without the GIL.
+    #[inline]
+    pub(super) fn put<'a>(self, key: Key<'a>, value: Value<'a>) -> Write<'a> {
+        Write::put_expiring(key, self.timestamp, value, self.lifetime).only(self.only).by_clock(self.by_clock)
+    }
+}
+
+/// A put that runs to its end even if its task is cancelled.
+pub(super) struct OwnedPut {
+    pub(super) key: Vec<u8>,
+    value: (Vec<u8>, Form),
+    stamp: Stamp,
+}
+
+impl OwnedPut {
+    pub(super) fn new(key: Key<'_>, value: Value<'_>, stamp: Stamp) -> Self {
+        Self { key: key.bytes().to_vec(), value: (value.bytes().to_vec(), value.form()), stamp }
+    }
+
+    pub(super) fn write(&self) -> Result<Write<'_>, Error> {
+        Ok(self.stamp.put(Key::new(&self.key)?, Value::stored(&self.value.0, self.value.1)))
+    }
+}

@@ -1,0 +1,120 @@
+//! Counts each read and write, for `stats()` and for the summary that a process publishes.
+
+use super::Client;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::known::{Known, Read};
+use crate::model::value::Value;
+use crate::model::write::Write;
+use crate::near::{Here, Usage};
+use crate::remote::backend::{Backend, Lookup, WriteOutcome};
+use crate::store::tags::is_function_marker;
+use crate::store::{Found, Outcome, Visit};
+use crate::telemetry::profile::Sampled;
+use crate::values::lent::BorrowedValue;
+
+impl<B: Backend> Client<B> {
+    /// Answers a read from the near cache, or returns `None` if the servers must be asked. A hit is lent to `visit`.
+    /// `promote` counts the read as a use. Without `waits`, a locked near cache gives `None`.
+    #[inline]
+    pub fn get_near(&self, key: Key<'_>, promote: bool, waits: bool, visit: Visit<'_>) -> Option<Found> {
+        match self.get_near_at(key, promote, waits, self.backend.now_us(), visit) {
+            Here::Value(timestamp) => Some(Ok(Some(timestamp))),
+            Here::Nothing(_) => Some(Ok(None)),
+            Here::Unknown | Here::Busy => None,
+        }
+    }
+
+    /// [`Client::get_near`] at a time from [`Backend::now_us`].
+    #[inline]
+    pub fn get_near_at(&self, key: Key<'_>, promote: bool, waits: bool, now_us: u64, visit: Visit<'_>) -> Here {
+        let usage = usage(key, promote);
+        let here = self.read_near_at(key, usage, waits, now_us, visit);
+        match (here, usage) {
+            (Here::Value(_), Usage::Counted) => self.profile.near_hit(key, self.near_hits()),
+            (Here::Nothing(why), Usage::Counted) => {
+                self.counters.miss(self.backend.first_owner(key), why);
+                self.profile.read(key, Sampled::NearMiss(why));
+            }
+            _ => {}
+        }
+        here
+    }
+
+    /// The number of near hits so far, by stripe.
+    #[inline]
+    pub(in crate::remote) fn near_hits(&self) -> impl Fn(usize) -> u64 {
+        |stripe| self.near().map_or(0, |near| near.hits(stripe))
+    }
+
+    /// Counts a read from the servers, and lends a hit to `visit`.
+    pub(super) fn count_read(
+        &self,
+        key: Key<'_>,
+        promote: bool,
+        read: Result<Lookup, Error>,
+        visit: Visit<'_>,
+    ) -> Found {
+        let (first, is_counted) = (self.backend.first_owner(key), usage(key, promote) == Usage::Counted);
+        match read.inspect_err(|_| self.counters.unanswered(first))? {
+            Lookup::Hit(record) => {
+                if is_counted {
+                    self.counters.hit(first);
+                    self.profile.read(key, Sampled::ServerHit(record.value.len()));
+                }
+                let (version, value) = (record.header.version, Value::stored(&record.value, record.header.form));
+                visit(Read { known: Known::Live(version), synced: true }, BorrowedValue::Now(value));
+                Ok(Some(version.timestamp))
+            }
+            Lookup::Miss(why) => {
+                if is_counted {
+                    self.counters.miss(first, why);
+                    self.profile.miss(key, why, || self.backend.time_us() / 1000);
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    /// Counts a write.
+    pub(in crate::remote) fn count_write(
+        &self,
+        write: &Write<'_>,
+        written: Result<WriteOutcome, Error>,
+    ) -> Result<Outcome, Error> {
+        let first = self.backend.first_owner(write.key);
+        let outcome =
+            written.inspect_err(|_| self.counters.unanswered(first)).map_err(|error| self.backend.with_cause(error))?;
+        if !is_function_marker(write.key.bytes()) {
+            self.counters.wrote(first, write.value.is_some(), outcome.newest);
+        }
+        if outcome.newest {
+            let (backend, lifetime) = (&self.backend, write.version.lifetime);
+            let value = write.value.map(|value| (value.bytes().len(), lifetime.left(backend.now_ms())));
+            self.profile.write(write.key, value, || backend.time_us() / 1000);
+        }
+        Ok(outcome.into())
+    }
+
+    /// Counts the writes of a bulk call. An error of the whole call becomes the result of each.
+    pub(super) fn count_writes(
+        &self,
+        writes: &[Write<'_>],
+        results: Result<Vec<Result<WriteOutcome, Error>>, Error>,
+    ) -> Vec<Result<Outcome, Error>> {
+        match results {
+            Ok(all) => writes.iter().zip(all).map(|(write, written)| self.count_write(write, written)).collect(),
+            Err(error) => writes.iter().map(|_| Err(error.clone())).collect(),
+        }
+    }
+}
+
+/// What a read counts as. Every memoized hit also reads its function's marker, which must not count as a second hit.
+#[inline]
+fn usage(key: Key<'_>, promote: bool) -> Usage {
+    match promote {
+        false => Usage::Peek,
+        true if is_function_marker(key.bytes()) => Usage::Uncounted,
+        true => Usage::Counted,
+    }
+}

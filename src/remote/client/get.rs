@@ -1,0 +1,176 @@
+//! The reads that callers make: the near cache first, then the servers, then the check of the value's tags.
+
+use std::time::Duration;
+
+use super::{Client, single};
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::known::{Known, Read};
+use crate::model::value::Value;
+use crate::model::version::Timestamp;
+use crate::remote::backend::{Backend, Lookup};
+use crate::remote::protocol::record::{Header, Record};
+use crate::store::Found;
+use crate::store::tags::{stale_value_removal, tags_are_current};
+use crate::values::lent::{BorrowedValue, Entry, Kept, OwnedValue, entry};
+
+/// Keeps a value only if it has tags to check.
+struct OnlyTagged(Option<OwnedValue>);
+
+impl Kept for OnlyTagged {
+    fn keep(_: Read, lent: BorrowedValue<'_>) -> Self {
+        Self(lent.tagged())
+    }
+
+    fn tagged(&self) -> Option<Value<'_>> {
+        self.0.as_ref().map(OwnedValue::value)
+    }
+}
+
+impl<B: Backend> Client<B> {
+    /// Reads a key. A value with an invalidated tag is a miss. `promote` counts the read as a use.
+    ///
+    /// # Errors
+    /// [`Error::Quorum`], [`Error::Server`] and [`Error::Closed`].
+    pub async fn get<K: Kept>(&self, key: Key<'_>, promote: bool, quorum: Option<Quorum>) -> Result<Entry<K>, Error> {
+        let mut kept = None;
+        let found = self.get_stored(key, promote, quorum, |read, lent| kept = entry(read, lent)).await?;
+        Ok(self.unless_stale(key, found.and(kept)).await)
+    }
+
+    /// Reads many keys, each as [`Client::get`] does, with one message per server.
+    pub async fn get_many<K: Kept>(&self, keys: &[Key<'_>], quorum: Option<Quorum>) -> Vec<Result<Entry<K>, Error>> {
+        let mut kept: Vec<Entry<K>> = keys.iter().map(|_| None).collect();
+        let found = self.get_many_stored(keys, quorum, |at, read, lent| kept[at] = entry(read, lent)).await;
+        let mut all = Vec::with_capacity(keys.len());
+        for ((&key, found), kept) in keys.iter().zip(found).zip(kept) {
+            all.push(match found {
+                Ok(found) => Ok(self.unless_stale(key, found.and(kept)).await),
+                Err(error) => Err(error),
+            });
+        }
+        all
+    }
+
+    async fn unless_stale<K: Kept>(&self, key: Key<'_>, entry: Entry<K>) -> Entry<K> {
+        let (version, kept) = entry?;
+        if let Some(value) = kept.tagged()
+            && !self.keep_if_current(key, version.timestamp, value).await
+        {
+            return None;
+        }
+        Some((version, kept))
+    }
+
+    /// Reads a key from the near cache or the servers, and lends a hit to `visit`. Does not check its tags.
+    pub(in crate::remote) async fn get_stored(
+        &self,
+        key: Key<'_>,
+        promote: bool,
+        quorum: Option<Quorum>,
+        mut visit: impl FnMut(Read, BorrowedValue<'_>),
+    ) -> Found {
+        if quorum.is_none()
+            && let Some(found) = self.get_near(key, promote, true, &mut visit)
+        {
+            return found;
+        }
+        let read = single(self.read_many(&[key], quorum).await?);
+        self.count_read(key, promote, read, &mut visit)
+    }
+
+    /// Reads many keys, with one message per server for those that the near cache lacks. Does not check tags.
+    pub(in crate::remote) async fn get_many_stored(
+        &self,
+        keys: &[Key<'_>],
+        quorum: Option<Quorum>,
+        mut visit: impl FnMut(usize, Read, BorrowedValue<'_>),
+    ) -> Vec<Found> {
+        let mut near = |(at, key): (usize, &Key<'_>)| {
+            let known =
+                quorum.is_none().then(|| self.get_near(*key, true, true, &mut |read, lent| visit(at, read, lent)));
+            known.flatten()
+        };
+        let mut all: Vec<Option<Found>> = keys.iter().enumerate().map(&mut near).collect();
+        let unknown: Vec<usize> = (0..keys.len()).filter(|&at| all[at].is_none()).collect();
+        if !unknown.is_empty() {
+            let asked: Vec<_> = unknown.iter().map(|&at| keys[at]).collect();
+            let reads = self.read_many(&asked, quorum).await;
+            let reads = reads.unwrap_or_else(|error| asked.iter().map(|_| Err(error.clone())).collect());
+            for (at, read) in unknown.into_iter().zip(reads) {
+                all[at] = Some(self.count_read(keys[at], true, read, &mut |read, lent| visit(at, read, lent)));
+            }
+        }
+        all.into_iter().map(|found| found.unwrap_or(Ok(None))).collect()
+    }
+
+    /// Checks the tags of a value that was read with the timestamp `seen`, and removes the value if one was invalidated.
+    pub(in crate::remote) async fn keep_if_current(&self, key: Key<'_>, seen: Timestamp, stored: Value<'_>) -> bool {
+        let read = |marker: Vec<u8>| async move {
+            self.get_stored(Key::new(&marker).ok()?, true, None, |_, _| {}).await.ok()?
+        };
+        let is_current = tags_are_current(stored, read).await;
+        if !is_current {
+            self.profile.add(key, "invalidated", 1);
+            self.write_all(&[stale_value_removal(key, seen)], None).await;
+        }
+        is_current
+    }
+
+    /// Whether a read would find a valid value. Does not affect the near cache's LRU order.
+    ///
+    /// # Errors
+    /// Those of [`Client::get`].
+    pub async fn contains(&self, key: Key<'_>) -> Result<bool, Error> {
+        Ok(self.get::<OnlyTagged>(key, false, None).await?.is_some())
+    }
+
+    /// The remaining TTL of a key's value: `Some(None)` if it never expires, `None` for a miss.
+    ///
+    /// # Errors
+    /// Those of [`Client::get`].
+    pub async fn ttl(&self, key: Key<'_>) -> Result<Option<Option<Duration>>, Error> {
+        let (mut known, mut has_tags) = (Known::Nothing, false);
+        // With `near_ttl`, the near cache holds a shorter TTL than the servers.
+        let has_true_ttl = self.near().is_some_and(|near| near.settings().ttl.is_none());
+        let found = match has_true_ttl {
+            true => self.get_near(key, false, true, &mut |read, lent| {
+                (known, has_tags) = (read.known, lent.tagged().is_some())
+            }),
+            false => None,
+        };
+        let version = match found {
+            Some(_) if has_tags && !self.contains(key).await? => None,
+            Some(found) => found?.and_then(|_| known.version()),
+            None => self.current_header(key).await?.map(|header| header.version),
+        };
+        Ok(version.map(|version| version.lifetime.left(self.backend.now_ms())))
+    }
+
+    /// Counts a read, and returns its record unless a tag has invalidated it.
+    pub(super) async fn current_record(
+        &self,
+        key: Key<'_>,
+        read: Result<Lookup, Error>,
+    ) -> Result<Option<Record<'static>>, Error> {
+        let Ok(Lookup::Hit(record)) = read else {
+            return self.count_read(key, true, read, &mut |_, _| {}).map(|_| None);
+        };
+        self.count_read(key, true, Ok(Lookup::Hit(Record::without_value(record.header))), &mut |_, _| {})?;
+        Ok(self.unless_invalidated(key, record).await)
+    }
+
+    /// A record, unless one of its tags was invalidated. It is removed then.
+    pub(super) async fn unless_invalidated(&self, key: Key<'_>, record: Record<'static>) -> Option<Record<'static>> {
+        let (seen, value) = (record.header.version.timestamp, Value::stored(&record.value, record.header.form));
+        (!record.header.has_tags || self.keep_if_current(key, seen, value).await).then_some(record)
+    }
+
+    /// The header of a key's valid value. The value itself is read only if it has tags to check.
+    pub(super) async fn current_header(&self, key: Key<'_>) -> Result<Option<Header>, Error> {
+        let header = self.header(key).await?;
+        let is_invalidated = header.is_some_and(|header| header.has_tags) && !self.contains(key).await?;
+        Ok(header.filter(|_| !is_invalidated))
+    }
+}

@@ -1,0 +1,147 @@
+//! The puts that callers make: `put`, with or without a condition or tags, and `put_many`. The third way to store a value is a fill.
+
+use super::Client;
+use crate::model::config::Quorum;
+use crate::model::error::{Error, short};
+use crate::model::key::Key;
+use crate::model::version::Version;
+use crate::model::write::{Condition, Write};
+use crate::remote::backend::{Backend, WriteOptions};
+use crate::store::Outcome;
+use crate::store::retry::{Attempt, Written, retry_after_skew};
+use crate::values::{Packed, ValueCodec};
+
+/// The largest stored value. Valkey and Redis allow 512 MiB, including our header.
+pub(in crate::remote) const VALUE_BYTES_MAX: u64 = (512 << 20) - REQUEST_OVERHEAD_BYTES;
+
+/// What a put's command needs besides the key and the value: the header, the prefix and the script's arguments.
+const REQUEST_OVERHEAD_BYTES: u64 = 1024;
+
+/// A value may take this fraction of a server's `maxmemory`. The server holds it several times during the write, and would
+/// evict everything else for a larger one.
+const MEMORY_DIVISOR: u64 = 4;
+
+/// Values up to this size skip the check against the servers' memory.
+const ALWAYS_FITS_BYTES: u64 = 64 << 10;
+
+impl<B: Backend> Client<B> {
+    /// Compresses, signs and writes a value with its encoded tags. A put that lost only to clock skew is repeated.
+    ///
+    /// # Errors
+    /// Those of [`ValueCodec::pack`] and of [`Store::write`](crate::store::Store::write).
+    pub async fn put(
+        &self,
+        codec: &ValueCodec,
+        put: Write<'_>,
+        tags: &[u8],
+        quorum: Option<Quorum>,
+    ) -> Result<Written, Error> {
+        let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
+        if outcome.newest {
+            return Ok((Attempt::of(&put, outcome), None));
+        }
+        Box::pin(self.retry_put(codec, put, tags, outcome, quorum)).await
+    }
+
+    /// Puts many values, each as [`Client::put`] does, with one message per server. The results end with the first value that
+    /// cannot be packed: the values after it are not tried.
+    pub async fn put_many(
+        &self,
+        codec: &ValueCodec,
+        puts: &[Write<'_>],
+        quorum: Option<Quorum>,
+    ) -> Vec<Result<Written, Error>> {
+        let mut packed = Vec::with_capacity(puts.len());
+        let failed = puts.iter().try_for_each(|&put| codec.pack(put).map(|one| packed.push(one))).err();
+        let writes: Vec<_> = packed.iter().map(Packed::write).collect();
+        let mut all = Vec::with_capacity(puts.len());
+        for (&put, result) in puts.iter().zip(self.write_all(&writes, quorum).await) {
+            all.push(match result {
+                Ok(outcome) if !outcome.newest => Box::pin(self.retry_put(codec, put, &[], outcome, quorum)).await,
+                result => result.map(|outcome| (Attempt::of(&put, outcome), None)),
+            });
+        }
+        all.extend(failed.map(Err));
+        all
+    }
+
+    /// Finds out why a put was rejected, and repeats it if that was clock skew: see [`retry_after_skew`].
+    async fn retry_put(
+        &self,
+        codec: &ValueCodec,
+        put: Write<'_>,
+        tags: &[u8],
+        rejected: Outcome,
+        quorum: Option<Quorum>,
+    ) -> Result<Written, Error> {
+        let why = |tried: Attempt| async move { Ok(self.why_refused(put.key, tried.timestamp, tried.by_clock).await) };
+        let again = || async move {
+            let put = Write { version: Version { timestamp: self.backend.stamp(), ..put.version }, ..put };
+            Ok(Attempt::of(&put, self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?))
+        };
+        retry_after_skew(Attempt::of(&put, rejected), put.only, why, again).await
+    }
+
+    /// The size of an entry, or [`Error::ValueTooLarge`] if one of its servers could not hold it.
+    pub(in crate::remote) fn check_size(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {
+        let bytes = (key.bytes().len() + value_bytes) as u64;
+        if bytes <= ALWAYS_FITS_BYTES {
+            return Ok(bytes);
+        }
+        let (roster, owners) = (self.backend.roster(), self.backend.owners_of(self.backend.partition_of(key)));
+        let memories = roster.servers.iter().filter(|of| owners.contains(&of.id())).filter_map(|of| of.memory.as_ref());
+        let least = memories.map(|memory| memory.bytes_max).filter(|&bytes_max| bytes_max > 0).min();
+        let bytes_max = least.map_or(VALUE_BYTES_MAX, |least| VALUE_BYTES_MAX.min(least / MEMORY_DIVISOR));
+        let limits = owners.iter().filter_map(|&id| self.backend.request_bytes_max(id));
+        let bytes_max = limits.map(|limit| limit.saturating_sub(REQUEST_OVERHEAD_BYTES)).fold(bytes_max, u64::min);
+        if bytes > bytes_max {
+            return Err(Error::ValueTooLarge { key: Some(short(key.bytes())), bytes, bytes_max });
+        }
+        Ok(bytes)
+    }
+
+    /// Applies one put or remove, with or without a condition.
+    pub(in crate::remote) async fn write_one(
+        &self,
+        write: Write<'_>,
+        quorum: Option<Quorum>,
+    ) -> Result<Outcome, Error> {
+        self.check_size(write.key, write.value_bytes())?;
+        // The replica that decides may have evicted a value that others still have.
+        if write.only == Condition::IfAbsent
+            && !self.backend.decides_on_server()
+            && self.header(write.key).await?.is_some()
+        {
+            // The caller's next read must find that value, not a cached miss.
+            self.invalidate(write.key);
+            return Ok(Outcome { newest: false, was_live: true, reached: 0 });
+        }
+        // Refresh first, so that the check below sees a clear that the write itself would only learn of afterwards.
+        self.backend.ready().await?;
+        if write.only.may_be_cleared(self.backend.last_clear().map(|cleared| cleared.version.timestamp))
+            && self.header(write.key).await?.map(|header| header.version.timestamp) != write.only.seen()
+        {
+            self.invalidate(write.key);
+            return Ok(Outcome { newest: false, was_live: false, reached: 0 });
+        }
+        self.count_write(&write, self.write(write, &WriteOptions { quorum, ..WriteOptions::default() }).await)
+    }
+
+    /// Applies many writes: with one message per server, unless one has a condition or is too large.
+    pub(in crate::remote) async fn write_all(
+        &self,
+        writes: &[Write<'_>],
+        quorum: Option<Quorum>,
+    ) -> Vec<Result<Outcome, Error>> {
+        let is_simple =
+            |write: &Write<'_>| !write.only.is_condition() && self.check_size(write.key, write.value_bytes()).is_ok();
+        if !writes.iter().all(is_simple) {
+            let mut all = Vec::with_capacity(writes.len());
+            for write in writes {
+                all.push(self.write_one(*write, quorum).await);
+            }
+            return all;
+        }
+        self.count_writes(writes, self.write_many(writes, &WriteOptions { quorum, ..WriteOptions::default() }).await)
+    }
+}

@@ -1,0 +1,95 @@
+//! The removes that callers make: with a timestamp, of whatever a key holds, or on a condition.
+
+use super::{Client, single};
+use crate::model::config::Quorum;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::version::Timestamp;
+use crate::model::write::{Condition, Write};
+use crate::remote::backend::{Backend, WriteOptions, WriteOutcome};
+use crate::store::retry::{Attempt, Written};
+use crate::store::{Outcome, compare};
+
+impl<B: Backend> Client<B> {
+    /// Removes a key unless it is newer than `timestamp`. Without a timestamp, removes its current value.
+    ///
+    /// # Errors
+    /// Those of [`Store::write`](crate::store::Store::write).
+    pub async fn remove(
+        &self,
+        key: Key<'_>,
+        timestamp: Option<Timestamp>,
+        quorum: Option<Quorum>,
+    ) -> Result<Written, Error> {
+        single(self.remove_many(&[key], timestamp, quorum).await)
+    }
+
+    /// Removes many keys, each as [`Client::remove`] does, with one message per server.
+    pub async fn remove_many(
+        &self,
+        keys: &[Key<'_>],
+        timestamp: Option<Timestamp>,
+        quorum: Option<Quorum>,
+    ) -> Vec<Result<Written, Error>> {
+        let (by_clock, timestamp) = (timestamp.is_none(), timestamp.unwrap_or_else(|| self.backend.stamp()));
+        let removes: Vec<_> = keys.iter().map(|&key| Write::remove(key, timestamp)).collect();
+        let results = match by_clock {
+            true => self.count_writes(&removes, self.remove_many_by_clock(keys, quorum).await),
+            false => self.write_all(&removes, quorum).await,
+        };
+        let mut all = Vec::with_capacity(keys.len());
+        for (&key, result) in keys.iter().zip(results) {
+            let reason = match result {
+                Ok(Outcome { newest: false, .. }) => Some(self.why_refused(key, timestamp, by_clock).await),
+                _ => None,
+            };
+            all.push(result.map(|outcome| (Attempt { timestamp, by_clock, outcome }, reason)));
+        }
+        all
+    }
+
+    /// Removes a key on a condition.
+    ///
+    /// # Errors
+    /// Those of [`Store::write`](crate::store::Store::write).
+    pub async fn remove_if(&self, key: Key<'_>, only: Condition, quorum: Option<Quorum>) -> Result<Outcome, Error> {
+        let seen = match only {
+            Condition::IfNothingSince(seen) => Some(seen),
+            _ => self.newest_timestamp(key).await,
+        };
+        self.write_one(compare::remove(key, only, seen, self.backend.stamp()), quorum).await
+    }
+
+    /// Removes a key's current value.
+    ///
+    /// The tombstone gets the clock's timestamp. If the entry has a user's version number, or a timestamp far in the future,
+    /// the tombstone gets that one, so that the next version can still be written.
+    ///
+    /// # Errors
+    /// Those of [`Client::write_many`].
+    pub async fn remove_by_clock(&self, key: Key<'_>, quorum: Option<Quorum>) -> Result<WriteOutcome, Error> {
+        single(self.remove_many_by_clock(&[key], quorum).await?)
+    }
+
+    /// Removes the current values of keys, each as [`Client::remove_by_clock`] does, with one message per server.
+    async fn remove_many_by_clock(
+        &self,
+        keys: &[Key<'_>],
+        quorum: Option<Quorum>,
+    ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
+        self.backend.ready().await?;
+        let (removes_current, mut own) = (self.backend.decides_on_server(), vec![None; keys.len()]);
+        if !removes_current {
+            for (own, replicas) in own.iter_mut().zip(self.backend.inspect(keys).await) {
+                let newest =
+                    replicas.iter().filter_map(|of| of.held.flatten()).map(|held| held.version.timestamp).max();
+                *own = newest.filter(|&timestamp| !self.backend.follows(timestamp));
+            }
+        }
+        // Not retried if it loses: the newer value may have been written because the key was already gone.
+        let stamp = self.backend.stamp();
+        let remove = |(&key, own): (_, Option<_>)| Write::remove(key, own.unwrap_or(stamp)).by_clock(own.is_none());
+        let removes: Vec<_> = keys.iter().zip(own).map(remove).collect();
+        self.write_many(&removes, &WriteOptions { quorum, removes_current, ..WriteOptions::default() }).await
+    }
+}

@@ -1,0 +1,41 @@
+//! One round of a client's background work. A thread of `Servers` runs it, and so does the simulator.
+
+use super::Client;
+use crate::remote::backend::{Backend, HEARTBEAT_MS, ServerState};
+use crate::remote::protocol::member::State;
+
+impl<B: Backend> Client<B> {
+    /// Sends a heartbeat, repeats invalidations, renews leases and repairs replicas. `last_repair_us` starts as `None`.
+    ///
+    /// `listen` follows the servers' invalidations once their states are known. `report` runs before the repair changes those states.
+    pub async fn tick(&self, last_repair_us: &mut Option<u64>, listen: impl FnOnce(), report: impl FnOnce()) {
+        let (backend, shared) = (&self.backend, self.backend.shared());
+        shared.take_heartbeat_request();
+        backend.heartbeat().await;
+        self.recover().await;
+        listen();
+        self.renew_fills().await;
+        self.send_touches().await;
+        let (is_fleet, now_us) = (!backend.decides_on_server(), backend.now_us());
+        let is_in_sync =
+            |of: &ServerState| of.state == State::Live && !shared.history.is_suspect(of.id(), None, None, now_us);
+        let were_all_in_sync = backend.roster().servers.iter().all(is_in_sync);
+        // A server that has just come back may lack the latest clear.
+        let is_recovering = !is_fleet && shared.history.has_suspects(now_us);
+        report();
+        if is_recovering || last_repair_us.is_none_or(|at_us| now_us >= at_us + HEARTBEAT_MS * 1000) {
+            backend.repair_tick().await;
+            self.measure_near().await;
+            *last_repair_us = Some(backend.now_us());
+        }
+        if is_fleet && !were_all_in_sync {
+            // Start using a repaired server now, not a second later.
+            backend.heartbeat().await;
+        }
+        let roster = backend.roster();
+        if roster.servers.len() - roster.up().count() >= usize::from(roster.replicas) {
+            // Other clients wait only briefly for this one to replay its invalidations.
+            shared.request_heartbeat();
+        }
+    }
+}
