@@ -60,3 +60,10 @@ def test_clients_follow_a_new_primary_and_healthy_shards_keep_working(name):
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_a_fleet_keeps_its_invariants_under_random_faults(seed):
     check("fleet-random", seed)
+
+
+@pytest.mark.timing
+@outside.needs("django_redis")
+@pytest.mark.parametrize("name", ["django-outages"])
+def test_a_django_site_loses_no_more_sessions_or_counters_than_with_django_redis(name):
+    check(name)
