@@ -68,7 +68,7 @@ bench-nodes: $(VENV)/installed ## measure in-process nodes: threads, compression
 bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on free-threaded Python
 	@tools/bench threads $(BENCH)
 beside: $(VENV)/installed ## compare with lru_cache, cachetools, diskcache and Redis clients, also under load
-	@tools/bench beside $(filter --quick,$(BENCH))
+	@tools/bench beside $(BENCH)
 
 simulate: $(VENV)/installed ## run the seeded fault simulation; SEEDS=1000000 for a long run
 	@$(BIN)/python -m distributed_consistent_cache simulate --seeds $(or $(SEEDS),10000) --first-seed $(or $(FIRST_SEED),0)

@@ -1,6 +1,6 @@
 """Measures what invalidations cost a server as the number of listening clients grows, and projects its limits.
 
-    python benches/fanout.py        `make beside` runs it too
+    python benches/fanout.py
 
 One writer without a near cache puts keys, while real clients listen from a second process. The server's own counters
 give the bytes and the CPU time. What the clients cause while idle is measured first, and subtracted from the writes.
@@ -20,11 +20,11 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final
 
+from comparison.setup import cpu_seconds
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._cli import loopback
 from distributed_consistent_cache._local import program
 from distributed_consistent_cache._text import table
-from server_load import cpu_seconds
 
 SIGNING_KEY: Final = os.urandom(32)
 VALUE: Final = {"a": 1, "b": "two", "c": 3.0, "d": None, "e": [1, 2]}

@@ -1,1 +1,1 @@
-"""The rows of `peers.py`, and how they are measured and printed."""
+"""The rows of `run.py`, and how they are measured and printed."""

@@ -15,9 +15,9 @@ from functools import partial
 from typing import Any, Final
 
 from distributed_consistent_cache._cli import loopback
-from server_load import cpu_seconds
 
-from .rows import THIS, Row, Sides, Turn, timed
+from .rows import THIS, Row, Rows, Sides, Turn, ratio_max, timed
+from .setup import Setup, cpu_seconds
 from .values import PAGE, RECORD
 
 VCACHE: Final = "django-vcache"
@@ -40,17 +40,20 @@ BATCHES_PER_CPU_TURN: Final = 20
 _numbers = itertools.count()
 
 
-def rows(installed: set[str], server: loopback.Server) -> Iterator[Row]:
+def rows(setup: Setup) -> Rows:
     """Return the rows."""
+    if not setup.has_servers:
+        return
+    installed, server = setup.installed(*PEERS), setup.server
 
-    def row(
-        name: str, turn: Callable[[Any], Turn], ratio_max: float | None, *peers: str, client_side: bool = True
-    ) -> Row:
+    def row(name: str, turn: Callable[[Any], Turn], limit: float | None, *peers: str, client_side: bool = True) -> Row:
         chosen = installed.intersection(peers or PEERS)
-        return Row(name, partial(sides, turn, chosen, server.url, client_side=client_side), ratio_max=ratio_max)
+        return Row(
+            name, partial(sides, turn, chosen, server.url, client_side=client_side), ratio_max(limit) if limit else None
+        )
 
-    def call(statement: str, setup: str = "") -> Callable[[Any], Turn]:
-        return partial(_timed_call, statement, setup)
+    def call(statement: str, prepare: str = "") -> Callable[[Any], Turn]:
+        return partial(_timed_call, statement, prepare)
 
     fresh_keys = "keys = iter(new_keys(calls))"
     stored_keys = "stored = new_keys(calls); cache.set_many(dict.fromkeys(stored, RECORD)); keys = iter(stored)"

@@ -7,10 +7,11 @@ from functools import partial
 from typing import Any, Final
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._cli import loopback
 
-from .rows import THIS, Row, Sides, timed
-from .values import PAGE, SHORT, SIGNING_KEY
+from .clients import connect
+from .rows import THIS, Row, Rows, Sides, ratio_max, timed
+from .setup import Setup
+from .values import PAGE, SHORT
 
 ENTRIES_MAX: Final = 10_000
 TTL_SECONDS: Final = 3600
@@ -25,18 +26,19 @@ PEERS: Final[dict[str, Callable[[Any], Any]]] = {
 CALLS: Final = ('f("user:1")', "f(1)", 'f("user:1", 2025)', 'f(user="user:1")', 'f("Zoë")')
 
 
-def rows(installed: set[str], server: loopback.Server | None) -> Iterator[Row]:
+def rows(setup: Setup) -> Rows:
     """Return the rows. Those on the near cache need a server."""
+    installed = setup.installed(*PEERS)
     for call in CALLS:
-        yield Row(f"memoized `{call}`", partial(_against_peers, installed, call, SHORT), ratio_max=1.5)
-    yield Row("memoized 11 kB `str`", partial(_against_peers, installed, CALLS[0], PAGE), ratio_max=3)
+        yield Row(f"memoized `{call}`", partial(_against_peers, installed, call, SHORT), ratio_max(1.5))
+    yield Row("memoized 11 kB `str`", partial(_against_peers, installed, CALLS[0], PAGE), ratio_max(3))
     places: dict[str, Callable[[], Cache[Any]]] = {"": _in_process}
-    if server is not None:
-        places[", near cache"] = partial(Cache.connect, server.url, prefix="hits:", signing_key=SIGNING_KEY, timeout=20)
+    if setup.has_servers:
+        places[", near cache"] = lambda: connect(setup.server.url, prefix="hits:")
     for place, open_cache in places.items():
-        yield Row(f"namespace `get`{place}", partial(_namespace, open_cache), ratio_max=1.3)
-        yield Row(f"`get_or_compute` hit{place}", partial(_get_or_compute, open_cache), ratio_max=1.3)
-        yield Row(f"memoized, two tags and `stale`{place}", partial(_tags_and_stale, open_cache), ratio_max=1.5)
+        yield Row(f"namespace `get`{place}", partial(_namespace, open_cache), ratio_max(1.3))
+        yield Row(f"`get_or_compute` hit{place}", partial(_get_or_compute, open_cache), ratio_max(1.3))
+        yield Row(f"memoized, two tags and `stale`{place}", partial(_tags_and_stale, open_cache), ratio_max(1.5))
 
 
 def _in_process() -> Cache[Any]:

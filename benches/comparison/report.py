@@ -17,7 +17,7 @@ def text(results: Sequence[Result]) -> str:
     plain = [[cell.replace("`", "") for cell in row] for row in rows]
     outcomes = [outcome for _, outcome in verdicts if outcome]
     summary = f"{outcomes.count('met')} of {len(outcomes)} targets are met."
-    return f"{table([*HEADERS, 'at most', ''], plain, left=2)}\n\n{summary}"
+    return f"{table([*HEADERS, 'target', ''], plain, left=2)}\n\n{summary}"
 
 
 def markdown(results: Sequence[Result]) -> str:
@@ -28,22 +28,24 @@ def markdown(results: Sequence[Result]) -> str:
 
 def _cells(result: Result) -> list[str]:
     others = ", ".join(f"{name} {_figure(figure)}" for name, figure in result.others.items())
-    return [result.row.name, others, _figure(result.this), "" if result.ratio is None else f"{result.ratio:.2f}"]
+    return [result.name, others, _figure(result.this), "" if result.ratio is None else f"{result.ratio:.2f}"]
 
 
 def _verdict(result: Result) -> tuple[str, str]:
     """Return the target and the outcome. A ratio without a peer has no outcome."""
-    row = result.row
-    if row.count_max is not None:
-        return f"{row.count_max:g}", "met" if result.this <= row.count_max else "MISSED"
-    if row.ratio_max is None:
+    target = result.target
+    if target is None:
         return "", ""
-    outcome = "" if result.ratio is None else "met" if result.ratio <= row.ratio_max else "MISSED"
-    return f"{row.ratio_max:.1f} x", outcome
+    shown = f"{'>=' if target.is_minimum else '<='} {target.limit:g}{' x' if target.is_ratio else ''}"
+    measured = result.ratio if target.is_ratio else result.this
+    if measured is None:
+        return shown, ""
+    is_met = measured >= target.limit if target.is_minimum else measured <= target.limit
+    return shown, "met" if is_met else "MISSED"
 
 
 def _figure(number: float) -> str:
-    """Format a number with at least two significant digits, and a count without decimals."""
-    if number >= 10 or number.is_integer():
+    """Format a number with two decimals, and a count or a large number without."""
+    if number >= 10 or number == int(number):
         return f"{number:,.0f}"
-    return f"{number:.1f}" if number >= 1 else f"{number:.2f}"
+    return f"{number:.2f}"

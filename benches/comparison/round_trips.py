@@ -5,26 +5,29 @@ once, and heartbeats do not count.
 """
 
 import contextlib
+import importlib
+import statistics
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
-from distributed_consistent_cache import Cache
 from distributed_consistent_cache._cli import loopback
-from distributed_consistent_cache._local import program
-from proxy import delaying_proxy
 
 from . import django_backends
+from .clients import connect
 from .django_backends import new_keys
-from .rows import THIS, Row, Sides, Turn
-from .values import RECORD, SHORT, SIGNING_KEY
+from .proxy import delaying_proxy
+from .rows import THIS, Experiment, Result, Row, Rows, Sides, Target, Turn, figure, seconds_of
+from .setup import Setup, new_server
+from .values import RECORD, SHORT
 
 # Far above the work of a call and the lateness of the proxy's timers.
 DELAY_SECONDS: Final = 0.025
 # Other load can only make a call slower, so the fastest of these counts.
 ATTEMPTS: Final = 2
+GREENLETS: Final = 100
+GREENLET_DELAY_SECONDS: Final = 0.02
 IDLE_KEYS: Final = 20_000
 IDLE_SECONDS: Final = 2.0
 
@@ -41,24 +44,23 @@ DJANGO_CALLS: Final[dict[str, tuple[int, Callable[[Any, list[str]], object], int
 }
 
 
-def rows(installed: set[str], server: loopback.Server) -> Iterator[Row]:
+def rows(setup: Setup) -> Rows:
     """Return the rows."""
+    if not setup.has_servers:
+        return
+    installed, server = setup.installed(django_backends.VCACHE), setup.server
     for name, (stored, call, count_max) in DJANGO_CALLS.items():
         sides = partial(_django, installed, server, stored, call)
-        yield Row(f"round trips: Django {name}", sides, count_max=count_max, rounds=1)
-    yield Row("round trips: memoized miss", partial(_fill, server, 0), count_max=2, rounds=1)
-    yield Row("round trips: memoized miss, three new tags", partial(_fill, server, 3), count_max=3, rounds=1)
-    yield Row(f"commands per second: idle client, {IDLE_KEYS:,} keys", partial(_idle, server.folder / "idle"), rounds=1)
+        yield Row(f"round trips: Django {name}", sides, Target(count_max), rounds=1)
+    yield Row("round trips: memoized miss", partial(_fill, server, 0), Target(2), rounds=1)
+    yield Row("round trips: memoized miss, three new tags", partial(_fill, server, 3), Target(3), rounds=1)
+    if setup.installed("gevent"):
+        yield Experiment(f"round trips: {GREENLETS} greenlets get a key each", partial(_greenlets, server))
+    yield Row(f"commands per second: idle client, {IDLE_KEYS:,} keys", _idle, rounds=1)
 
 
 def _count(prepare: Callable[[], Callable[[], object]]) -> Turn:
-    def attempt() -> float:
-        call = prepare()
-        began = time.perf_counter()
-        call()
-        return (time.perf_counter() - began) // DELAY_SECONDS
-
-    return lambda: min(attempt() for _ in range(ATTEMPTS))
+    return lambda: min(seconds_of(prepare()) for _ in range(ATTEMPTS)) // DELAY_SECONDS
 
 
 @contextlib.contextmanager
@@ -69,14 +71,13 @@ def _distant(server: loopback.Server) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _django(
-    installed: set[str], server: loopback.Server, stored: int, call: Callable[[Any, list[str]], object]
+    peers: set[str], server: loopback.Server, stored: int, call: Callable[[Any, list[str]], object]
 ) -> Iterator[Sides]:
     def prepare(cache: Any) -> Callable[[], object]:
         if keys := new_keys(stored):
             cache.set_many(dict.fromkeys(keys, RECORD))
         return partial(call, cache, keys)
 
-    peers = installed & {django_backends.VCACHE}
     with (
         _distant(server) as url,
         django_backends.sides(lambda cache: _count(partial(prepare, cache)), peers, url, client_side=True) as sides,
@@ -86,7 +87,7 @@ def _django(
 
 @contextlib.contextmanager
 def _fill(server: loopback.Server, tags: int) -> Iterator[Sides]:
-    with _distant(server) as url, _connect(url, "fill:") as cache:
+    with _distant(server) as url, connect(url, prefix="fill:") as cache:
 
         @cache.memoize(ttl=300, tags=lambda user: [f"{user}:{number}" for number in range(tags)])
         def report(user: str) -> str:
@@ -96,7 +97,7 @@ def _fill(server: loopback.Server, tags: int) -> Iterator[Sides]:
 
 
 @contextlib.contextmanager
-def _idle(folder: Path) -> Iterator[Sides]:
+def _idle() -> Iterator[Sides]:
     def turn() -> float:
         before, began = int(server.info("total_commands_processed")), time.perf_counter()
         time.sleep(IDLE_SECONDS)
@@ -104,10 +105,28 @@ def _idle(folder: Path) -> Iterator[Sides]:
         return (int(server.info("total_commands_processed")) - before - 1) / (time.perf_counter() - began)
 
     # The peers of earlier rows leave heartbeats running, so this row has its own server.
-    with loopback.server(str(program()), folder) as server, _connect(server.url, "idle:") as cache:
+    with new_server() as server, connect(server.url, prefix="idle:") as cache:
         cache.put_many(dict.fromkeys(new_keys(IDLE_KEYS), SHORT))
         yield {THIS: turn}
 
 
-def _connect(url: str, prefix: str) -> Cache[Any]:
-    return Cache.connect(url, prefix=prefix, signing_key=SIGNING_KEY, timeout=20)
+def _greenlets(server: loopback.Server) -> Iterator[Result]:
+    gevent = importlib.import_module("gevent")
+    # Monkey-patching would have imported these.
+    for name in ("gevent.socket", "gevent.lock"):
+        importlib.import_module(name)
+    gevent.sleep(0)
+    items = {f"key:{number}": number for number in range(GREENLETS)}
+
+    def get_all() -> None:
+        greenlets = gevent.joinall([gevent.spawn(cache.get_value, key) for key in items])
+        assert sorted(one.value for one in greenlets) == list(items.values())
+
+    with (
+        delaying_proxy(server.port, GREENLET_DELAY_SECONDS) as port,
+        connect(f"redis://{loopback.HOST}:{port}", prefix="greenlets:", near=None) as cache,
+    ):
+        cache.put_many(items)
+        trips = [seconds_of(get_all) / GREENLET_DELAY_SECONDS for _ in range(9)]
+    yield figure("on a new connection", trips[0])
+    yield figure("later", statistics.median(trips))

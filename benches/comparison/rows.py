@@ -10,8 +10,8 @@ import random
 import statistics
 import time
 import timeit
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
 THIS: Final = "this"
@@ -26,54 +26,100 @@ Sides: TypeAlias = Mapping[str, Turn]
 
 
 @dataclass(frozen=True)
-class Row:
-    """What to measure. Lower figures are better."""
+class Target:
+    """A limit on a figure, or on its ratio to the best other side."""
 
-    name: str
-    # Sets up the sides, one of which is `THIS`. It is called only if the row is selected.
-    sides: Callable[[], contextlib.AbstractContextManager[Sides]]
-    # The highest acceptable ratio to the best other side.
-    ratio_max: float | None = None
-    # The highest acceptable figure, for rows that count something.
-    count_max: float | None = None
-    # A fixed number of rounds, for figures that hardly vary.
-    rounds: int | None = None
+    limit: float
+    is_ratio: bool = False
+    is_minimum: bool = False
+
+
+def ratio_max(limit: float) -> Target:
+    """Return the highest acceptable ratio to the best other side."""
+    return Target(limit, is_ratio=True)
 
 
 @dataclass(frozen=True)
 class Result:
-    """The figures of a row."""
+    """One line of the table."""
 
-    row: Row
+    name: str
     this: float
     others: Mapping[str, float]
+    target: Target | None = None
+    is_rate: bool = False
 
     @property
     def ratio(self) -> float | None:
         """This cache's figure divided by the best other one, or None if there is none."""
-        best = min(self.others.values(), default=0)
+        best = (max if self.is_rate else min)(self.others.values(), default=0)
         return self.this / best if best else None
 
 
-def measure(row: Row, seconds: float) -> Result:
-    """Run rounds for about this long, after one that is not counted."""
-    with row.sides() as sides:
-        figures: dict[str, list[float]] = {name: [] for name in sides}
-        for turn in sides.values():
-            turn()
-        deadline = time.monotonic() + (0 if row.rounds else seconds)
-        while len(figures[THIS]) < (row.rounds or ROUNDS_MIN) or time.monotonic() < deadline:
-            for name in random.sample(list(sides), len(sides)):
-                figures[name].append(sides[name]())
-    medians = {name: statistics.median(turns) for name, turns in figures.items()}
-    return Result(row, medians.pop(THIS), medians)
+@dataclass(frozen=True)
+class Row:
+    """A comparison. Lower figures are better, unless they are rates."""
+
+    name: str
+    # Sets up the sides, one of which is `THIS`. It is called only if the row is selected.
+    sides: Callable[[], contextlib.AbstractContextManager[Sides]]
+    target: Target | None = None
+    # A fixed number of rounds, for figures that hardly vary and for long turns.
+    rounds: int | None = None
+    is_rate: bool = False
+
+    def measure(self, seconds: float) -> list[Result]:
+        """Run rounds for about this long, after one that is not counted."""
+        with self.sides() as sides:
+            figures: dict[str, list[float]] = {name: [] for name in sides}
+            for turn in sides.values():
+                turn()
+            deadline = time.monotonic() + (0 if self.rounds else seconds)
+            while len(figures[THIS]) < (self.rounds or ROUNDS_MIN) or time.monotonic() < deadline:
+                for name in random.sample(list(sides), len(sides)):
+                    figures[name].append(sides[name]())
+        medians = {name: statistics.median(turns) for name, turns in figures.items()}
+        return [Result(self.name, medians.pop(THIS), medians, self.target, self.is_rate)]
 
 
-def timed(statement: str, *, setup: str = "", **names: object) -> Turn:
+@dataclass(frozen=True)
+class Experiment:
+    """A row that runs once and has several figures. Each gets a line, whose name continues the row's."""
+
+    name: str
+    run: Callable[[], Iterable[Result]]
+
+    def measure(self, _seconds: float) -> list[Result]:
+        """Run it."""
+        return [replace(result, name=f"{self.name}: {result.name}") for result in self.run()]
+
+
+Rows: TypeAlias = Iterator[Row | Experiment]
+
+
+def figure(name: str, value: float, target: Target | None = None) -> Result:
+    """Return a result that is compared with nothing."""
+    return Result(name, value, {}, target)
+
+
+def seconds_of(call: Callable[[], object]) -> float:
+    """Return the wall time of one call."""
+    began = time.perf_counter()
+    call()
+    return time.perf_counter() - began
+
+
+def percentile(samples: Sequence[float], share: float) -> float:
+    """Return the sample that this share of the samples is below."""
+    return sorted(samples)[int(len(samples) * share)]
+
+
+def timed(statement: str, *, setup: str = "", per: int = 1, **names: object) -> Turn:
     """Return a turn that gives the microseconds of a statement, with the garbage collector on.
 
     The statement is compiled into the timing loop, so no wrapper adds to its time. `setup` runs before each turn and
-    is not timed. Both can use `names`, and `calls`, which is the number of calls in the turn.
+    is not timed. Both can use `names`, and `calls`, which is the number of calls in the turn. The time is divided
+    by `per`, for a statement that handles several keys.
     """
     scope = {**names, "gc": gc}
     timer = timeit.Timer(statement, f"gc.enable()\n{setup}", globals=scope)
@@ -87,4 +133,4 @@ def timed(statement: str, *, setup: str = "", **names: object) -> Turn:
     seconds_per_call(calls)
     for _ in range(2):
         calls = max(1, round(TURN_SECONDS / min(seconds_per_call(calls) for _ in range(3))))
-    return lambda: seconds_per_call(calls) * 1e6
+    return lambda: seconds_per_call(calls) / per * 1e6

@@ -3,11 +3,27 @@
 import os
 import random
 import string
-from typing import Final
+from typing import Any, Final
 
 SIGNING_KEY: Final = os.urandom(32)
 SHORT: Final = (string.ascii_letters * 2)[:100]
 RECORD: Final = {"a": 1, "b": "two", "c": 3.0, "d": None, "e": [1, 2]}
+PROTOCOL: Final = 5
+
+
+def names(count: int) -> list[str]:
+    """Return keys that equal those of the last call but are other objects, like keys that a caller builds."""
+    return [f"key:{index:012d}" for index in range(count)]
+
+
+def small_items(count: int) -> dict[str, bytes]:
+    """Return entries with 16-byte keys and 100-byte values."""
+    return {key: f"{index:0100d}".encode() for index, key in enumerate(names(count))}
+
+
+def record(index: int) -> dict[str, Any]:
+    """Return a dict of five fields."""
+    return {"id": index, "name": f"user {index}", "mail": f"u{index}@example.org", "active": True, "score": index / 7}
 
 
 def _page(length: int) -> str:

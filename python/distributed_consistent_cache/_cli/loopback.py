@@ -1,4 +1,4 @@
-"""Temporary Valkey or Redis servers and Clusters on 127.0.0.1. Used by the demo and by `benches/cluster.py`.
+"""Temporary Valkey or Redis servers and Clusters on 127.0.0.1. Used by the demo and by the benchmarks.
 
 Invariant: every process is killed at the end of its `with` block. Setup commands go through a Unix socket in the
 caller's folder, so they cannot reach another program that took the same port.

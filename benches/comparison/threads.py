@@ -1,26 +1,22 @@
-"""Measures how reads scale with threads on free-threaded Python, beside cachebox and moka-py if they are installed.
+"""Rows for how reads scale with threads on free-threaded Python, compared with cachebox and moka-py.
 
-    make bench-threads                             builds the wheel, installs the peers and runs this
-    python benches/threads.py --threads 8 near     only the rows whose names contain one of these words
-
-Each row gives the speed-up of N threads over one, and its share of the speed-up that the same calls reach when each
-thread has a cache of its own. The four runs alternate, and the fastest of each counts, since noise only slows a run.
+The share is the speed-up of N threads over one, divided by the speed-up when each thread has its own cache. The four
+runs alternate, and the fastest of each counts, since noise only slows a run.
 """
 
-import argparse
 import contextlib
 import importlib
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._cli import loopback
-from distributed_consistent_cache._local import program
+
+from .rows import Experiment, Result, Rows, figure
+from .setup import Setup
 
 Read: TypeAlias = Callable[[str], object]
 # Makes a cache that holds these keys, and returns the function that reads one.
@@ -51,26 +47,26 @@ def memoized(decorator: Callable[[Read], Read], keys: list[str]) -> Read:
     return function
 
 
-def subjects(url: str | None, caches: contextlib.ExitStack) -> Iterator[tuple[str, Subject]]:
+def subjects(setup: Setup, caches: contextlib.ExitStack) -> Iterator[tuple[str, Subject]]:
     """Return what can be measured here, by name."""
 
     def in_process() -> Cache[Any]:
         return caches.enter_context(Cache.from_url("memory://"))
 
     def near() -> Cache[Any]:
-        assert url is not None
-        return caches.enter_context(Cache.connect(url, prefix=f"{time.monotonic_ns()}:", unsigned=True, timeout=10))
+        prefix = f"{time.monotonic_ns()}:"
+        return caches.enter_context(Cache.connect(setup.server.url, prefix=prefix, unsigned=True, timeout=10))
 
     yield "get, memory://", lambda keys: filled(in_process(), keys)
     yield "memoized, memory://", lambda keys: memoized(in_process().memoize(ttl=3600), keys)
-    if url is not None:
+    if setup.has_servers:
         yield "get, near", lambda keys: filled(near(), keys)
         yield "memoized, near", lambda keys: memoized(near().memoize(ttl=3600), keys)
-    with contextlib.suppress(ImportError):
+    if setup.installed("cachebox"):
         cachebox = importlib.import_module("cachebox")
         yield "get, cachebox", lambda keys: cachebox.LRUCache(1 << 20, dict.fromkeys(keys, VALUE)).get
         yield "memoized, cachebox", lambda keys: memoized(cachebox.cached(cachebox.LRUCache(1 << 20)), keys)
-    with contextlib.suppress(ImportError):
+    if setup.installed("moka-py"):
         moka = importlib.import_module("moka_py")
         yield "get, moka-py", lambda keys: filled(moka.Moka(1 << 20), keys)
         yield "memoized, moka-py", lambda keys: memoized(moka.cached(maxsize=1 << 20), keys)
@@ -99,7 +95,7 @@ def calls_per_second(work: list[tuple[Read, list[str]]]) -> float:
     return len(work) * CALLS_PER_RUN / (max(ended for _, ended in spans) - min(began for began, _ in spans))
 
 
-def measure(subject: Subject, keys: list[list[str]], rounds: int) -> str:
+def measure(subject: Subject, keys: list[list[str]], rounds: int) -> Iterator[Result]:
     """Return the figures of one row. `keys` has a list for each thread."""
     every = sorted({key for own in keys for key in own})
     alone, common = subject(every), subject(every)
@@ -107,38 +103,21 @@ def measure(subject: Subject, keys: list[list[str]], rounds: int) -> str:
     runs = [[(alone, keys[0])], [(common, own) for own in keys], apart[:1], apart]
     rates = [[calls_per_second(run) for run in runs] for _ in range(rounds)]
     one, many, one_apart, many_apart = map(max, zip(*rates, strict=True))
-    speed_up, ideal = many / one, many_apart / one_apart
-    return f"{one / 1e6:10.2f} {many / 1e6:10.2f} {speed_up:9.2f} {ideal:9.2f} {speed_up / ideal:6.2f}"
+    yield Result("million calls per second", many / 1e6, {"one thread": one / 1e6}, is_rate=True)
+    yield figure("share", many / one / (many_apart / one_apart))
 
 
-def main() -> None:
-    """Measure the selected rows and print the table."""
-    parser = argparse.ArgumentParser(description="Measure how reads scale with threads.")
-    parser.add_argument("words", nargs="*", help="measure only the rows whose names contain one of these")
-    parser.add_argument("--threads", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=41)
-    arguments = parser.parse_args()
-    threads = range(arguments.threads)
+def rows(setup: Setup) -> Rows:
+    """Return the rows."""
+    if getattr(sys, "_is_gil_enabled", lambda: True)():
+        print("The GIL is enabled, so threads cannot run in parallel. Use a free-threaded Python.", file=sys.stderr)
+    threads = range(setup.threads)
     workloads = {
         "different keys": [[f"user:{thread}:{number}" for number in range(KEYS_PER_THREAD)] for thread in threads],
         "one hot key": [["user:1"] for _ in threads],
     }
-    print(f"{'million calls a second':36} {'1 thread':>10} {len(threads):>2} threads  speed-up  unshared  share")
-    with contextlib.ExitStack() as stack:
-        url = None
-        if found := program():
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dccache-bench-")))
-            url = stack.enter_context(loopback.server(found, folder / "server")).url
-        caches = stack.enter_context(contextlib.ExitStack())
-        for name, subject in subjects(url, caches):
-            for workload, keys in workloads.items():
-                row = f"{name}, {workload}"
-                if any(word in row for word in arguments.words or [""]):
-                    print(f"{row:36} {measure(subject, keys, arguments.rounds)}", flush=True)
-                    caches.close()
-    if getattr(sys, "_is_gil_enabled", lambda: True)():
-        print("The GIL is enabled, so threads cannot run in parallel. Use a free-threaded Python.")
-
-
-if __name__ == "__main__":
-    main()
+    caches = contextlib.ExitStack()
+    for name, subject in subjects(setup, caches):
+        for workload, keys in workloads.items():
+            with caches:
+                yield Experiment(f"{name}, {workload}", partial(measure, subject, keys, setup.scaled(41)))
