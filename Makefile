@@ -25,7 +25,7 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust build-rust-tests \
-  test-simulators test-timing
+  test-package test-simulators test-timing
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -36,7 +36,7 @@ demo: $(VENV)/installed ## build the package, install it into .venv and run it o
 
 test: | tools ## the everyday check: lints, types and the deterministic tests, on a quick build
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) target/quick-package/installed lint-python clippy build-rust-tests
+	@$(MAKE) $(IN_PARALLEL) test-package lint-python clippy build-rust-tests
 	@tools/run-tests rust python
 	@$(STAGE) --report
 	@echo "== make test passed; make test-full runs the remaining tests"
@@ -110,6 +110,9 @@ lint-rust: | tools
 	  cargo check --quiet --manifest-path fuzz/Cargo.toml --no-default-features --target-dir target
 build-rust-tests: | tools
 	@$(STAGE) "cargo: build the Rust tests" cargo test --quiet --no-run --lib --tests
+# After the lints, because stubtest and mypy share a cache.
+test-package: target/quick-package/installed lint-python
+	@tools/run-tests package
 test-simulators test-timing: test-%: $(VENV)/installed $(VENV)/dev-tools
 	@tools/run-tests $*
 

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 import pytest
 from hypothesis import HealthCheck, settings
 
+import servers
 from outside import LEFT_OUT
 
 # Every run tries the same examples, and none fails because the machine is slow.
@@ -32,7 +33,7 @@ settings.load_profile("tests")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # These files take a minute or more each. In alphabetical order they would come last, and run while other workers idle.
-START_FIRST = ("tests_py/transactions/", "tests_py/served/test_dashboard.py")
+START_FIRST = ("tests_py/transactions/", "tests_py/served/test_dashboard.py", "tests_py/commands/test_demo.py")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -94,6 +95,40 @@ def _private_temporary_folder(tmp_path_factory: pytest.TempPathFactory) -> Itera
         yield
         # Caches that tests left open now lose their servers. Their warnings would bury the summary of the run.
         logging.disable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _no_caches_of_earlier_modules() -> None:
+    """A cache in a reference cycle runs until it is collected, and would log into the records of other tests."""
+    gc.collect()
+
+
+@pytest.fixture
+def start_server() -> Iterator[Callable[..., servers.Server]]:
+    """Starts a `servers.Server`, which is killed after the test."""
+    with contextlib.ExitStack() as stack:
+
+        def start(*options: str, executable: str | None = None) -> servers.Server:
+            server = servers.Server(*options, executable=executable)
+            stack.callback(server.kill)
+            return server
+
+        yield start
+
+
+@pytest.fixture
+def ctrl_c() -> Iterator[Callable[[float], threading.Timer]]:
+    """Sends this process SIGINT after so many seconds."""
+    timers: list[threading.Timer] = []
+
+    def press(seconds: float) -> threading.Timer:
+        timers.append(threading.Timer(seconds, os.kill, (os.getpid(), signal.SIGINT)))
+        timers[-1].start()
+        return timers[-1]
+
+    yield press
+    for timer in timers:
+        timer.join()
 
 
 class RunProgram(Protocol):

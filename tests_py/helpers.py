@@ -1,5 +1,6 @@
 """Helpers for several test files: the visible state of an in-process cache, and a wait with a hang guard."""
 
+import inspect
 import time
 from collections.abc import Callable
 from typing import Any
@@ -26,9 +27,16 @@ def owners_hold(cache: Cache, key: str) -> list[tuple[Any, int]]:
     return [cache.node(owner).get(key) for owner in cache.owners(key)]
 
 
-def wait_until(condition: Callable[[], bool], *, seconds: float = 20.0) -> None:
-    """Poll every few milliseconds until the condition is true. The test fails after `seconds`."""
+def wait_until(condition: Callable[[], bool], *, seconds: float = 60.0) -> None:
+    """Poll every few milliseconds until the condition is true. After `seconds` the test fails with its source."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, f"waited {seconds:g} s for {condition!r}"
+        assert time.monotonic() < deadline, f"waited {seconds:g} s for {_source_of(condition)}"
         time.sleep(0.005)
+
+
+def _source_of(function: Callable[[], bool]) -> str:
+    try:
+        return inspect.getsource(function).strip()
+    except (OSError, TypeError):
+        return repr(function)

@@ -79,7 +79,7 @@ def _pairs(kind: str) -> list[tuple[str, object]]:
 
 def _turn(store: object, statements: dict[str, str], call: str, kind: str) -> Turn:
     """Fill the store, unless the call is a miss, and return a turn that makes the call for each key."""
-    scope = {"store": store, "lock": threading.Lock(), "loads": pickle.loads, "dumps": pickle.dumps}
+    scope: dict[str, Any] = {"store": store, "lock": threading.Lock(), "loads": pickle.loads, "dumps": pickle.dumps}
     if call != "miss":
         exec(f"for key, value in pairs:\n {statements['put']}", scope | {"pairs": _pairs(kind)})
     return timed(f"for key, value in pairs:\n {statements[call]}", per=KEYS, pairs=_pairs(kind), **scope)

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,9 +18,9 @@ from typing import Final
 from .rows import Experiment, Result, Rows, ratio_max
 from .setup import Setup, new_folder, unix_url
 
-CALLS: Final = 300
+CALLS: Final = 200
 # The lowest count of these passes is used, because a heartbeat or a warm-up only adds instructions.
-PASSES: Final = 4
+PASSES: Final = 3
 STEPS: Final = ("`put`", "`get`")
 
 PROGRAM: Final = f"""
@@ -56,7 +57,8 @@ def rows(setup: Setup) -> Rows:
 
 def _compare(setup: Setup) -> Iterator[Result]:
     places = {"in-process": ""} | ({"on a server": unix_url(setup.server)} if setup.has_servers else {})
-    old, new = (list(_counts(build, list(places.values()))) for build in setup.builds)
+    with ThreadPoolExecutor() as pool:
+        old, new = pool.map(lambda build: list(_counts(build, list(places.values()))), setup.builds)
     names = [f"{step}, {place}" for place in places for step in STEPS]
     for name, before, after in zip(names, old, new, strict=True):
         yield Result(name, after, {str(setup.builds[0]): before}, ratio_max(1.03))

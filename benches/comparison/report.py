@@ -17,7 +17,7 @@ def text(results: Sequence[Result]) -> str:
     plain = [[cell.replace("`", "") for cell in row] for row in rows]
     outcomes = [outcome for _, outcome in verdicts if outcome]
     summary = f"{outcomes.count('met')} of {len(outcomes)} targets are met."
-    return f"{table([*HEADERS, 'target', ''], plain, left=2)}\n\n{summary}"
+    return table([*HEADERS, "target", ""], plain, left=2) + (f"\n\n{summary}" if outcomes else "")
 
 
 def markdown(results: Sequence[Result]) -> str:

@@ -37,7 +37,7 @@ def _hit(setup: Setup, call: str) -> Iterator[Sides]:
 
 def _report(setup: Setup) -> Iterator[Result]:
     def report() -> None:
-        with _core.look_at_servers(url) as cache:
+        with _core.look_at_servers(url, prefix="dcc:") as cache:
             assert read_report(cache)["processes"] > 0
 
     with new_server() as server:

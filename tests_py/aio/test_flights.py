@@ -1,7 +1,6 @@
 """If the computing task's event loop has stopped, another caller takes over."""
 
 import asyncio
-import time
 from typing import Any
 
 import pytest
@@ -11,21 +10,21 @@ from distributed_consistent_cache import AsyncCache, Cache
 
 @pytest.mark.parametrize("is_closed", [False, True])
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::RuntimeWarning")
-def test_a_task_of_a_loop_that_stands_still_holds_up_nobody(is_closed: bool) -> None:
+def test_a_task_of_a_loop_that_stands_still_holds_up_nobody(is_closed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Without a takeover, a caller that waited for the task would hang.
+    monkeypatch.setattr("distributed_consistent_cache._compute.patience._TAKEOVER_SECONDS", 3600.0)
     cache: Cache[Any] = Cache(nodes=1)
     loop = asyncio.new_event_loop()
 
     async def main() -> Any:
-        task = asyncio.create_task(AsyncCache(cache).get_or_compute("key", lambda: asyncio.sleep(100), ttl=60))
+        task = asyncio.create_task(AsyncCache(cache).get_or_compute("key", lambda: asyncio.sleep(3600), ttl=60))
         await asyncio.sleep(0.05)
         return task
 
     task = loop.run_until_complete(main())
     if is_closed:
         loop.close()
-    began = time.monotonic()
     assert cache.get_or_compute("key", lambda: "computed", ttl=60) == "computed"
-    assert time.monotonic() - began < 10
     if not is_closed:
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -7,7 +7,6 @@ import gc
 import os
 import random
 import threading
-import time
 from collections.abc import Coroutine, Iterator
 from typing import Any
 
@@ -53,11 +52,8 @@ def connections_of(server: servers.Server) -> int:
 
 
 def wait_for_connections(server: servers.Server, count: int) -> None:
-    """The server hears a moment later that one has ended."""
-    began = time.monotonic()
-    while connections_of(server) != count:
-        assert time.monotonic() - began < 60, "a connection is left"
-        time.sleep(0.01)
+    """The server notices a closed connection a moment later."""
+    wait_until(lambda: connections_of(server) == count)
 
 
 @pytest.mark.slow

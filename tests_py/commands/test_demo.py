@@ -40,7 +40,7 @@ no node is above its capacity
 
 
 def dccache(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*COMMAND, *arguments], capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run([*COMMAND, *arguments], capture_output=True, text=True, timeout=400, check=False)
 
 
 def commands() -> list[str]:

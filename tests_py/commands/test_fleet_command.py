@@ -7,7 +7,6 @@ import pty
 import re
 import select
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -64,15 +63,6 @@ def urls_of(some: list[servers.Server]) -> str:
     return " ".join(server.url for server in some)
 
 
-def ask(server: servers.Server, *words: str) -> str:
-    """What a server answers to a command."""
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(10)
-        connection.connect(server.socket)
-        connection.sendall((" ".join(words) + "\r\n").encode())
-        return connection.recv(1 << 20).decode(errors="replace")
-
-
 def test_status_tells_how_servers_are(three: list[servers.Server]) -> None:
     where = {"DCCACHE_SERVERS": urls_of(three)}
     with connect([server.url for server in three], replicas=2) as cache:
@@ -82,7 +72,7 @@ def test_status_tells_how_servers_are(three: list[servers.Server]) -> None:
         assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True), done.stdout
         assert done.stdout.startswith("3 servers, 2 replicas of each entry; all live\n")
         assert all(server.url in done.stdout.replace("\n  ", "") for server in three)
-        ask(three[0], "CONFIG", "SET", "maxmemory", "0")
+        three[0].ask("CONFIG", "SET", "maxmemory", "0")
         three[1].kill()
         done = run_as_process("status", "--json", "--server", three[0].url)
         assert done.stderr == ""
@@ -125,7 +115,7 @@ def test_where_there_is_no_cache_none_is_made(three: list[servers.Server], given
         done = run(*action, "--server", urls, "--prefix", "absent:")
         assert (done.returncode, done.stdout) == (1, "")
         assert 'prefix "absent:"' in done.stderr
-    assert ask(three[0], "DBSIZE") == ":0\r\n"
+    assert three[0].ask("DBSIZE") == 0
 
 
 def test_a_single_server_needs_no_membership_record_and_gets_none(three: list[servers.Server]) -> None:
@@ -148,8 +138,8 @@ def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(
     # A bar is for people.
     assert done.stdout == "2,000 keys: all replicas agree\n"
     # Behind the back of all clients.
-    assert ask(three[0], "DEL", '"shop:key 7"', '"shop:key 8"') == ":2\r\n"
-    assert ask(three[0], "RENAME", '"shop:key 1"', "elsewhere") == "+OK\r\n"
+    assert three[0].ask("DEL", "shop:key 7", "shop:key 8") == 2
+    assert three[0].ask("RENAME", "shop:key 1", "elsewhere") == b"OK"
     with connect([three[1].url, three[2].url], **options) as cache:
         assert cache.put("key 2", "newer", 2)
     # The repair lease of the closed client must expire first, or it would count as a change.
@@ -179,7 +169,7 @@ def test_servers_join_and_leave_and_what_they_have_is_handed_over(three: list[se
         done = run_as_process("add", third.url, **where)
         assert (done.returncode, done.stderr, fits(done.stdout)) == (0, "", True), done.stdout
         assert "3 servers, each entry written to one of them; all live" in done.stdout
-        assert int(ask(third, "DBSIZE")[1:]) > 50
+        assert third.ask("DBSIZE") > 50
         gone = next(server.id for server in cache.servers() if server.address == second.url)
         done = run("remove", str(gone), "--json", **where)
         assert (done.returncode, len(json.loads(done.stdout)["servers"])) == (0, 2)

@@ -8,8 +8,10 @@
 Each test runs on each engine of `ENGINES`, and most also on `DEPLOYMENTS`. A new engine is a subclass of `Engine`.
 """
 
+import collections
 import itertools
 import os
+import random
 import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
@@ -244,6 +246,43 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         if not {module, metafunc.function.__name__} & (OF_CONVERSION | OF_CLIENT_REPLICAS):
             engines += DEPLOYMENTS + (AWAITED_DEPLOYMENTS if is_awaited else [])
         metafunc.parametrize("engine", engines, ids=lambda engine: engine.name, indirect=True)
+
+
+# Each takes about a second on servers, because it makes thousands of calls.
+HEAVY = {
+    "test_a_long_life_agrees_with_a_dictionary",
+    "test_a_value_of_64_mb_comes_back",
+    "test_an_error_that_is_raised_again_tells_of_the_later_call_only",
+    "test_counters_add_up_under_many_threads",
+    "test_each_key_can_be_removed_while_they_are_iterated_over",
+    "test_it_is_a_mapping_as_cpython_tests_one",
+    "test_many_threads",
+    "test_of_many_puts_to_one_key_the_newest_is_told_true_and_stays",
+    "test_of_two_values_of_one_time_exactly_one_wins",
+    "test_two_threads_share_one_iteration",
+    "test_what_it_says_is_what_a_get_answers_and_for_the_reason_that_is_counted",
+}
+
+
+def everyday_cases(test: str, engine: type[Engine]) -> int:
+    """How many parameter combinations of a test `make test` runs on an engine. On `Embedded` it runs all."""
+    if test in HEAVY:
+        return 1 if engine is Database else 0
+    return 1 if issubclass(engine, Awaiting) else 2
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark the other combinations as slow, so that `make test-full` runs them. Each engine has its own fixed sample."""
+    cases = collections.defaultdict(list)
+    for item in items:
+        engine = item.callspec.params.get("engine") if hasattr(item, "callspec") else None
+        if engine is not Embedded and isinstance(engine, type) and issubclass(engine, Engine):
+            cases[item.path.name, item.name.partition("[")[0], engine].append(item)
+    for (_, test, engine), group in cases.items():
+        random.Random(test + engine.name).shuffle(group)
+        for item in group[everyday_cases(test, engine) :]:
+            item.add_marker(pytest.mark.slow)
 
 
 @pytest.fixture

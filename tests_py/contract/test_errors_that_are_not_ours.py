@@ -145,7 +145,7 @@ def test_what_another_thread_raises_in_this_one_comes_through(cache: Cache) -> N
 
     thread = threading.Thread(target=work)
     thread.start()
-    begun.wait(10)
+    assert begun.wait(60)
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(TimeLimit))
     thread.join(30)
     assert raised == ["TimeLimit"]

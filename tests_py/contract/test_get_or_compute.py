@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from distributed_consistent_cache import Cache, ManualClock
+from helpers import wait_until
 
 MakeCache = Callable[..., Cache[Any]]
 
@@ -111,12 +112,12 @@ def test_a_late_fill_never_stays(cache: Cache[Any]) -> None:
 
 
 def test_who_comes_after_a_remove_is_not_given_what_was_read_before(cache: Cache[Any], run_threads: Any) -> None:
-    rows, reads = {"row": "old"}, threading.Event()
+    rows, reads, first_returned = {"row": "old"}, threading.Event(), threading.Event()
 
     def read() -> str:
         row = rows["row"]
         reads.set()
-        time.sleep(0.2)
+        wait_until(first_returned.is_set if row == "new" else lambda: cache.stats().compute_waits > 0)
         return row
 
     def call(number: int) -> str:
@@ -125,6 +126,7 @@ def test_who_comes_after_a_remove_is_not_given_what_was_read_before(cache: Cache
             rows["row"] = "new"
             cache.remove("row")
         value: str = cache.get_or_compute("row", read, ttl=60)
+        first_returned.set()
         return value
 
     assert run_threads(2, call) == ["old", "new"]

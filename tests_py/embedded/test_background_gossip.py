@@ -2,25 +2,14 @@
 
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from distributed_consistent_cache import Cache
-from helpers import copies
+from helpers import copies, wait_until
 
 KEYS = [f"key {number}" for number in range(50)]
-
-
-def wait_for(what: Callable[[], bool], seconds: float = 20.0) -> bool:
-    """Whether it comes true in this time."""
-    deadline = time.monotonic() + seconds
-    while not what():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.005)
-    return True
 
 
 def all_copies(cache: Cache) -> int:
@@ -30,15 +19,16 @@ def all_copies(cache: Cache) -> int:
 def test_what_one_owner_has_reaches_the_others_by_itself() -> None:
     with Cache(4, 3, write_quorum="one", gossip_interval=0.02) as cache:
         cache.put_many((key, 1) for key in KEYS)
-        assert wait_for(lambda: all_copies(cache) == 3 * len(KEYS))
+        wait_until(lambda: all_copies(cache) == 3 * len(KEYS))
         cache.remove_many(KEYS)
-        assert wait_for(lambda: all_copies(cache) == 0)
+        wait_until(lambda: all_copies(cache) == 0)
 
 
 def test_without_an_interval_nothing_travels_until_it_is_asked_for() -> None:
     cache = Cache(4, 3, write_quorum="one", gossip_interval=None)
     cache.put_many((key, 1) for key in KEYS)
-    assert not wait_for(lambda: all_copies(cache) > len(KEYS), seconds=0.3)
+    time.sleep(0.3)
+    assert all_copies(cache) == len(KEYS)
     before = all_copies(cache)
     cache.gossip()
     assert all_copies(cache) > before
@@ -52,7 +42,7 @@ def test_the_copies_of_a_failed_node_come_back_by_themselves() -> None:
         cache.put_many((key, 1) for key in KEYS)
         for node in range(3):
             cache.fail_node(node)
-            assert wait_for(lambda: all_copies(cache) == 2 * len(KEYS)), f"after node {node}"
+            wait_until(lambda: all_copies(cache) == 2 * len(KEYS))
             cache.recover_node(node)
 
 
@@ -61,9 +51,10 @@ def test_sides_of_a_healed_network_agree_by_themselves() -> None:
         cache.cut([0, 1], [2, 3])
         cache.node(0).put("key", "left", 1)
         cache.node(2).put("key", "right", 2)
-        assert not wait_for(lambda: cache.node(0).get("key") == ("right", 2), seconds=0.2)
+        time.sleep(0.2)
+        assert cache.node(0).get("key") == ("left", 1)
         cache.heal()
-        assert wait_for(lambda: all(cache.node(node).get("key") == ("right", 2) for node in range(4)))
+        wait_until(lambda: all(cache.node(node).get("key") == ("right", 2) for node in range(4)))
 
 
 def test_gossip_goes_on_while_the_gil_is_held() -> None:
@@ -105,6 +96,6 @@ def test_closing_or_dropping_a_cache_ends_its_thread() -> None:
     for cache in caches[::2]:
         cache.close()
     del cache
-    assert wait_for(lambda: len(threads() - before) == 7)
+    wait_until(lambda: len(threads() - before) == 7)
     caches.clear()
-    assert wait_for(lambda: threads() <= before)
+    wait_until(lambda: threads() <= before)

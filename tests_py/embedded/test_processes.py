@@ -1,9 +1,7 @@
 """A process that forks, ends or is interrupted while it has a cache does so cleanly and at once."""
 
 import os
-import signal
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count, repeat
@@ -533,22 +531,6 @@ def test_a_child_lets_go_of_a_node_that_is_the_last_to_name_its_cache(run_progra
     assert run_program(START + "last = [cache.node(0)]; del cache; print(in_child(last.clear))") == "0\n"
 
 
-@pytest.fixture
-def ctrl_c() -> Iterator[Callable[[], None]]:
-    """Presses Ctrl-C after a moment, once. A test run in the background may have been told to ignore it."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    timers: list[threading.Timer] = []
-
-    def press(seconds: float = 0.1) -> None:
-        timers.append(threading.Timer(seconds, os.kill, (os.getpid(), signal.SIGINT)))
-        timers[-1].start()
-
-    yield press
-    for timer in timers:
-        timer.join()
-    signal.signal(signal.SIGINT, before)
-
-
 def slowly(of: Iterable[Any]) -> Iterator[Any]:
     for item in of:
         time.sleep(0.001)
@@ -568,11 +550,11 @@ ENDLESS: dict[str, Callable[[Cache], Any]] = {
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent another way there")
 @pytest.mark.parametrize("name", ENDLESS)
-def test_ctrl_c_ends_a_bulk_call_and_the_cache_still_works(name: str, ctrl_c: Callable[[], None]) -> None:
+def test_ctrl_c_ends_a_bulk_call_and_the_cache_still_works(name: str, ctrl_c: Callable[[float], object]) -> None:
     cache = Cache(3, 2, "64KiB", gossip_interval=0.01)
     cache.put("before", 1, 1)
-    ctrl_c()
-    with pytest.raises(KeyboardInterrupt):
+    with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - after a stall, the signal may arrive before the call
+        ctrl_c(0.1)
         ENDLESS[name](cache)
     assert cache.put("after", 2, 2**62) is True
     assert cache.get("after") == (2, 2**62)

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -635,23 +635,6 @@ def test_a_forked_child_saves_and_restores_its_own_copy(path: Path, run_program:
         print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
     """
     assert run_program(program) == "0\n"
-
-
-@pytest.fixture
-def ctrl_c() -> Iterator[Callable[[float], threading.Timer]]:
-    """Presses Ctrl-C after a moment, once."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    timers: list[threading.Timer] = []
-
-    def press(seconds: float) -> threading.Timer:
-        timers.append(threading.Timer(seconds, os.kill, (os.getpid(), signal.SIGINT)))
-        timers[-1].start()
-        return timers[-1]
-
-    yield press
-    for timer in timers:
-        timer.join()
-    signal.signal(signal.SIGINT, before)
 
 
 @pytest.mark.slow

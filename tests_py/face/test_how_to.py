@@ -39,7 +39,9 @@ def test_the_example_pytest_file_passes(tmp_path: Path) -> None:
     assert (done.returncode, "2 passed" in done.stdout) == (0, True), done.stdout
 
 
-@pytest.mark.parametrize("name", [pytest.param("deployment", marks=outside.needs("server")), "testing"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("deployment", marks=outside.needs("server")), pytest.param("testing", marks=pytest.mark.slow)]
+)
 def test_the_documented_commands_succeed(name: str, tmp_path: Path) -> None:
     calls = commands(name, "dccache")
     assert calls

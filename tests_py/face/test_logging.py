@@ -201,8 +201,11 @@ def test_what_the_handler_of_a_signal_raises_while_something_is_logged_is_heard(
 ) -> None:
     # In a process of its own: what is raised in the middle of Python's logging may leave a lock of it held.
     program = f"""
-        import signal
+        import gc, signal
         from distributed_consistent_cache import Cache
+
+        # Python ignores an exception that is raised in a finalizer.
+        gc.disable()
 
         def ring(*_):
             raise {error}
@@ -222,8 +225,16 @@ def test_what_the_handler_of_a_signal_raises_while_something_is_logged_is_heard(
     assert run_program(program) == "20\n"
 
 
-def test_a_record_that_nobody_wants_takes_no_lock_of_logging(run_threads: RunThreads) -> None:
-    cache = Cache(3, 2, gossip_interval=None)
-    cache.sync()
-    with logging._lock:
-        run_threads(1, lambda _: cache.sync(), seconds=20)
+def test_a_disabled_record_takes_no_lock_of_logging(run_program: RunProgram) -> None:
+    # In its own process, because another cache or a finalizer that logs would wait for the lock.
+    program = """
+        import logging, threading
+        from distributed_consistent_cache import Cache
+        cache = Cache(3, 2, gossip_interval=None)
+        cache.sync()
+        with logging._lock:
+            thread = threading.Thread(target=lambda: print(cache.sync().converged))
+            thread.start()
+            thread.join()
+    """
+    assert run_program(program) == "True\n"

@@ -2,8 +2,7 @@
 
 import logging
 import random
-import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 
@@ -23,25 +22,12 @@ RIGHTS = ["~shop:*", *RULE.split()]
 Start = Callable[..., servers.Server]
 
 
-@pytest.fixture
-def start() -> Iterator[Start]:
-    started: list[servers.Server] = []
-
-    def run(*options: str) -> servers.Server:
-        started.append(servers.Server(*options))
-        return started[-1]
-
-    yield run
-    for server in started:
-        server.kill()
-
-
 def logged(caplog: pytest.LogCaptureFixture, server: servers.Server) -> list[str]:
     return [record.getMessage() for record in caplog.records if server.socket in record.getMessage()]
 
 
-def test_a_server_says_what_memory_it_has_and_nothing_is_wrong_with_it(start: Start) -> None:
-    server = start("--maxmemory", "200mb", "--maxmemory-policy", "allkeys-lfu")
+def test_a_server_says_what_memory_it_has_and_nothing_is_wrong_with_it(start_server: Start) -> None:
+    server = start_server("--maxmemory", "200mb", "--maxmemory-policy", "allkeys-lfu")
     with Cache.connect(server.url, timeout=20) as cache:
         (status,) = cache.servers()
         assert (status.address, status.state, status.trouble, status.missed) == (server.url, "live", "", 0)
@@ -61,9 +47,9 @@ def test_a_server_says_what_memory_it_has_and_nothing_is_wrong_with_it(start: St
     ],
 )
 def test_advice_is_logged_once(
-    options: tuple[str, ...], advice: str, start: Start, caplog: pytest.LogCaptureFixture
+    options: tuple[str, ...], advice: str, start_server: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = start(*options)
+    server = start_server(*options)
     with (
         Cache.connect(server.url, timeout=20) as cache,
         Cache.connect(server.url, prefix="another:", timeout=20) as another,
@@ -71,20 +57,11 @@ def test_advice_is_logged_once(
         assert [of.advice for of in cache.servers() + another.servers()] == [[advice]] * 2
         wait_until(lambda: logged(caplog, server) != [])
         # Each client has one connection for reads and one for writes.
-        wait_until(lambda: ask(server, "CLIENT", "LIST").count("name=dccache ") == 4)
+        wait_until(lambda: server.ask("CLIENT", "LIST").count(b"name=dccache ") == 4)
         cache.sync()
         another.sync()
         assert logged(caplog, server) == [f"{server.url}: {advice}"]
         assert caplog.records[0].levelno == logging.WARNING
-
-
-def ask(server: servers.Server, *words: str) -> str:
-    """What a server answers to a command."""
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(10)
-        connection.connect(server.socket)
-        connection.sendall((" ".join(words) + "\r\n").encode())
-        return connection.recv(1 << 20).decode()
 
 
 @pytest.mark.parametrize(
@@ -92,8 +69,10 @@ def ask(server: servers.Server, *words: str) -> str:
     # A single server does without INFO, and needs GETRANGE only for some calls: see single/test_restricted_servers.py.
     [("-info", 2), ("-getrange", 2), ("-time", 2), ("-script|load", 2), ("-time", 1), ("-script|load", 1)],
 )
-def test_a_missing_permission_is_answered_with_the_documented_rule(without: str, count: int, start: Start) -> None:
-    started = [start("--user", "app", "on", ">sesame", *RIGHTS, without) for _ in range(count)]
+def test_a_missing_permission_is_answered_with_the_documented_rule(
+    without: str, count: int, start_server: Start
+) -> None:
+    started = [start_server("--user", "app", "on", ">sesame", *RIGHTS, without) for _ in range(count)]
     urls = [server.url.replace("unix://", "unix://app:sesame@") for server in started]
     with pytest.raises(NoLiveNodeError, match="ACL SETUSER") as raised:
         Cache.connect(urls, prefix="shop:", connect_timeout=20)
@@ -101,27 +80,27 @@ def test_a_missing_permission_is_answered_with_the_documented_rule(without: str,
     assert "sesame" not in str(raised.value)
 
 
-def test_keys_that_are_not_allowed_are_named(start: Start) -> None:
-    server = start("--user", "app", "on", ">sesame", *RIGHTS)
+def test_keys_that_are_not_allowed_are_named(start_server: Start) -> None:
+    server = start_server("--user", "app", "on", ">sesame", *RIGHTS)
     with pytest.raises(NoLiveNodeError, match=r"the rule ~<prefix>\*"):
         Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="other:", connect_timeout=20)
 
 
 def test_a_user_that_may_not_write_is_told_while_the_cache_is_there(
-    start: Start, caplog: pytest.LogCaptureFixture
+    start_server: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = start("--user", "app", "on", ">sesame", *RIGHTS)
+    server = start_server("--user", "app", "on", ">sesame", *RIGHTS)
     with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", timeout=20) as cache:
         assert cache.put("key", 1, 1)
-        ask(server, "ACL", "SETUSER", "app", "-set")
+        server.ask("ACL", "SETUSER", "app", "-set")
         with pytest.raises(CacheError, match="ACL SETUSER"):
             cache.put("key", 2, 2)
         wait_until(lambda: any("the rule +" in advice for advice in cache.servers()[0].advice))
         wait_until(lambda: any("the rule +" in line for line in logged(caplog, server)))
 
 
-def test_who_may_not_ask_for_the_memory_has_a_cache_all_the_same(start: Start) -> None:
-    server = start("--user", "app", "on", ">sesame", *RIGHTS, "-info", "+info|server")
+def test_who_may_not_ask_for_the_memory_has_a_cache_all_the_same(start_server: Start) -> None:
+    server = start_server("--user", "app", "on", ">sesame", *RIGHTS, "-info", "+info|server")
     with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", timeout=20) as cache:
         assert cache.put("key", 1, 1)
         (status,) = cache.servers()
@@ -137,8 +116,10 @@ def test_who_may_not_ask_for_the_memory_has_a_cache_all_the_same(start: Start) -
         (("--cluster-enabled", "yes"), "cluster-enabled no"),
     ],
 )
-def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(options: tuple[str, ...], advice: str, start: Start) -> None:
-    server, good = start(*options), start()
+def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(
+    options: tuple[str, ...], advice: str, start_server: Start
+) -> None:
+    server, good = start_server(*options), start_server()
     with pytest.raises(NoLiveNodeError, match=advice):
         Cache.connect(server.url, connect_timeout=0.5, unsigned=True)
     with Cache.connect([server.url, good.url], timeout=20) as cache:
@@ -147,21 +128,21 @@ def test_a_replica_and_a_node_of_a_cluster_are_of_no_use(options: tuple[str, ...
         assert any(advice in one for one in of_no_use.advice)
 
 
-def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(start: Start) -> None:
-    server = start()
+def test_a_server_that_becomes_a_replica_is_down_until_it_is_a_primary_again(start_server: Start) -> None:
+    server = start_server()
     with Cache.connect(server.url, timeout=20) as cache:
-        ask(server, "REPLICAOF", "127.0.0.1", ABSENT_PRIMARY_PORT)
+        server.ask("REPLICAOF", "127.0.0.1", ABSENT_PRIMARY_PORT)
         wait_until(lambda: any("name the primary" in advice for advice in cache.servers()[0].advice))
         # A refused write gives the advice at once. The state follows with the next heartbeat.
         wait_until(lambda: cache.servers()[0].state == "down")
-        ask(server, "REPLICAOF", "NO", "ONE")
+        server.ask("REPLICAOF", "NO", "ONE")
         wait_until(lambda: cache.servers()[0].state == "live")
         assert cache.put("key", 1, 1)
         assert cache.servers()[0].advice == []
 
 
-def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start: Start) -> None:
-    server = start("--maxmemory-policy", "noeviction")
+def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start_server: Start) -> None:
+    server = start_server("--maxmemory-policy", "noeviction")
     with Cache.connect(server.url, timeout=20) as cache:
         assert cache.put_many((f"key {number}", random.randbytes(100_000)) for number in range(100)) == []
         server.ask("CONFIG", "SET", "maxmemory", "8mb")
@@ -171,16 +152,18 @@ def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start:
         assert cache.put("key 1", "new")
 
 
-def test_who_asks_for_more_copies_than_the_fleet_has_is_told(start: Start, caplog: pytest.LogCaptureFixture) -> None:
-    urls = [start().url, start().url]
+def test_who_asks_for_more_copies_than_the_fleet_has_is_told(
+    start_server: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    urls = [start_server().url, start_server().url]
     Cache.connect(urls, replicas=1, timeout=20).close()
     assert "keeps its replicas" not in caplog.text
     with Cache.connect(urls, replicas=2, timeout=20):
         wait_until(lambda: "keeps its replicas=1 (asked for: 2)" in caplog.text)
 
 
-def test_a_failed_write_names_a_wrong_password(start: Start) -> None:
-    url = start("--requirepass", "sesame").url.replace("unix://", "unix://:open-it@")
+def test_a_failed_write_names_a_wrong_password(start_server: Start) -> None:
+    url = start_server("--requirepass", "sesame").url.replace("unix://", "unix://:open-it@")
     with Cache.connect(url, connect_timeout=None) as cache:
         wait_until(lambda: "password" in cache.servers()[0].trouble)
         with pytest.raises(

@@ -113,7 +113,7 @@ def test_a_wrong_url_is_told_before_what_else_is_missing() -> None:
 
 def test_several_urls_may_be_words_of_one_text() -> None:
     one, two = servers.Server(), servers.Server()
-    with Cache.connect(f"{one.url}  {two.url}") as cache:
+    with Cache.connect(f"{one.url}  {two.url}", timeout=20) as cache:
         assert {server.address for server in cache.servers()} == {one.url, two.url}
 
 

@@ -236,7 +236,7 @@ def test_a_forked_child_hears_of_changes_by_itself(run_program: RunProgram) -> N
     program = f"""
         import os, time
         from distributed_consistent_cache import Cache
-        cache = Cache.connect({server.url!r})
+        cache = Cache.connect({server.url!r}, timeout=20)
         cache.put("key", "old", 1)
         def wait(what):
             until = time.monotonic() + 20

@@ -171,7 +171,7 @@ def test_keys_are_counted_exactly_or_by_a_sample_that_costs_the_same_for_any_num
 def test_no_password_is_seen_anywhere() -> None:
     server = Server("--requirepass", "sesame")
     heard: list[Event] = []
-    with Cache.connect(server.url.replace("unix://", "unix://:sesame@")) as cache, cache.serve() as served:
+    with Cache.connect(server.url.replace("unix://", "unix://:sesame@"), timeout=20) as cache, cache.serve() as served:
         cache.on_event(heard.append)
         server.kill()
         wait_until(lambda: heard != [])
@@ -215,7 +215,7 @@ def test_a_forked_child_serves_its_own(run_program: Callable[..., str]) -> None:
         from distributed_consistent_cache import Cache
         from servers import Server
         server = Server()
-        cache = Cache.connect(server.url)
+        cache = Cache.connect(server.url, timeout=20)
         served = cache.serve()
         cache.put("key", 1)
         if os.fork():

@@ -9,9 +9,9 @@ import time
 import pytest
 
 import outside
-import servers
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
 from distributed_consistent_cache.contrib._shared import Shared, wants_key
+from servers import free_port
 
 pytestmark = outside.needs("server")
 
@@ -19,18 +19,12 @@ PASSWORD = "a/b?c#d@e,f;g h:"
 
 
 @pytest.fixture
-def start():
-    started = []
-
+def start(start_server):
     def run(*options):
-        port = servers.free_port()
-        server = servers.Server("--port", str(port), *options)
-        started.append(server)
-        return server, f"127.0.0.1:{port}"
+        port = free_port()
+        return start_server("--port", str(port), *options), f"127.0.0.1:{port}"
 
-    yield run
-    for server in started:
-        server.kill()
+    return run
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ import outside
 
 PLACE = Path(__file__).parents[2] / "target" / "frameworks"
 CONSTRAINTS = Path(__file__).parents[2] / "constraints.txt"
-# A test that takes longer than 180 ends the whole run.
+# Below the hang guard, which ends the whole run.
 FETCH_SECONDS = 100
 PLACES = pytest.mark.parametrize("place", ["", pytest.param("local:", marks=outside.needs("server"))])
 

@@ -41,9 +41,9 @@ def test_nobody_else_can_reach_it_and_it_saves_nothing(temporary: Path) -> None:
 def test_the_last_who_names_a_memory_sets_it() -> None:
     with Cache.local("shop", "64MiB", timeout=20) as first:
         assert first.servers()[0].bytes_max == 64 << 20
-        with Cache.local("shop"):
+        with Cache.local("shop", timeout=20):
             assert setting("shop", "maxmemory") == str(64 << 20)
-        with Cache.local("shop", memory=100 << 20):
+        with Cache.local("shop", memory=100 << 20, timeout=20):
             assert setting("shop", "maxmemory") == str(100 << 20)
 
 

@@ -5,21 +5,8 @@ import json
 
 import pytest
 
-import servers
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.__main__ import main
-
-
-@pytest.fixture
-def start_server():
-    with contextlib.ExitStack() as stack:
-
-        def start(*options):
-            server = servers.Server(*options)
-            stack.callback(server.kill)
-            return server
-
-        yield start
 
 
 @pytest.fixture

@@ -297,13 +297,14 @@ def test_server_evictions_are_in_status_and_metrics(start_server, connect, dccac
 def test_local_cache_is_reported_by_its_name(report, dccache):
     name = f"reported-{os.getpid()}"
     assert "dccache local list" in dccache("report", "--server", f"local://{name}", "--json", code=1)
-    with Cache.local(name, report_interval=0.1, staleness=0.2) as cache:
+    with Cache.local(name, report_interval=0.1, staleness=0.2, timeout=20) as cache:
         cache.get("key")
         poll(lambda: report(f"local://{name}")["calls"] == 1, "the summary")
 
 
 def test_process_publishes_at_its_exit(server, run_program, report):
     run_program(
-        f"from distributed_consistent_cache import Cache; cache = Cache.connect({server.url!r}); cache.get('a')"
+        "from distributed_consistent_cache import Cache\n"
+        f"cache = Cache.connect({server.url!r}, timeout=20); cache.get('a')"
     )
     poll(lambda: report(server.url)["calls"] == 1, "the summary")

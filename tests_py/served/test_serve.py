@@ -21,6 +21,7 @@ import pytest
 
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import Cache, ClosedError, Server
+from helpers import wait_until
 
 PATHS = {
     "/": "text/html; charset=utf-8",
@@ -562,10 +563,7 @@ def test_it_ends_when_the_cache_is_dropped_and_goes_on_when_the_server_is() -> N
     server = cache.serve()
     del cache
     gc.collect()
-    deadline = time.monotonic() + 10
-    while not server.closed and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert server.closed
+    wait_until(lambda: server.closed)
     for gone in (port, server.port):
         with pytest.raises(OSError, match=r"(?i)refused"):
             socket.create_connection(("127.0.0.1", gone)).close()

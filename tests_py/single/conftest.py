@@ -2,17 +2,7 @@
 
 import pytest
 
-import servers
-
 
 @pytest.fixture
-def start():
-    started = []
-
-    def run(*options, **arguments):
-        started.append(servers.Server(*options, **arguments))
-        return started[-1]
-
-    yield run
-    for server in started:
-        server.kill()
+def start(start_server):
+    return start_server

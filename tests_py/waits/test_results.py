@@ -7,14 +7,19 @@ from types import SimpleNamespace
 import pytest
 
 from distributed_consistent_cache import Cache
+from distributed_consistent_cache._compute import computation
 from distributed_consistent_cache._compute.singleflight import singleflight_of
 from helpers import wait_until
 
 from .callers import GUARD_SECONDS, start, wait_for_waiters
 
-pytestmark = pytest.mark.usefixtures("limits")
-
 ROWS = ["a", "b"]
+
+
+@pytest.fixture(autouse=True)
+def _only_the_leader_wakes_waiters(limits, monkeypatch):
+    """A waiter that wakes by itself while the leader completes misses the outcome, and queues for another one."""
+    monkeypatch.setattr(computation, "_LEADER_CHECK_SECONDS", 3600.0)
 
 
 def concurrently(style, make, ttl=60):
