@@ -110,7 +110,7 @@ def test_socket_timeout_applies_unless_timeout_is_given(query, arguments, start)
 
 @pytest.mark.timing
 def test_socket_connect_timeout_applies_unless_connect_timeout_is_given():
-    url = f"redis://127.0.0.1:{servers.free_port()}?socket_connect_timeout="
+    url = f"redis://127.0.0.1:{free_port()}?socket_connect_timeout="
     for query, arguments in [("0.2", {}), ("600", {"connect_timeout": 0.2})]:
         began = time.monotonic()
         with pytest.raises(NoLiveNodeError, match="connection refused"):
