@@ -6,17 +6,12 @@ not overwrite a newer value. The framework backends are in `contrib`.
 
 >>> from distributed_consistent_cache import Cache
 >>> cache = Cache.from_url("memory://")
->>> cache.put("user:1", {"name": "Ada"}, ttl=60)  # for 60 seconds
+>>> cache.set("user:1", {"name": "Ada"}, ttl=60)  # for 60 seconds
 True
->>> value, timestamp = cache.get("user:1")
->>> value
+>>> cache.get_value("user:1")
 {'name': 'Ada'}
->>> cache.get("user:2")  # a miss
-(None, -1)
->>> cache.put("row:1", "version 2", timestamp=2)
+>>> cache.delete("user:1")
 True
->>> cache.put("row:1", "version 1", timestamp=1)  # a newer write exists
-False
 >>> cache.close()
 """
 

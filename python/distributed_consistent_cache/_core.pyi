@@ -108,6 +108,8 @@ _Callback = TypeVar("_Callback", bound=Callable[[Event], object])
 
 # The type of a cache's values, as in `Cache[Report]`. A bare `Cache` holds any type.
 _Value = TypeVar("_Value", default=Any)
+_Result_co = TypeVar("_Result_co", covariant=True)
+_Value_co = TypeVar("_Value_co", covariant=True)
 _Default = TypeVar("_Default")
 _Result = TypeVar("_Result")
 _Given = ParamSpec("_Given")
@@ -385,6 +387,13 @@ class _Memoize(Protocol):
     @overload
     def __call__(self, function: Callable[_Given, _Result], /) -> Memoized[_Given, _Result]: ...
 
+# A function must match both overloads: the first gives its result type, and the second checks that against the cache's.
+class _Factory(Protocol[_Result_co, _Value_co]):
+    @overload
+    def __call__(self) -> _Result_co: ...
+    @overload
+    def __call__(self) -> _Value_co: ...  # type: ignore[overload-cannot-match]
+
 @disjoint_base
 class Cache(Generic[_Value]):
     """An in-process cache of N nodes that stores each entry on R of them. The
@@ -522,9 +531,9 @@ class Cache(Generic[_Value]):
     def get_or_compute(
         self,
         key: str,
-        factory: Callable[[], _Value],
+        factory: _Factory[_Result, _Value],
         *,
-        ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
+        ttl: _Seconds | Callable[[_Result], _Seconds | None] | None,
         stale: _Seconds | None = None,
         refresh_ahead: float | None = None,
         on_error: Literal["raise", "stale"] = "raise",
@@ -534,7 +543,7 @@ class Cache(Generic[_Value]):
         tags: Iterable[str] = (),
         copy: bool | None = None,
         verify: float = 0.0,
-    ) -> _Value:
+    ) -> _Result:
         """Return the value of a key. On a miss, store and return `factory()`.
 
         Stampede protection: when threads, tasks or processes miss a key at

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from contextlib import suppress
 from typing import Any, Final
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import parse_qsl, quote, unquote
 
 from ._core import Cache
 from ._text import quoted
@@ -45,7 +45,7 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
             f"from_url() has no option {min(unknown)!r}; no cache was opened. "
             "Use the arguments of Cache, Cache.local or Cache.connect"
         )
-    scheme, separator, rest = url.strip().partition("://")
+    scheme, separator, rest = _normalized(url).partition("://")
     name, _, query = rest.partition("?")
     if not separator:
         raise ValueError(
@@ -66,6 +66,18 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
         chosen = _only(options, on_servers - {"replicas"} | {"memory"}) | _parse_query(query, _LOCAL_QUERY)
         return Cache.local(unquote(name.rstrip("/")), **chosen)
     return Cache.connect(url, **_only(options, on_servers))
+
+
+def _normalized(url: str) -> str:
+    """Accept the framework backends' `local:NAME`, and name the usual mistakes in an environment file."""
+    url = url.strip()
+    if url.startswith(("'", '"')):
+        raise ValueError("the URL starts with a quotation mark; no cache was opened. Remove the quotes where it is set")
+    if url.startswith("$"):
+        raise ValueError("the URL is an unexpanded $VARIABLE; no cache was opened. Pass the value, from os.environ")
+    if url.startswith("local:") and "://" not in url:
+        return f"local://{quote(url.removeprefix('local:'), safe='')}"
+    return url
 
 
 def _only(options: dict[str, Any], names: Any) -> dict[str, Any]:

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
         SaveReport,
         Stats,
         SyncReport,
+        _Factory,
         _Fill,
         _Int,
         _Memoize,
@@ -100,8 +101,6 @@ class AsyncCache(Generic[_Value]):
     >>> asyncio.run(main())
     ({'name': 'Ada'}, 1)
     """
-
-    __slots__ = ("__weakref__", "_drivers", "cache")
 
     cache: Cache[_Value]
     """The wrapped `Cache`."""
@@ -191,12 +190,13 @@ class AsyncCache(Generic[_Value]):
             return any(await writes.remove(self._driver(), [key], timestamp, again))
         return await self._drivers.current().call(self.cache._run_remove, key, timestamp, write_quorum)
 
+    @overload
     async def get_or_compute(
         self,
         key: str,
-        factory: Callable[[], Awaitable[_Value] | _Value],
+        factory: _Factory[Awaitable[_Result], Awaitable[_Value]],
         *,
-        ttl: _Seconds | Callable[[_Value], _Seconds | None] | None,
+        ttl: _Seconds | Callable[[_Result], _Seconds | None] | None,
         stale: _Seconds | None = None,
         refresh_ahead: float | None = None,
         on_error: Literal["raise", "stale"] = "raise",
@@ -206,7 +206,40 @@ class AsyncCache(Generic[_Value]):
         tags: Iterable[str] = (),
         copy: bool | None = None,
         verify: float = 0.0,
-    ) -> _Value:
+    ) -> _Result: ...
+    @overload
+    async def get_or_compute(
+        self,
+        key: str,
+        factory: _Factory[Awaitable[_Result] | _Result, Awaitable[_Value] | _Value],
+        *,
+        ttl: _Seconds | Callable[[_Result], _Seconds | None] | None,
+        stale: _Seconds | None = None,
+        refresh_ahead: float | None = None,
+        on_error: Literal["raise", "stale"] = "raise",
+        timeout: _Seconds | None = None,
+        jitter: float = 0.0,
+        negative_ttl: _Seconds | None = None,
+        tags: Iterable[str] = (),
+        copy: bool | None = None,
+        verify: float = 0.0,
+    ) -> _Result: ...
+    async def get_or_compute(
+        self,
+        key: str,
+        factory: Callable[[], Awaitable[Any] | Any],
+        *,
+        ttl: _Seconds | Callable[[Any], _Seconds | None] | None,
+        stale: _Seconds | None = None,
+        refresh_ahead: float | None = None,
+        on_error: Literal["raise", "stale"] = "raise",
+        timeout: _Seconds | None = None,
+        jitter: float = 0.0,
+        negative_ttl: _Seconds | None = None,
+        tags: Iterable[str] = (),
+        copy: bool | None = None,
+        verify: float = 0.0,
+    ) -> Any:
         """See `Cache.get_or_compute`.
 
         factory: a coroutine function, or one that returns at once.
@@ -215,14 +248,12 @@ class AsyncCache(Generic[_Value]):
             outcome = self.cache._find_fresh(key, *NEVER_FRESH, copy)
         else:
             outcome = self.cache._find_fresh(key, ttl, stale, refresh_ahead, copy)
-        value: _Value = outcome
         if type(outcome) is not _NoHit:
-            return value
+            return outcome
         options: dict[str, Any] = {"ttl": ttl, "stale": stale, "refresh_ahead": refresh_ahead, "on_error": on_error}
         options |= {"timeout": timeout, "jitter": jitter, "negative_ttl": negative_ttl, "tags": tags, "copy": copy}
         options["verify"] = verify
-        computed: _Value = unwrap(await resume(self._driver(), key, factory, outcome, options))
-        return computed
+        return unwrap(await resume(self._driver(), key, factory, outcome, options))
 
     async def get_or_compute_many(
         self,

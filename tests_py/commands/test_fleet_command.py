@@ -118,6 +118,13 @@ def test_where_there_is_no_cache_none_is_made(three: list[servers.Server], given
     assert three[0].ask("DBSIZE") == 0
 
 
+def test_a_missing_prefix_is_asked_for(three: list[servers.Server]) -> None:
+    Cache.connect(three[0].url, prefix="shop:", timeout=20).close()
+    done = run("status", "--server", three[0].url)
+    assert (done.returncode, "--prefix" in done.stderr) == (1, True)
+    assert "--prefix" not in run("status", "--server", three[0].url, "--prefix", "dcc:").stderr
+
+
 def test_a_single_server_needs_no_membership_record_and_gets_none(three: list[servers.Server]) -> None:
     connect(three[0].url).close()
     done = run("status", "--server", three[0].url)

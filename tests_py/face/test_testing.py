@@ -1,11 +1,13 @@
 """What the package gives to the tests of those who use it."""
 
+import asyncio
 import time
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from distributed_consistent_cache import Cache, ManualClock, NoLiveNodeError
+from distributed_consistent_cache import AsyncCache, Cache, ManualClock, NoLiveNodeError
 from distributed_consistent_cache.testing import cache, clock, failing
 
 __all__ = ["cache", "clock"]
@@ -44,3 +46,10 @@ def test_a_namespace_computes_once_also_while_nobody_keeps_anything(run_threads:
     with failing(cache):
         run_threads(12, lambda _: users.get_or_compute("key", slow, ttl=60))
     assert len(calls) <= 2
+
+
+def test_a_method_of_an_async_cache_can_be_patched(cache: Cache[Any]) -> None:
+    wrapper = AsyncCache(cache)
+    with mock.patch.object(wrapper, "delete", side_effect=NoLiveNodeError("down")), pytest.raises(NoLiveNodeError):
+        asyncio.run(wrapper.delete("a"))
+    assert asyncio.run(wrapper.delete("a")) is False

@@ -32,6 +32,25 @@ def test_a_cache_of_reports_takes_and_gives_reports() -> None:
     assert_type(cache.get("none", 0), tuple[Report | int, int])
 
 
+def test_get_or_compute_has_the_type_of_its_factory_unless_the_cache_has_one() -> None:
+    def count() -> int:
+        return 1
+
+    async def name() -> str:
+        return "Ada"
+
+    async def main() -> None:
+        assert assert_type(await AsyncCache(cache).get_or_compute("name", name, ttl=60), str) == "Ada"
+        assert_type(await AsyncCache(cache).get_or_compute("count", count, ttl=60), int)
+        await AsyncCache(reports).get_or_compute("name", name, ttl=60)  # type: ignore[arg-type]
+
+    cache, reports = Cache.from_url("memory://"), Cache[Report](nodes=1)
+    assert assert_type(cache.get_or_compute("count", count, ttl=60), int) == 1
+    assert_type(reports.get_or_compute("rows", lambda: {"rows": 1}, ttl=60), Report)
+    reports.get_or_compute("count", count, ttl=60)  # type: ignore[arg-type]
+    asyncio.run(main())
+
+
 def test_bulk_calls_and_nodes_know_the_values_of_their_cache() -> None:
     cache: Cache[Report] = Cache(nodes=1)
     cache.put("key", {"rows": 1}, 1)

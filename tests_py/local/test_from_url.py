@@ -57,6 +57,10 @@ def test_local_url_is_shared():
     [
         (None, {}, TypeError, "url must be a str"),
         ("", {}, ValueError, "no scheme"),
+        ('"memory://"', {}, ValueError, "Remove the quotes"),
+        ("'local://shop'", {}, ValueError, "Remove the quotes"),
+        ("${REDIS_URL}", {}, ValueError, "unexpanded.*os.environ"),
+        ("local:", {}, ValueError, "needs a name"),
         ("memory://shop", {}, ValueError, "local://name"),
         ("memory://?size=1", {}, ValueError, "no option 'size'.*node_capacity"),
         ("memory://?nodes=many", {}, TypeError, "nodes"),
@@ -67,3 +71,10 @@ def test_local_url_is_shared():
 def test_bad_input_is_refused(url, options, error, message):
     with pytest.raises(error, match=message):
         Cache.from_url(url, **options)
+
+
+@outside.needs("server")
+def test_local_name_without_slashes_opens_the_same_cache_as_in_the_backends():
+    with Cache.from_url("local:a?b%20", timeout=20) as one, Cache.local("a?b%20", timeout=20) as other:
+        one.set("a", 1)
+        assert other.get_value("a") == 1

@@ -1,12 +1,16 @@
 """Each framework backend exposes its `Cache`, and Django has a command for the report."""
 
+import asyncio
 import json
 
+import httpx
 from celery import Celery
 from dogpile.cache import make_region
+from fastapi import FastAPI, Response
 
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib import cachelib, celery, requests_cache
+from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 
 
 def test_backends_expose_the_cache_that_they_use():
@@ -63,3 +67,33 @@ def test_django_command_reports_on_an_entry_of_caches(server, run_program):
     assert "private to each process" in private
     assert "does not use the backend" in other
     assert "Choose from: default, private, other" in missing
+
+
+def visit(cache, paths):
+    """Request these paths from an app whose pages are cacheable, except those under /private."""
+    app = FastAPI()
+    app.add_middleware(CacheMiddleware, cache=cache)
+
+    @app.get("/{name}")
+    async def page(name: str, response: Response):
+        response.headers["Cache-Control"] = "no-store" if name == "private" else "max-age=300"
+
+    async def main():
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
+            for path in paths:
+                assert (await client.get(path)).status_code == 200
+
+    asyncio.run(main())
+    cache.close()
+
+
+def test_uncacheable_routes_are_not_counted_as_misses(server, connect, report):
+    visit(connect(server.url), ["/menu", "/private"] * 40 + [f"/private?order={number}" for number in range(80)])
+    found = report(server.url)
+    assert [finding for finding in found["findings"] if finding["kind"] != "server_setting"] == []
+    assert (found["hits"], found["misses"] <= 1) == (39, True)
+
+
+def test_cacheable_pages_that_are_never_reused_are_reported(server, connect, report):
+    visit(connect(server.url), [f"/menu?visitor={number}" for number in range(80)])
+    assert "keys_not_reused" in [finding["kind"] for finding in report(server.url)["findings"]]

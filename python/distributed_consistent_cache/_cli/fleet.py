@@ -85,7 +85,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the action and print its result. Returns 3 if the cache is unhealthy, 1 if the action fails."""
     parser: argparse.ArgumentParser = arguments.parser
     urls = start_server_command(arguments)
-    prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE, "dcc:")
+    given = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
+    prefix = "dcc:" if given is None else given
     try:
         # For every action: this fails if a fleet does not exist, where `connect` would create it.
         with _core.look_at_servers(urls, prefix=prefix) as cache:
@@ -96,7 +97,9 @@ def run(arguments: argparse.Namespace) -> int:
     except ValueError as error:
         parser.error(str(error))
     except CacheError as error:
-        tell_error(error, as_json=arguments.json)
+        is_guess_wrong = given is None and f'prefix "{prefix}"' in str(error)
+        hint = f". For another prefix, pass --prefix or set {PREFIX_VARIABLE}" if is_guess_wrong else ""
+        tell_error(CacheError(f"{error}{hint}"), as_json=arguments.json)
         return EXIT_FAILED
 
 

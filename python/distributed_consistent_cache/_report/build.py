@@ -20,6 +20,8 @@ Report: TypeAlias = dict[str, Any]
 _ROWS_MAX: Final = 200
 _TOP_KEYS: Final = 10
 _DIGEST: Final = re.compile(r"~[0-9a-f]{16}")
+# The group of the keys of `CacheMiddleware`.
+_PAGES_PREFIX: Final = "page2:"
 
 # A full server may have just evicted the summaries. Their processes publish them again within a second.
 _REREADS_WHEN_FULL: Final = 5
@@ -133,6 +135,10 @@ def _group(
     misses = _misses(counts, causes)
     if not has_evicted and "evicted" in misses:
         misses["lost"] = misses.pop("evicted")
+    if name.prefix.startswith(_PAGES_PREFIX):
+        # The middleware looks up every request, but stores only cacheable responses. The others are no misses.
+        misses |= {"never_stored": 0, "new_key": min(misses.get("new_key", 0), counts["writes"])}
+        misses = {cause: count for cause, count in misses.items() if count}
     # Reads that repeat a call's first one, or found a value with a cleared tag, were counted as hits.
     near = counts["near_hits"] - counts["near_repeats"] - counts["invalidated"]
     server = counts["server_hits"] - counts["repeats"]

@@ -31,8 +31,8 @@ LOCAL: Final = "local:"
 _READS_SAFELY: Final = {"signing_key", "serializer", "decode", "unsigned"}
 # When a new value is too large, the old one must not stay. These operations remove it.
 _REMOVE_OPERATIONS: Final = {"put": "remove", "put_many": "remove_many"}
-# A location without a scheme that was probably meant to be shared: host:port, a path, a dotted or a usual host name.
-_LOOKS_LIKE_ADDRESS: Final = re.compile(r"[:/.@]|^\s*(localhost|redis|valkey|memcached)\s*$", re.IGNORECASE)
+# A location without a scheme that was probably meant to be shared: host:port, a path, a host name or a $VARIABLE.
+_LOOKS_LIKE_ADDRESS: Final = re.compile(r"[:/.@$]|^\s*(localhost|redis|valkey|memcached)\s*$", re.IGNORECASE)
 # The longest TTL that a cache accepts: 100 years.
 TTL_MAX_SECONDS: Final = 100 * 365 * 86_400
 
