@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from distributed_consistent_cache import AsyncCache, Cache
 
-VERBS = {
+METHODS = {
     *("get", "put", "remove", "touch", "ttl", "get_many", "put_many", "remove_many", "clear", "sync"),
     *("gauges", "stats", "explain", "save", "restore", "close"),
     *("get_or_compute", "add", "replace", "incr", "pop", "get_and_touch", "compare_and_put", "compare_and_remove"),
@@ -25,12 +25,12 @@ class Loops:
         self.here = threading.local()
         self.all: list[asyncio.AbstractEventLoop] = []
 
-    def run(self, verb: Coroutine[Any, Any, Any]) -> Any:
+    def run(self, method: Coroutine[Any, Any, Any]) -> Any:
         """What it comes to."""
         if not hasattr(self.here, "loop"):
             self.here.loop = asyncio.new_event_loop()
             self.all.append(self.here.loop)
-        return self.here.loop.run_until_complete(verb)
+        return self.here.loop.run_until_complete(method)
 
     def close(self) -> None:
         """Ends them all."""
@@ -41,19 +41,19 @@ class Loops:
 
 
 class Awaited:
-    """What a `Cache` is to its callers, and each verb is awaited."""
+    """What a `Cache` is to its callers, and each method is awaited."""
 
     def __init__(self, cache: Cache[Any], loops: Loops) -> None:
         self.cache, self.awaited, self.loops = cache, AsyncCache(cache), loops
 
     def __getattr__(self, name: str) -> Any:
-        if name not in VERBS:
+        if name not in METHODS:
             return getattr(self.cache, name)
         if asyncio._get_running_loop() is not None:
             # What a value or an iterator does in the middle of a call cannot be awaited.
             return getattr(self.cache, name)
-        verb: Callable[..., Coroutine[Any, Any, Any]] = getattr(self.awaited, name)
-        return lambda *given, **named: self.loops.run(verb(*given, **named))
+        method: Callable[..., Coroutine[Any, Any, Any]] = getattr(self.awaited, name)
+        return lambda *given, **named: self.loops.run(method(*given, **named))
 
     def __contains__(self, key: str) -> bool:
         return bool(self.loops.run(self.awaited.contains(key)))

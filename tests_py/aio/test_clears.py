@@ -21,7 +21,7 @@ def cache(request: pytest.FixtureRequest) -> Any:
         yield made
 
 
-def test_a_namespace_has_the_verbs_of_tasks(cache: Cache[Any]) -> None:
+def test_a_namespace_has_the_async_methods(cache: Cache[Any]) -> None:
     async def main() -> None:
         awaited = AsyncCache(cache)
         users = awaited.namespace("users")

@@ -20,7 +20,7 @@ def server() -> Iterator[servers.Server]:
     server.kill()
 
 
-def test_many_who_count_at_once_write_a_few_times_each(server: servers.Server) -> None:
+def test_concurrent_increments_need_few_writes_each(server: servers.Server) -> None:
     async def main() -> list[int]:
         async with await AsyncCache.connect(server.url, timeout=20) as cache:
             return await asyncio.gather(*(cache.incr("visits") for _ in range(1200)))

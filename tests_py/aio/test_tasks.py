@@ -73,7 +73,7 @@ def test_ten_thousand_tasks_share_two_connections(run: Any, server: servers.Serv
     run(main())
 
 
-def test_an_answer_reaches_its_task_whoever_is_cancelled(run: Any, server: servers.Server) -> None:
+def test_a_reply_reaches_its_task_when_others_are_cancelled(run: Any, server: servers.Server) -> None:
     """Tasks are cancelled at any moment; each that goes on reads what belongs to its key."""
     chance = random.Random(1)
 
@@ -238,7 +238,7 @@ def test_connections_end_with_their_loop_and_with_the_cache(run: Any, server: se
     wait_for_connections(server, 0)
 
 
-def test_what_is_near_is_an_answer_at_once(server: servers.Server) -> None:
+def test_a_near_cache_hit_returns_at_once(server: servers.Server) -> None:
     async def main() -> None:
         async with await AsyncCache.connect(server.url, timeout=20) as cache:
             await cache.put("key", 1, timestamp=1)

@@ -254,14 +254,14 @@ def test_streams_that_are_closed_or_full_leave_no_traceback(closed: str, command
     "command", [["status"], ["explain", "key"], ["metrics"], ["top"]], ids=lambda command: command[0]
 )
 class TestWhereThereIsNoCache:
-    def test_nobody_answers(self, command: list[str]) -> None:
+    def test_an_unreachable_cache_is_reported(self, command: list[str]) -> None:
         unused = f"http://127.0.0.1:{free_port()}"
         done = run(*command, "--url", unused)
         assert (done.returncode, done.stdout) == (1, "")
         assert done.stderr.startswith(f"error: no cache answers at {unused}: ")
         assert len(done.stderr.splitlines()) == 1
 
-    def test_nobody_said_where(self, command: list[str]) -> None:
+    def test_a_missing_url_is_reported(self, command: list[str]) -> None:
         done = run(*command)
         assert done.returncode == 2
         assert "no cache given: pass --url URL, or set DCCACHE_URL" in done.stderr

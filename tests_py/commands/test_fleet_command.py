@@ -63,7 +63,7 @@ def urls_of(some: list[servers.Server]) -> str:
     return " ".join(server.url for server in some)
 
 
-def test_status_tells_how_servers_are(three: list[servers.Server]) -> None:
+def test_status_shows_the_state_of_each_server(three: list[servers.Server]) -> None:
     where = {"DCCACHE_SERVERS": urls_of(three)}
     with connect([server.url for server in three], replicas=2) as cache:
         cache.put("key", 1)
@@ -134,7 +134,7 @@ def test_a_single_server_needs_no_membership_record_and_gets_none(three: list[se
     assert three[0].ask("KEYS", "*") == [b"dcc:~ledger"]
 
 
-def test_check_names_keys_that_differ_and_changes_nothing_and_repair_mends_them(three: list[servers.Server]) -> None:
+def test_check_lists_differing_keys_without_changes_and_repair_fixes_them(three: list[servers.Server]) -> None:
     where = {"DCCACHE_SERVERS": urls_of(three), "DCCACHE_PREFIX": "shop:"}
     options = {"prefix": "shop:", "report_interval": None}
     with connect([server.url for server in three], replicas=3, write_quorum="all", **options) as cache:
@@ -192,7 +192,7 @@ def test_a_server_that_is_not_there_does_not_join(three: list[servers.Server]) -
 
 
 @pytest.mark.slow
-def test_wrong_usage_is_told_and_no_password_is_printed(three: list[servers.Server]) -> None:
+def test_wrong_usage_is_reported_and_no_password_is_printed(three: list[servers.Server]) -> None:
     secret = f"valkey://app:sesame@127.0.0.1:{servers.free_port()}"
     for arguments in (
         ["status"],

@@ -149,7 +149,7 @@ def test_a_failing_deployment_seed_prints_its_replay_command(capsys, monkeypatch
 
 
 @pytest.mark.usefixtures("broken")
-def test_a_broken_promise_is_told_with_the_line_that_replays_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_violation_is_reported_with_the_command_that_replays_it(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seeds", "1", "--first-seed", "17"]) == 1
     out = capsys.readouterr().out
     assert "seeds: 0 done in" in out
@@ -204,7 +204,7 @@ def test_long_descriptions_are_cut_and_fit(monkeypatch: pytest.MonkeyPatch, caps
 
 
 @pytest.mark.usefixtures("broken")
-def test_a_replay_of_one_seed_tells_the_fewest_faults_that_break_it(
+def test_a_replay_of_one_seed_prints_the_fewest_faults_that_break_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     asked: list[object] = []

@@ -214,11 +214,11 @@ def on_servers(*engines: type[Engine]) -> list[Any]:
 
 ENGINES: list[Any] = [Embedded, *on_servers(Fleet)]
 
-# The tests of what verbs do, and not of what else a `Cache` is to Python, or of what becomes of its values.
+# The tests of what methods do, and not of what else a `Cache` is to Python, or of what becomes of its values.
 AWAITED: list[Any] = [AwaitingEmbedded, *on_servers(AwaitingFleet)]
-OF_VERBS = {
+OF_METHODS = {
     *("test_bulk", "test_expiry", "test_newest_wins", "test_quorums", "test_serialization_errors", "test_timestamps"),
-    *("test_where_bulk_calls_stop", "test_changes_of_what_is_there", "test_get_or_compute"),
+    *("test_where_bulk_calls_stop", "test_conditional_writes", "test_get_or_compute"),
 }
 # An event loop keeps errors in circles, until they are collected.
 NOT_AWAITED = {"test_errors_leave_no_reference_to_the_value"}
@@ -229,7 +229,7 @@ AWAITED_DEPLOYMENTS = on_servers(AwaitingDatabase, AwaitingCluster)
 OF_CONVERSION = {
     *("test_arguments", "test_numbers_of_any_kind", "test_plain_data_only", "test_plain_decoder", "test_serializers"),
     *("test_typed_values", "test_values", "test_values_that_change", "test_compression", "test_serialization_errors"),
-    *("test_errors_that_are_not_ours", "test_where_bulk_calls_stop", "test_items_come_in_any_shape"),
+    *("test_foreign_errors", "test_where_bulk_calls_stop", "test_items_come_in_any_shape"),
     "test_a_bad_item_stops_the_call_and_those_before_it_are_written",
     "test_keys_are_the_same_in_every_process_and_can_be_read",
 }
@@ -238,10 +238,10 @@ OF_CLIENT_REPLICAS = {"test_quorums"}
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Each test runs on each engine; those of verbs awaited as well."""
+    """Each test runs on each engine; those of methods awaited as well."""
     if "engine" in metafunc.fixturenames:
         module = metafunc.module.__name__.rpartition(".")[2]
-        is_awaited = module in OF_VERBS and metafunc.function.__name__ not in NOT_AWAITED
+        is_awaited = module in OF_METHODS and metafunc.function.__name__ not in NOT_AWAITED
         engines = ENGINES + (AWAITED if is_awaited else [])
         if not {module, metafunc.function.__name__} & (OF_CONVERSION | OF_CLIENT_REPLICAS):
             engines += DEPLOYMENTS + (AWAITED_DEPLOYMENTS if is_awaited else [])
@@ -250,17 +250,17 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 # Each takes about a second on servers, because it makes thousands of calls.
 HEAVY = {
-    "test_a_long_life_agrees_with_a_dictionary",
+    "test_a_long_sequence_of_calls_agrees_with_a_dictionary",
     "test_a_value_of_64_mb_comes_back",
-    "test_an_error_that_is_raised_again_tells_of_the_later_call_only",
+    "test_an_error_that_is_raised_again_describes_only_the_later_call",
     "test_counters_add_up_under_many_threads",
     "test_each_key_can_be_removed_while_they_are_iterated_over",
     "test_it_is_a_mapping_as_cpython_tests_one",
     "test_many_threads",
-    "test_of_many_puts_to_one_key_the_newest_is_told_true_and_stays",
+    "test_the_newest_of_concurrent_puts_returns_true_and_stays",
     "test_of_two_values_of_one_time_exactly_one_wins",
     "test_two_threads_share_one_iteration",
-    "test_what_it_says_is_what_a_get_answers_and_for_the_reason_that_is_counted",
+    "test_explain_agrees_with_get_and_with_the_miss_counters",
 }
 
 

@@ -117,7 +117,7 @@ def test_a_cache_is_a_dictionary_after_every_call(make_cache: MakeCache, model: 
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_long_life_agrees_with_a_dictionary(seed: int, cache: Cache, model: Model) -> None:
+def test_a_long_sequence_of_calls_agrees_with_a_dictionary(seed: int, cache: Cache, model: Model) -> None:
     random = Random(seed)
     for number in range(2000):
         take(cache, model, random_call(random, number // 10))

@@ -202,7 +202,7 @@ def test_a_bad_key_stops_get_many_and_remove_many(cache: Cache) -> None:
     assert cache.get("key") == (1, 1)
 
 
-def test_clear_removes_every_key_and_is_remembered(cache: Cache) -> None:
+def test_clear_removes_every_key_and_rejects_older_writes(cache: Cache) -> None:
     cache.put_many((f"key {number}", number, number) for number in range(1000))
     # Those that are newer stay.
     assert cache.clear(499) == 500

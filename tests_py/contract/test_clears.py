@@ -65,7 +65,7 @@ def test_a_late_fill_loses_to_a_clear(cache: Cache[Any]) -> None:
     assert cache.get("row")[0] == "read after"
 
 
-def test_a_clear_is_heard_of_by_who_comes_later(cache: Cache[Any], reopen: MakeCache) -> None:
+def test_a_clear_applies_to_a_client_that_connects_later(cache: Cache[Any], reopen: MakeCache) -> None:
     cache.put("old", 1, 5)
     cache.clear()
     cache.put("new", 2, 1)
@@ -74,7 +74,7 @@ def test_a_clear_is_heard_of_by_who_comes_later(cache: Cache[Any], reopen: MakeC
     assert again.put("old", 3, 1) is True
 
 
-def test_a_namespace_has_keys_and_verbs_of_its_own(cache: Cache[Any]) -> None:
+def test_a_namespace_has_its_own_keys_and_methods(cache: Cache[Any]) -> None:
     users, rows = cache.namespace("users"), cache.namespace("rows")
     assert users.put("ada", 1, timestamp=5)
     assert (users.get("ada"), rows.get("ada"), cache.get("ada")) == ((1, 5), (None, -1), (None, -1))

@@ -55,7 +55,7 @@ def test_every_call_after_closing_raises_closed_error(name: str, filled: Cache) 
     assert isinstance(raised.value, CacheError)
 
 
-def test_what_a_closed_cache_still_tells(filled: Cache) -> None:
+def test_what_a_closed_cache_still_reports(filled: Cache) -> None:
     keys = iter(filled)
     assert filled.closed is False
     filled.close()

@@ -31,7 +31,7 @@ def filled(make_cache: MakeCache) -> Cache:
     return cache
 
 
-def test_what_it_says_is_what_a_get_answers_and_for_the_reason_that_is_counted(filled: Cache) -> None:
+def test_explain_agrees_with_get_and_with_the_miss_counters(filled: Cache) -> None:
     met = set()
     for number in range(120):
         key = f"key {number}"

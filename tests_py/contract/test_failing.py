@@ -9,7 +9,7 @@ from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
 from distributed_consistent_cache.testing import failing
 
 
-def test_nobody_answers_until_the_outer_block_ends_and_nothing_is_lost(cache: Cache[Any]) -> None:
+def test_the_cache_is_down_until_the_outer_block_ends_and_nothing_is_lost(cache: Cache[Any]) -> None:
     cache.put("user:1", "Ada", timestamp=1)
     assert cache.get("user:1") == ("Ada", 1)
     with failing(cache):

@@ -44,7 +44,7 @@ def test_a_value_is_computed_once_and_is_there_then(cache: Cache[Any]) -> None:
     assert cache.stats().computed == 1
 
 
-def test_none_is_a_value_and_may_have_a_life_of_its_own(cache: Cache[Any]) -> None:
+def test_none_is_a_value_and_may_have_its_own_ttl(cache: Cache[Any]) -> None:
     calls: list[None] = []
     for _ in range(2):
         assert cache.get_or_compute("absent", lambda: calls.append(None), ttl=60, negative_ttl=30) is None
@@ -111,7 +111,7 @@ def test_a_late_fill_never_stays(cache: Cache[Any]) -> None:
         assert timestamp < 0 or value == number
 
 
-def test_who_comes_after_a_remove_is_not_given_what_was_read_before(cache: Cache[Any], run_threads: Any) -> None:
+def test_a_caller_after_a_remove_does_not_get_the_earlier_result(cache: Cache[Any], run_threads: Any) -> None:
     rows, reads, first_returned = {"row": "old"}, threading.Event(), threading.Event()
 
     def read() -> str:
@@ -133,7 +133,7 @@ def test_who_comes_after_a_remove_is_not_given_what_was_read_before(cache: Cache
 
 
 @pytest.mark.timing
-def test_what_the_cache_cannot_keep_is_returned_to_all_who_wait(
+def test_a_result_that_cannot_be_stored_reaches_all_waiters(
     cache: Cache[Any], run_threads: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     calls = []
@@ -176,7 +176,7 @@ def test_an_error_is_answered_with_what_is_stale_and_the_source_is_left_alone(ma
         cache.get_or_compute("key", factory, **how)
 
 
-def test_a_hit_near_its_end_has_the_value_computed_beside(make_cache: MakeCache) -> None:
+def test_a_hit_close_to_expiry_is_refreshed_in_the_background(make_cache: MakeCache) -> None:
     clock = ManualClock()
     cache, factory = make_cache(clock=clock), Factory()
     how: dict[str, Any] = {"ttl": 10, "refresh_ahead": 0.5}
@@ -216,7 +216,7 @@ def test_a_caller_waits_no_longer_than_it_says(cache: Cache[Any], run_threads: A
     ],
     ids=str,
 )
-def test_wrong_arguments_are_told_before_anything_is_computed(cache: Cache[Any], wrong: dict[str, Any]) -> None:
+def test_wrong_arguments_are_refused_before_anything_is_computed(cache: Cache[Any], wrong: dict[str, Any]) -> None:
     factory = Factory()
     with pytest.raises((TypeError, ValueError), match="nothing was done"):
         cache.get_or_compute("key", factory, **{"ttl": 60} | wrong)
@@ -231,7 +231,7 @@ def test_a_value_that_cannot_be_read_is_computed_anew(make_cache: MakeCache, reo
     assert other.get("key")[0] == "mine"
 
 
-def test_a_stale_value_for_ever_is_computed_anew(make_cache: MakeCache) -> None:
+def test_a_value_with_an_infinite_stale_period_is_recomputed(make_cache: MakeCache) -> None:
     clock = ManualClock()
     cache, factory = make_cache(clock=clock), Factory()
     for expected in ("value 1", "value 1", "value 2"):
@@ -239,7 +239,7 @@ def test_a_stale_value_for_ever_is_computed_anew(make_cache: MakeCache) -> None:
         clock.advance(6)
 
 
-def test_a_none_with_a_life_of_its_own_is_computed_once(cache: Cache[Any]) -> None:
+def test_none_with_a_negative_ttl_is_computed_once(cache: Cache[Any]) -> None:
     calls: list[None] = []
     for how in ({"stale": 60}, {"refresh_ahead": 0.8}):
         for _ in range(3):

@@ -10,7 +10,7 @@ from distributed_consistent_cache import (
 )
 
 
-def test_iteration_gives_what_lives_throughout_once_and_comes_to_an_end(cache: Cache) -> None:
+def test_iteration_yields_each_lasting_key_once_and_ends(cache: Cache) -> None:
     cache.put_many((f"key {number}", number, 1) for number in range(3000))
     keys = iter(cache)
     first = next(keys)

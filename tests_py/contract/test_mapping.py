@@ -38,7 +38,7 @@ def test_entries_are_copies_that_live_for_a_while(cache: Cache[Any]) -> None:
         users[5] = 1  # type: ignore[index]
 
 
-def test_all_who_set_a_default_at_once_have_the_same(cache: Cache[Any], run_threads: Any) -> None:
+def test_concurrent_setdefault_calls_get_the_same_value(cache: Cache[Any], run_threads: Any) -> None:
     users = cache.mapping()
     assert len(set(run_threads(16, lambda number: users.setdefault("first", number)))) == 1
 

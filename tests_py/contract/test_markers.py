@@ -77,7 +77,7 @@ def test_values_stay_invalid_when_their_markers_are_created_again(cache):
         assert cache.remove_many(["dcc:tag:rows", "dcc:namespace:shop"]) == 2
 
 
-def test_long_tags_are_cached_and_told_apart(cache, style):
+def test_long_tags_are_cached_and_distinguished(cache, style):
     view = style.of(cache)
     tags = [stem + end for stem in ("x" * 254, "x" * 255, "é" * 200, "x" * 100_000) for end in "ab"]
     for number, tag in enumerate(tags):

@@ -93,7 +93,7 @@ def test_however_arguments_are_given_it_is_one_call(cache: Cache[Any]) -> None:
         "surrogate",
     ],
 )
-def test_arguments_are_told_apart_by_what_is_in_them(cache: Cache[Any], one: Any, same: Any, other: Any) -> None:
+def test_arguments_are_distinguished_by_their_contents(cache: Cache[Any], one: Any, same: Any, other: Any) -> None:
     call = counted(cache)
     assert [call(one), call(same), call(other)] == [1, 1, 2]
     assert call(what=same) == 1
@@ -107,7 +107,7 @@ def test_scalars_of_numpy_are_the_numbers_they_are(cache: Cache[Any]) -> None:
     assert [call(5), call(numpy.int64(5)), call(1.5), call(numpy.float64(1.5))] == [1, 1, 2, 2]
 
 
-def test_what_nothing_tells_apart_is_refused_with_words(cache: Cache[Any]) -> None:
+def test_indistinguishable_arguments_are_refused_with_a_reason(cache: Cache[Any]) -> None:
     call = counted(cache)
     with pytest.raises(TypeError, match=r"cannot build a cache key from builtins\.object"):
         call(object())
@@ -116,7 +116,7 @@ def test_what_nothing_tells_apart_is_refused_with_words(cache: Cache[Any]) -> No
     assert [by_id(thing), by_id(thing), by_id(object())] == [1, 1, 2]
 
 
-def test_results_can_be_forgotten_renewed_and_told_apart_by_version(cache: Cache[Any]) -> None:
+def test_results_can_be_invalidated_refreshed_and_versioned(cache: Cache[Any]) -> None:
     call, next_version = counted(cache), counted(cache, version=2)
     assert [call("a"), call("b"), next_version("a")] == [1, 2, 1]
     assert (call.invalidate("a"), call.invalidate("a")) == (True, False)

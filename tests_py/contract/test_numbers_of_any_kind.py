@@ -106,7 +106,7 @@ def test_a_ttl_is_a_number_or_a_timedelta(ttl: Any, cache: Cache, make_cache: Ma
     assert all(left is not None and 30 < left <= 60.001 for left in lives), lives
 
 
-def test_infinity_of_any_kind_is_for_ever_and_what_is_beyond_floats_is_not(cache: Cache) -> None:
+def test_infinity_of_any_type_never_expires_and_a_float_overflow_is_refused(cache: Cache) -> None:
     for ttl in (math.inf, numpy.float32("inf"), Float(math.inf)):
         assert cache.put("key", 1, ttl=ttl)
         assert cache.ttl("key") is None
@@ -328,7 +328,7 @@ def test_so_is_that_of_a_cache_that_cannot_be_made(name: str, ignored: list[Any]
     assert ignored == []
 
 
-def test_what_somebody_elses_error_says_is_cut_and_escaped(cache: Cache, ignored: list[Any]) -> None:
+def test_the_text_of_a_foreign_error_is_truncated_and_escaped(cache: Cache, ignored: list[Any]) -> None:
     class Fails:
         def __init__(self, error: BaseException) -> None:
             self.error = error

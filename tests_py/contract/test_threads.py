@@ -11,7 +11,7 @@ from distributed_consistent_cache import Cache, ClosedError
 from .conftest import MakeCache
 
 
-def test_of_many_puts_to_one_key_the_newest_is_told_true_and_stays(cache: Cache, run_threads: RunThreads) -> None:
+def test_the_newest_of_concurrent_puts_returns_true_and_stays(cache: Cache, run_threads: RunThreads) -> None:
     answers = run_threads(64, lambda thread: [cache.put("key", (thread, n), n * 64 + thread) for n in range(100)])
     assert answers[63][99] is True
     for quorum in ("one", "all"):
@@ -33,7 +33,7 @@ def test_each_thread_reads_what_it_wrote(cache: Cache, run_threads: RunThreads) 
     run_threads(16, write_and_read)
 
 
-def test_counting_iterating_and_clearing_beside_writers_raise_nothing(cache: Cache, run_threads: RunThreads) -> None:
+def test_counting_iterating_and_clearing_during_writes_raise_nothing(cache: Cache, run_threads: RunThreads) -> None:
     ended = time.monotonic() + 0.7
     calls = [
         lambda: cache.put(f"key {random.randrange(500)}", random.randbytes(50)),
@@ -51,7 +51,7 @@ def test_counting_iterating_and_clearing_beside_writers_raise_nothing(cache: Cac
     run_threads(12, work)
 
 
-def test_closing_beside_users_gives_them_an_answer_or_a_clear_error(
+def test_concurrent_close_gives_callers_an_answer_or_a_clear_error(
     make_cache: MakeCache, run_threads: RunThreads
 ) -> None:
     def use_for_ever(cache: Cache) -> None:

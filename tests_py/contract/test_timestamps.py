@@ -30,7 +30,7 @@ def test_a_remove_without_a_timestamp_shuts_out_no_later_version(cache: Cache, l
 
 @pytest.mark.parametrize("was_there", [True, False])
 @pytest.mark.parametrize("meanwhile", ["remove", "put"])
-def test_a_late_fill_loses_to_who_wrote_or_removed_while_it_was_computed(
+def test_a_late_fill_loses_to_a_put_or_remove_during_its_computation(
     cache: Cache, meanwhile: str, was_there: bool
 ) -> None:
     computing, go_on = threading.Event(), threading.Event()
@@ -59,7 +59,7 @@ def test_a_late_fill_loses_to_who_wrote_or_removed_while_it_was_computed(
     assert cache.get("row")[0] == (None if meanwhile == "remove" else "the new row")
 
 
-def test_timestamps_of_two_units_are_told_once(cache: Cache, make_cache: MakeCache) -> None:
+def test_timestamps_of_two_units_give_one_warning(cache: Cache, make_cache: MakeCache) -> None:
     cache.put("by the clock", "old")
     with pytest.warns(TimestampWarning, match=r'"by the clock" with timestamp 1700000000 was refused'):
         assert cache.put("by the clock", "new", timestamp=SECONDS) is False
@@ -78,7 +78,7 @@ def test_timestamps_of_two_units_are_told_once(cache: Cache, make_cache: MakeCac
 
 @pytest.mark.parametrize("verb", ["remove", "remove_many", "clear"])
 @pytest.mark.parametrize("of_clock", [True, False])
-def test_what_a_remove_of_another_unit_leaves_is_told_once(verb: str, of_clock: bool, cache: Cache) -> None:
+def test_a_remove_in_another_timestamp_unit_gives_one_warning(verb: str, of_clock: bool, cache: Cache) -> None:
     kept, timestamp = (None, SECONDS) if of_clock else (SECONDS * 10**9, cache.now())
     cache.put("gone", 1, timestamp - 1)
     cache.put("kept", 2, kept)
@@ -96,7 +96,7 @@ def test_what_a_remove_of_another_unit_leaves_is_told_once(verb: str, of_clock: 
     assert "kept" in cache
 
 
-def test_a_clear_of_what_is_older_tells_nothing(cache: Cache) -> None:
+def test_a_clear_of_older_entries_gives_no_warning(cache: Cache) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         cache.put("newer", 1, timestamp=9)

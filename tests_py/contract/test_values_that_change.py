@@ -76,7 +76,7 @@ def test_a_bytearray_that_is_changed_after_pickle_met_it(mutation: str, size: in
 
 @pytest.mark.parametrize("size", [10, 20_000, 65_536, BYTES, 1 << 20])
 @pytest.mark.parametrize("wrap", [Offers, lambda buffer: Offers(memoryview(buffer))])
-def test_a_buffer_beside_the_pickle_that_is_overwritten_after_pickle_met_it(wrap: Any, size: int, cache: Cache) -> None:
+def test_an_out_of_band_buffer_that_is_overwritten_during_pickling(wrap: Any, size: int, cache: Cache) -> None:
     def value() -> Any:
         buffer = bytearray(b"x" * size)
         return [wrap(buffer), Runs(lambda: overwrite(buffer)), wrap(buffer)]

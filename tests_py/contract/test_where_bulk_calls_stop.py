@@ -206,7 +206,7 @@ def test_the_usual_errors_of_a_source_say_it_in_their_text_and_keep_what_they_ar
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_an_error_that_is_raised_again_tells_of_the_later_call_only(
+def test_an_error_that_is_raised_again_describes_only_the_later_call(
     verb: str, cache: Cache, make_cache: MakeCache
 ) -> None:
     call, one, word = VERBS[verb]
@@ -237,7 +237,7 @@ def test_an_error_that_is_raised_again_tells_of_the_later_call_only(
             assert str(failure) == text.format(said)
 
 
-def test_an_error_of_a_call_within_a_source_tells_of_both_calls(cache: Cache, make_cache: MakeCache) -> None:
+def test_an_error_of_a_nested_bulk_call_describes_both_calls(cache: Cache, make_cache: MakeCache) -> None:
     other = make_cache()
 
     def keys() -> Iterator[str]:
@@ -267,7 +267,7 @@ def test_an_error_that_a_value_raises_for_a_reason_of_its_own_names_the_key(at: 
         assert failure.__notes__[0].startswith(f"stopped at item {at}, 'bad': ")
 
 
-def test_items_that_were_refused_are_not_told_to_be_written(cache: Cache) -> None:
+def test_refused_items_are_not_reported_as_written(cache: Cache) -> None:
     cache.put_many(dict.fromkeys(names(200), 1), 9)
     said = "300 items are written or refused (200), it and those after it are not"
     with pytest.raises(TypeError, match=re.escape(f"stopped at item 300, 5: {said}")):

@@ -148,7 +148,7 @@ def test_any_writes_and_any_failures_agree_with_a_dictionary(
 
 
 @pytest.mark.parametrize("seed", [*range(25), 90, 146, 261, 309, 376, 1796])
-def test_a_long_life_agrees_with_a_dictionary(seed: int) -> None:
+def test_a_long_sequence_of_calls_agrees_with_a_dictionary(seed: int) -> None:
     random = Random(seed)
     start = random.randint(2, 8)
     steps = (random_step(random, number // 10) for number in range(2000))

@@ -143,7 +143,7 @@ def test_replicas_are_three_or_as_many_as_there_are_nodes(nodes: int, replicas: 
     assert len(cache.owners("key")) == replicas
 
 
-def test_a_hundred_nodes_with_a_hundred_copies() -> None:
+def test_a_hundred_nodes_with_a_hundred_replicas() -> None:
     cache = Cache(100, 100, gossip_interval=None)
     cache.put("key", "value", 1)
     assert sorted(cache.owners("key")) == list(range(100))

@@ -37,7 +37,7 @@ def test_without_an_interval_nothing_travels_until_it_is_asked_for() -> None:
     assert all_copies(cache) == 3 * len(KEYS)
 
 
-def test_the_copies_of_a_failed_node_come_back_by_themselves() -> None:
+def test_the_replicas_of_a_failed_node_are_restored_in_the_background() -> None:
     with Cache(4, 2, gossip_interval=0.02) as cache:
         cache.put_many((key, 1) for key in KEYS)
         for node in range(3):
@@ -67,7 +67,7 @@ def test_gossip_goes_on_while_the_gil_is_held() -> None:
             sum(range(1_000_000))
 
 
-def test_a_round_of_gossip_tells_what_it_moved() -> None:
+def test_a_gossip_round_reports_what_it_moved() -> None:
     cache = Cache(2, 2, write_quorum="one", gossip_interval=None)
     cache.put_many((key, 1) for key in KEYS)
     report = cache.gossip()

@@ -141,7 +141,7 @@ ONES = {"put_many": "item", "remove_many": "key", "get_many": "key"}
 
 
 @pytest.mark.parametrize("count", [2, 300])
-def test_too_few_owners_are_told_with_what_became_of_the_others(count: int, cache: Cache) -> None:
+def test_a_missed_quorum_reports_the_state_of_the_other_replicas(count: int, cache: Cache) -> None:
     cache.put_many(dict.fromkeys(names(count), 1), 1)
     for node in range(1, 4):
         cache.fail_node(node)

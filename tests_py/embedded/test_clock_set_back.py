@@ -114,7 +114,7 @@ def run_shifted(script: str, tmp_path: Path, *arguments: str) -> None:
 
 
 @NEEDS_A_SHIM
-def test_a_write_that_a_clock_which_is_not_set_loses_is_told(tmp_path: Path) -> None:
+def test_a_write_that_loses_because_of_an_unset_clock_is_reported(tmp_path: Path) -> None:
     """A board without a clock of its own begins in 1970 whenever it is switched on."""
     for step in ("save", "load"):
         run_shifted(UNSET, tmp_path, step)

@@ -122,7 +122,7 @@ def refuse_what_is_ahead() -> None:
         explicit.remove_many(["key", "other"], 5)
 
 
-def test_of_a_clock_that_is_ahead_by_less_than_a_minute_nobody_is_told(run_program: RunProgram) -> None:
+def test_a_clock_less_than_a_minute_ahead_gives_no_warning(run_program: RunProgram) -> None:
     elsewhere(write_over_what_is_a_little_ahead, run_program)
 
 

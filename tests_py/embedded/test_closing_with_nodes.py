@@ -40,7 +40,7 @@ def test_a_node_of_a_closed_cache_is_closed_too() -> None:
     assert node.id == 0
 
 
-def test_what_a_closed_cache_still_tells() -> None:
+def test_what_a_closed_cache_still_reports() -> None:
     cache = filled()
     keys = iter(cache)
     assert cache.closed is False

@@ -15,7 +15,7 @@ from distributed_consistent_cache import Cache, ClosedError, Event, ValueTooLarg
 from helpers import wait_until
 
 
-def test_what_happens_to_nodes_is_told_in_order() -> None:
+def test_node_events_arrive_in_order() -> None:
     heard: list[Event] = []
     with Cache(3, 2, gossip_interval=None) as cache:
         cache.put("key", 1)
@@ -48,7 +48,7 @@ def test_what_happens_to_nodes_is_told_in_order() -> None:
         assert repr(heard[0]) == "Event(kind='node_failed', node=1, details={'memory_lost': True}, dropped=0)"
 
 
-def test_evictions_are_told_in_batches() -> None:
+def test_evictions_are_reported_in_batches() -> None:
     heard: list[Event] = []
     with Cache(2, 1, "64KiB", gossip_interval=None) as cache:
         cache.on_event(heard.append)
@@ -61,7 +61,7 @@ def test_evictions_are_told_in_batches() -> None:
         assert len(heard) < 100
 
 
-def test_a_value_that_is_too_large_is_told() -> None:
+def test_a_value_that_is_too_large_is_reported() -> None:
     heard: list[Event] = []
     with Cache(1, node_capacity="64KiB", gossip_interval=None) as cache:
         cache.on_event(heard.append)
@@ -121,7 +121,7 @@ def test_what_a_callback_raises_is_never_logged_raw(caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.timing
-def test_a_slow_callback_loses_events_and_is_told_how_many() -> None:
+def test_a_slow_callback_loses_events_and_gets_their_count() -> None:
     heard: list[Event] = []
     gate = threading.Event()
 

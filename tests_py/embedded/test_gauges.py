@@ -5,7 +5,7 @@ import pytest
 from distributed_consistent_cache import Cache, ClosedError
 
 
-def test_copies_are_the_replicas_and_fall_with_a_node() -> None:
+def test_the_replica_count_falls_when_a_node_fails() -> None:
     cache = Cache(nodes=3, replicas=3, gossip_interval=None)
     assert cache.gauges().effective_copies == 0
     cache.put_many({f"key {number}": number for number in range(200)}, timestamp=1)

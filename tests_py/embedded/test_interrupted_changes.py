@@ -50,7 +50,7 @@ PROGRAM = """
     ],
     ids=["sync", "add", "recover", "remove"],
 )
-def test_ctrl_c_is_heard_and_nothing_is_lost(
+def test_ctrl_c_interrupts_and_nothing_is_lost(
     before: str, call: str, after: str, said: str, run_program: RunProgram
 ) -> None:
     done = run_program(PROGRAM.format(before=before, call=call, after=after), seconds=150)

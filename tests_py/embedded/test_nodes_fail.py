@@ -101,7 +101,7 @@ def test_all_but_one_node_may_fail_one_after_the_other_with_a_sync_between() -> 
         check_copies(cache, 2)
 
 
-def test_rounds_of_gossip_bring_the_copies_back_without_a_sync() -> None:
+def test_gossip_rounds_restore_the_replicas_without_a_sync() -> None:
     cache = filled(5, 3)
     cache.fail_node(1)
     for _ in range(30):
@@ -165,7 +165,7 @@ def test_what_a_node_took_while_the_others_were_down_wins_or_loses_by_its_time()
         assert [cache.node(node).get("key") for node in range(3)] == [newest] * 3
 
 
-def test_writes_go_to_those_who_stand_in() -> None:
+def test_writes_go_to_the_substitute_nodes() -> None:
     cache = Cache(5, 3, gossip_interval=None)
     for node in (0, 1):
         cache.fail_node(node)
@@ -218,7 +218,7 @@ def test_when_every_node_has_crashed_the_cache_begins_anew() -> None:
     assert owners_hold(cache, KEYS[0]) == [("anew", 1)] * 2
 
 
-def test_more_than_r_minus_1_failures_lose_only_what_had_all_its_copies_there() -> None:
+def test_more_than_r_minus_1_failures_lose_only_keys_without_a_live_replica() -> None:
     cache = filled(5, 2)
     lost = [key for key in KEYS if set(cache.owners(key)) == {1, 3}]
     assert lost
@@ -314,7 +314,7 @@ def test_a_sync_says_what_it_moved() -> None:
 
 
 @pytest.mark.slow
-def test_what_a_node_knows_of_past_lives_does_not_pile_up() -> None:
+def test_records_of_earlier_incarnations_do_not_accumulate() -> None:
     cache = Cache(nodes=3, replicas=3, node_capacity="64KiB", gossip_interval=None)
 
     def live_and_die(lives: int) -> int:

@@ -148,7 +148,7 @@ def test_what_does_not_fit_is_dropped_by_the_newcomer_and_no_one_else() -> None:
     assert [node.entries for node in nodes][:2] <= before
 
 
-def test_adding_one_of_n_moves_few_copies() -> None:
+def test_adding_one_of_n_moves_few_replicas() -> None:
     for nodes in (2, 3, 5, 10):
         cache = Cache(nodes, 2, gossip_interval=None)
         keys = [f"{number}" for number in range(2000)]

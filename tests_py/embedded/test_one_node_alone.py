@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from contract import test_compression, test_plain_data_only, test_signing
-from contract.test_errors_that_are_not_ours import KINDS, SlowToRead, SlowToWrite
+from contract.test_foreign_errors import KINDS, SlowToRead, SlowToWrite
 from contract.test_large_values import SIZES
 from contract.test_newest_wins import BUNCHES, STORIES, do
 from contract.test_numbers_of_any_kind import LIVES

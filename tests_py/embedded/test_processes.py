@@ -151,7 +151,7 @@ def test_a_cache_is_found_by_what_others_do_around_a_fork(run_program: RunProgra
 
 
 @forks
-def test_a_fork_that_python_knows_nothing_of_hangs_nobody(run_program: RunProgram) -> None:
+def test_a_fork_that_bypasses_python_does_not_deadlock(run_program: RunProgram) -> None:
     program = (
         START
         + """
@@ -303,7 +303,7 @@ def test_a_forked_child_may_leave_the_with_block_it_was_born_in(run_program: Run
 
 @pytest.mark.slow
 @forks
-def test_forking_while_other_threads_use_the_cache_hangs_nobody(run_program: RunProgram) -> None:
+def test_forking_while_other_threads_use_the_cache_does_not_deadlock(run_program: RunProgram) -> None:
     program = (
         START
         + """
@@ -349,7 +349,7 @@ check_parent()
 
 @forks
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_multiprocessing_works_beside_a_cache(method: str, tmp_path: Any, run_program: RunProgram) -> None:
+def test_multiprocessing_works_with_an_open_cache(method: str, tmp_path: Any, run_program: RunProgram) -> None:
     # Under `spawn` the child imports this file.
     (tmp_path / "work.py").write_text(
         "from distributed_consistent_cache import Cache\n"
@@ -495,7 +495,7 @@ def test_a_process_ends_while_a_daemon_thread_runs_python_code_for(call: str, ru
     assert run_program(START + CALLED_BACK.replace("CALL", call), seconds=30) == ""
 
 
-def test_no_verb_is_the_first_to_import_a_module_which_a_fork_would_leave_locked(run_program: RunProgram) -> None:
+def test_no_method_is_the_first_to_import_a_module_which_a_fork_would_leave_locked(run_program: RunProgram) -> None:
     program = """
 import sys
 from distributed_consistent_cache import Cache

@@ -77,7 +77,7 @@ def test_no_seeds_are_an_empty_report() -> None:
     assert (report.seeds, report.events, report.rounds, report.violations) == (0, 0, {}, [])
 
 
-def test_progress_is_told_of_every_seed() -> None:
+def test_progress_is_reported_for_every_seed() -> None:
     told: list[int] = []
     simulate(0, 150, progress=told.append)
     assert sum(told) == 150
@@ -151,7 +151,7 @@ def test_an_acknowledged_put_survives_a_crash_a_split_and_a_recovery() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_bad_day_keeps_every_promise(seed: int) -> None:
+def test_a_fault_injection_run_keeps_every_invariant(seed: int) -> None:
     report = bad_day(seed).run()
     assert report.violation is None
     assert report.rounds > 0
@@ -187,7 +187,7 @@ def test_values_come_back_as_they_were_put() -> None:
     assert steps.run().values == {key: (value, 1) for key, value in values.items()}
 
 
-def test_all_copies_lost_are_a_miss() -> None:
+def test_losing_all_replicas_gives_a_miss() -> None:
     steps = Scenario(nodes=2, replicas=2).put(0, "key", b"value", timestamp=1)
     report = steps.crash(0.5, node=0).crash(0.5, node=1).get(0.6, "key").recover(1, node=0).recover(1, node=1).run()
     assert (report.violation, report.values, report.hits) == (None, {}, 0)
@@ -223,7 +223,7 @@ def test_cuts_and_blocked_links_are_faults_too() -> None:
     assert report.seconds >= 10
 
 
-def test_a_blocked_client_is_refused_or_hears_nothing_until_the_link_is_back() -> None:
+def test_a_partitioned_client_is_refused_or_times_out_until_the_link_is_back() -> None:
     def hits(*, blocked: bool) -> int:
         steps = Scenario(nodes=2, replicas=1, gossip_interval=1).put(0, "key", b"value", timestamp=1)
         if blocked:

@@ -260,7 +260,7 @@ def configuration(cache: Cache, path: Path) -> tuple[Any, ...]:
     ],
     ids=str,
 )
-def test_a_loaded_cache_is_made_as_the_saved_one_unless_told(
+def test_a_loaded_cache_has_the_saved_settings_unless_overridden(
     overrides: dict[str, Any], expected: tuple[Any, ...], path: Path
 ) -> None:
     saved = Cache(
@@ -844,7 +844,7 @@ def test_saving_and_loading_reads_no_pickle(size: int, tmp_path: Path) -> None:
         assert cache.get("key")[0] == 1
 
 
-def test_the_signing_key_is_not_in_the_file_nor_in_what_it_tells(path: Path) -> None:
+def test_the_signing_key_is_neither_in_the_file_nor_in_its_report(path: Path) -> None:
     old, new, other = b"the old secret, 22 byte", b"the new secret, 22 byte", b"another party's secret"
     with Cache(3, 2, gossip_interval=None, signing_key=[old, new]) as cache:
         cache.put_many({"text": "text", "long": "the same words again and again " * 500}, 1)

@@ -202,7 +202,7 @@ def test_writers_and_readers_get_on_while_nodes_come_and_go_without_a_pause(
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_nobody_hears_that_every_node_is_down_while_some_live(change: Change, run_threads: RunThreads) -> None:
+def test_no_caller_sees_all_nodes_down_while_some_are_live(change: Change, run_threads: RunThreads) -> None:
     cache = Cache(nodes=4, replicas=3, gossip_interval=None)
     ended = time.monotonic() + 1.0
 
@@ -220,7 +220,7 @@ def test_nobody_hears_that_every_node_is_down_while_some_live(change: Change, ru
         run_threads(8, work)
 
 
-def test_of_many_puts_to_one_key_the_newest_is_told_true_and_stays(run_threads: RunThreads) -> None:
+def test_the_newest_of_concurrent_puts_returns_true_and_stays(run_threads: RunThreads) -> None:
     cache = Cache(nodes=3, replicas=3)
     answers = run_threads(64, lambda thread: [cache.put("key", (thread, n), n * 64 + thread) for n in range(100)])
     assert cache.get("key") == ((63, 99), 6399)
@@ -230,7 +230,7 @@ def test_of_many_puts_to_one_key_the_newest_is_told_true_and_stays(run_threads: 
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_counting_iterating_and_clearing_beside_writers_raise_nothing(run_threads: RunThreads) -> None:
+def test_counting_iterating_and_clearing_during_writes_raise_nothing(run_threads: RunThreads) -> None:
     cache = Cache(nodes=3, replicas=2, node_capacity="64KiB", gossip_interval=0.001)
     ended = time.monotonic() + 0.7
     calls: list[Callable[[], Any]] = [
@@ -258,7 +258,7 @@ def use_for_ever(cache: Cache) -> None:
         cache.get("key")
 
 
-def test_closing_beside_users_gives_them_an_answer_or_a_clear_error(run_threads: RunThreads) -> None:
+def test_concurrent_close_gives_callers_an_answer_or_a_clear_error(run_threads: RunThreads) -> None:
     for _ in range(20):
         cache = Cache(nodes=3, gossip_interval=0.001)
 

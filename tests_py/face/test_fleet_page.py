@@ -32,7 +32,7 @@ def test_the_documented_configuration_needs_no_advice_and_admits_only_its_user(t
 
 
 @outside.needs("server")
-def test_more_iterations_at_once_than_anybody_counts_list_every_key() -> None:
+def test_many_concurrent_iterations_each_list_every_key() -> None:
     with Cache.connect(servers.three()[0].url, prefix="iterations:", timeout=20) as cache:
         keys = {f"key {number}" for number in range(9000)}
         cache.put_many(dict.fromkeys(keys, 1))

@@ -158,7 +158,7 @@ def test_other_threads_run_on_while_one_waits_for_a_busy_node() -> None:
 
 
 @pytest.mark.parametrize("quick", ["get", "put", "in"])
-def test_a_quick_call_beside_a_thread_that_computes_does_not_wait_for_its_turn(quick: str) -> None:
+def test_a_quick_call_does_not_yield_the_gil_to_a_busy_thread(quick: str) -> None:
     # A call that lets go of the GIL gets it back only after the switch interval. Here that is an age.
     sys.setswitchinterval(0.05)
     cache = Cache(3, 2, gossip_interval=None)

@@ -170,7 +170,7 @@ def test_an_exit_finds_open_caches_and_is_clean_with(what: str, run_program: Run
     assert run_program(EXITS[what]) == "1 True\n"
 
 
-def test_every_interpreter_but_the_main_one_is_told_so(run_program: RunProgram) -> None:
+def test_a_subinterpreter_is_refused_with_a_reason(run_program: RunProgram) -> None:
     program = """
         import os, sys
         try:

@@ -196,9 +196,7 @@ def test_a_handler_that_raises_does_not_fail_the_call(
 
 
 @pytest.mark.parametrize("error", ["TimeoutError", "SystemExit"])
-def test_what_the_handler_of_a_signal_raises_while_something_is_logged_is_heard(
-    run_program: RunProgram, error: str
-) -> None:
+def test_an_exception_from_a_signal_handler_during_logging_propagates(run_program: RunProgram, error: str) -> None:
     # In a process of its own: what is raised in the middle of Python's logging may leave a lock of it held.
     program = f"""
         import gc, signal

@@ -78,7 +78,7 @@ def test_a_span_has_no_random_token_of_its_key() -> None:
     assert re.fullmatch(r"session:<token#\w{6}>", str((span.attributes or {})["cache.key"]))
 
 
-def test_several_caches_are_told_apart_by_name(reader: InMemoryMetricReader) -> None:
+def test_several_caches_are_distinguished_by_name(reader: InMemoryMetricReader) -> None:
     provider, caches = MeterProvider([reader]), {"pages": Cache(nodes=1), "sessions": Cache(nodes=1)}
     for keys, (name, cache) in enumerate(caches.items(), 1):
         otel.instrument(cache, name, meter_provider=provider)

@@ -34,7 +34,7 @@ def test_a_cache_fails_on_command_and_has_all_again(nodes: int) -> None:
 
 
 @pytest.mark.timing
-def test_a_namespace_computes_once_also_while_nobody_keeps_anything(run_threads: Any) -> None:
+def test_a_namespace_computes_once_while_the_cache_is_down(run_threads: Any) -> None:
     cache: Cache[Any] = Cache(nodes=1)
     users, calls = cache.namespace("users"), []
 

@@ -86,7 +86,7 @@ def test_keys_that_are_not_allowed_are_named(start_server: Start) -> None:
         Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="other:", connect_timeout=20)
 
 
-def test_a_user_that_may_not_write_is_told_while_the_cache_is_there(
+def test_a_missing_write_permission_is_reported_on_an_open_cache(
     start_server: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = start_server("--user", "app", "on", ">sesame", *RIGHTS)
@@ -99,7 +99,7 @@ def test_a_user_that_may_not_write_is_told_while_the_cache_is_there(
         wait_until(lambda: any("the rule +" in line for line in logged(caplog, server)))
 
 
-def test_who_may_not_ask_for_the_memory_has_a_cache_all_the_same(start_server: Start) -> None:
+def test_the_cache_works_without_permission_to_read_memory_info(start_server: Start) -> None:
     server = start_server("--user", "app", "on", ">sesame", *RIGHTS, "-info", "+info|server")
     with Cache.connect(server.url.replace("unix://", "unix://app:sesame@"), prefix="shop:", timeout=20) as cache:
         assert cache.put("key", 1, 1)
@@ -152,7 +152,7 @@ def test_a_server_that_is_more_than_full_takes_a_clear_and_has_room_again(start_
         assert cache.put("key 1", "new")
 
 
-def test_who_asks_for_more_copies_than_the_fleet_has_is_told(
+def test_asking_for_more_replicas_than_the_fleet_has_is_logged(
     start_server: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     urls = [start_server().url, start_server().url]

@@ -57,7 +57,7 @@ def test_a_server_refuses_a_clock_that_is_ahead(verb: str, told_ahead: Callable[
         BY_THE_CLOCK[verb](cache)
 
 
-def test_servers_whose_clocks_are_wrong_are_told_of(
+def test_servers_with_wrong_clocks_are_reported(
     told_ahead: Callable[[int], str], caplog: pytest.LogCaptureFixture
 ) -> None:
     urls = [told_ahead(seconds) for seconds in (-60, 0, 60)]
@@ -88,7 +88,7 @@ def test_a_write_by_the_clock_goes_on_from_one_that_is_some_seconds_ahead() -> N
             assert cache.get("c")[0] == "new"
 
 
-def test_an_entry_of_a_wrong_clock_is_told_of_and_can_be_removed() -> None:
+def test_an_entry_from_a_wrong_clock_gives_a_warning_and_can_be_removed() -> None:
     server = servers.Server()
     with Cache.connect(server.url, timeout=20) as cache:
         assert cache.put("key", "old", cache.now() + 36 * 3600 * SECOND)
@@ -107,7 +107,7 @@ def test_of_two_servers_the_one_is_right_that_agrees_with_this_process(
         assert abs(cache.now() / SECOND - time.time()) < 30
 
 
-def test_a_clear_by_a_clock_that_is_far_ahead_silences_nobody(told_ahead: Callable[[int], str]) -> None:
+def test_a_clear_from_a_clock_far_ahead_does_not_block_later_writes(told_ahead: Callable[[int], str]) -> None:
     with Cache.connect(told_ahead(3600), timeout=20) as cache:
         assert cache.put("before", 1, time.time_ns() // 1000)
         cache.clear()
@@ -138,7 +138,7 @@ def test_tags_and_namespaces_are_cleared_though_their_notes_are_from_the_future(
 
 
 @pytest.mark.parametrize("timestamp", [None, 7])
-def test_who_has_not_heard_of_a_clear_does_not_count_on_from_what_it_took(timestamp: int | None) -> None:
+def test_incr_does_not_continue_from_a_value_that_an_unseen_clear_removed(timestamp: int | None) -> None:
     server = servers.Server()
     with Cache.connect(server.url, timeout=20) as one, Cache.connect(server.url, timeout=20) as other:
         for _ in range(5):

@@ -57,7 +57,7 @@ def test_over_a_network_one_says_why_values_can_be_trusted(more: list[str], addr
         ("", "it requires a password: put it in the URL"),
     ],
 )
-def test_a_wrong_password_is_told_and_not_named(
+def test_a_wrong_password_is_reported_but_not_shown(
     login: str, says: str, address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pytest.raises(NoLiveNodeError, match=says) as raised:
@@ -70,7 +70,9 @@ def test_a_wrong_password_is_told_and_not_named(
     ("scheme", "says"),
     [("valkey", "neither Valkey nor Redis: check the host and port"), ("valkeys", "whether it speaks TLS")],
 )
-def test_what_is_no_valkey_and_no_redis_is_told(scheme: str, says: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_service_that_is_neither_valkey_nor_redis_is_reported(
+    scheme: str, says: str, caplog: pytest.LogCaptureFixture
+) -> None:
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as web:
         threading.Thread(target=web.serve_forever, args=(0.01,), daemon=True).start()
         url = f"{scheme}://:sesame@127.0.0.1:{web.server_port}"
@@ -106,7 +108,7 @@ def test_a_url_that_makes_no_sense_is_refused_and_not_repeated(url: str) -> None
     assert "sesame" not in str(raised.value)
 
 
-def test_a_wrong_url_is_told_before_what_else_is_missing() -> None:
+def test_an_invalid_url_is_reported_before_other_errors() -> None:
     with pytest.raises(ValueError, match="invalid URL"):
         Cache.connect(f"localhost:{free_port()}")
 
@@ -146,7 +148,7 @@ def test_a_wrong_argument_is_named_before_anything_is_connected(
         Cache.connect(**given)
 
 
-def test_a_remove_is_remembered_for_as_long_as_the_first_who_connects_says() -> None:
+def test_the_first_client_of_a_fleet_sets_the_ttl_of_tombstones() -> None:
     urls = [server.url for server in servers.three()]
     with (
         Cache.connect(urls, prefix="short:", timeout=20, remember_removes=1.0),
@@ -186,7 +188,7 @@ def test_a_cache_of_this_machine_reads_no_unsigned_pickles_of_a_network(address:
     server.kill()
 
 
-def test_one_server_with_two_names_is_told_of() -> None:
+def test_one_server_with_two_names_is_reported() -> None:
     port = free_port()
     server = servers.Server("--port", str(port))
     tcp = f"valkey://127.0.0.1:{port}"
@@ -200,7 +202,7 @@ def test_one_server_with_two_names_is_told_of() -> None:
 
 
 @pytest.mark.timing
-def test_how_far_a_call_came_is_not_said_where_nobody_knows() -> None:
+def test_a_bulk_call_does_not_claim_progress_that_is_unknown() -> None:
     server = servers.Server()
     with Cache.connect(server.url, timeout=0.2, near=None) as cache:
         # Opens the connection for writes. Without one, it is known that nothing was sent.

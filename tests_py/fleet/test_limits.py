@@ -82,7 +82,7 @@ def test_a_large_value_takes_its_time_and_no_server_down() -> None:
     server.kill()
 
 
-def test_an_empty_text_of_somebody_else_is_not_written_over() -> None:
+def test_an_empty_string_of_another_program_is_not_overwritten() -> None:
     server = servers.Server()
     with Cache.connect(server.url, prefix="shop:") as cache:
         server.ask("SET", "shop:key", "")

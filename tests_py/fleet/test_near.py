@@ -62,7 +62,7 @@ def test_the_second_read_asks_no_server_and_a_change_by_another_is_seen(connect:
     wait_until(lambda: other.get("key") == (None, -1))
 
 
-def test_that_there_is_nothing_is_known_until_somebody_puts_it(connect: Connect) -> None:
+def test_a_miss_is_cached_until_another_client_puts_the_key(connect: Connect) -> None:
     one, other = connect(), connect()
     hears_all(other)
     wait_until(lambda: other.get("key") == (None, -1) and near(other).misses > 0)
@@ -70,7 +70,7 @@ def test_that_there_is_nothing_is_known_until_somebody_puts_it(connect: Connect)
     wait_until(lambda: other.get("key") == ("new", 0))
 
 
-def test_whoever_writes_sees_it_at_once(connect: Connect) -> None:
+def test_a_client_reads_its_own_writes_at_once(connect: Connect) -> None:
     cache = connect()
     hears_all(cache)
     for number in range(500):
@@ -84,7 +84,7 @@ def test_whoever_writes_sees_it_at_once(connect: Connect) -> None:
     assert (cache.ttl("key") or 0) > 70
 
 
-def test_many_at_once_ask_for_what_is_not_near(connect: Connect) -> None:
+def test_get_many_requests_only_keys_that_the_near_cache_lacks(connect: Connect) -> None:
     cache = connect()
     cache.put_many({f"key {number}": number for number in range(100)}, 1)
     hears_all(cache)
@@ -127,7 +127,7 @@ def test_a_read_that_wants_more_than_one_answer_gets_them(connect: Connect) -> N
     assert near(cache).hits == before
 
 
-def test_what_is_near_is_explained(connect: Connect) -> None:
+def test_explain_describes_the_near_cache_entry(connect: Connect) -> None:
     cache = connect()
     cache.put("key", 1, 1)
     hears_all(cache)
@@ -161,7 +161,7 @@ def test_its_answers_are_compared_with_what_servers_have(connect: Connect) -> No
 
 
 @pytest.mark.parametrize("what", ["FLUSHALL", "CLIENT KILL TYPE normal"])
-def test_what_a_server_does_by_itself_is_heard_of(what: str, connect: Connect) -> None:
+def test_a_flush_or_a_lost_connection_empties_the_near_cache(what: str, connect: Connect) -> None:
     server = servers.Server()
     cache = connect(server.url, replicas=1)
     cache.put("key", 1, 1)
@@ -178,7 +178,7 @@ def test_what_a_server_does_by_itself_is_heard_of(what: str, connect: Connect) -
 
 
 @pytest.mark.slow
-def test_where_changes_are_not_told_what_is_near_is_young(connect: Connect) -> None:
+def test_without_tracking_near_cache_entries_expire_early(connect: Connect) -> None:
     server = servers.Server()
     server.ask("ACL", "SETUSER", "app", "on", "nopass", "~*", "&*", "+@all", "-client|tracking")
     url = server.url.replace("unix://", "unix://app:any@")
@@ -199,7 +199,7 @@ def test_where_changes_are_not_told_what_is_near_is_young(connect: Connect) -> N
     server.kill()
 
 
-def test_what_is_near_is_an_answer_for_a_while_when_the_only_server_dies(connect: Connect) -> None:
+def test_the_near_cache_answers_for_a_while_when_the_only_server_dies(connect: Connect) -> None:
     server = servers.Server()
     cache = connect(server.url, staleness=30.0)
     cache.put("key", 1, 1)
@@ -231,7 +231,7 @@ def test_a_wrong_argument_is_refused(arguments: dict[str, Any], error: type[Exce
         connect(**arguments)
 
 
-def test_a_forked_child_hears_of_changes_by_itself(run_program: RunProgram) -> None:
+def test_a_forked_child_receives_its_own_invalidations(run_program: RunProgram) -> None:
     server = servers.Server()
     program = f"""
         import os, time
@@ -285,7 +285,7 @@ CLOCK_IS_SET = """
 @pytest.mark.slow
 @NEEDS_A_SHIM
 @pytest.mark.parametrize("seconds", [-600, 86_400])
-def test_what_is_near_is_no_staler_when_the_clock_is_set(seconds: int, tmp_path: Path) -> None:
+def test_setting_the_clock_does_not_make_the_near_cache_staler(seconds: int, tmp_path: Path) -> None:
     run_shifted(CLOCK_IS_SET, tmp_path, servers.three()[0].url, str(seconds))
 
 

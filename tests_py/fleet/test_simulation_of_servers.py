@@ -38,7 +38,7 @@ def test_seeds_keep_every_promise_and_are_the_same_when_they_are_run_again() -> 
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_bad_day_ends_with_the_newest_of_every_key(seed: int) -> None:
+def test_a_fault_injection_run_ends_with_the_newest_of_every_key(seed: int) -> None:
     report = bad_day(seed).run()
     assert report.violation is None
     assert report.values == {
@@ -50,7 +50,7 @@ def test_a_bad_day_ends_with_the_newest_of_every_key(seed: int) -> None:
     assert bad_day(seed).run() == report
 
 
-def test_a_remove_is_remembered_by_a_server_that_was_empty() -> None:
+def test_a_remove_leaves_a_tombstone_on_a_server_that_was_empty() -> None:
     day = FleetScenario(servers=2, replicas=2).put(0, "key", b"old", timestamp=1).stop(1, server=0)
     day.remove(2, "key", timestamp=2).start(3, server=0, memory="lost").stop(9, server=1)
     assert day.put(9.5, "key", b"late", timestamp=1).run().values == {}
@@ -69,7 +69,7 @@ def test_a_full_server_and_an_emptied_one_keep_the_newest_elsewhere() -> None:
     assert day.run(until=12).values == {"key": (b"new", 2)}
 
 
-def test_what_lives_no_longer_is_no_value() -> None:
+def test_an_expired_entry_is_no_value() -> None:
     day = FleetScenario().put(0, "short", b"value", ttl=1).put(0, "long", b"value", ttl=1).touch(0.5, "long", ttl=None)
     assert set(day.run(until=2).values) == {"long"}
 

@@ -70,7 +70,7 @@ def test_of_the_processes_of_a_fleet_one_computes(near: str | None) -> None:
 
 
 @pytest.mark.slow
-def test_who_dies_while_it_computes_is_replaced(tmp_path: Path) -> None:
+def test_another_process_takes_over_when_the_computing_one_dies(tmp_path: Path) -> None:
     url = servers.three()[0].url
     source = f"""
 import os, sys, time

@@ -68,7 +68,7 @@ def test_a_prefix_is_cleared_alone() -> None:
     assert (pages.get("key"), sessions.get("key")) == (None, 2)
 
 
-def test_a_timeout_of_0_is_for_ever_and_one_below_has_ended() -> None:
+def test_a_timeout_of_0_never_expires_and_a_negative_one_has_expired() -> None:
     clock = ManualClock()
     cache = Cache("timeouts", clock=clock)
     cache.set("ever", 1, 0)
@@ -87,7 +87,7 @@ def test_a_value_without_room_leaves_no_older_one_behind() -> None:
 
 
 @outside.needs("server")
-def test_a_cache_that_nobody_can_reach_is_a_miss() -> None:
+def test_an_unreachable_cache_is_a_miss() -> None:
     server = servers.Server()
     cache = Cache(server.url, timeout=20)
     assert cache.set("key", 1)

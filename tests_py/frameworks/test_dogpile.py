@@ -36,7 +36,7 @@ def test_dogpiles_own_tests_pass(place: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timing
 @outside.needs("server")
-def test_of_all_who_miss_a_key_one_creates_its_value(run_program: RunProgram, run_threads: RunThreads) -> None:
+def test_concurrent_misses_call_the_creator_once(run_program: RunProgram, run_threads: RunThreads) -> None:
     # On a busy machine the server may take its time to answer.
     name, options = uuid.uuid4().hex, {"timeout": 10}
     program = f"""
@@ -102,7 +102,7 @@ def test_a_region_has_the_arguments_of_a_cache() -> None:
 
 
 @outside.needs("server")
-def test_a_region_that_nobody_can_reach_creates() -> None:
+def test_an_unreachable_region_calls_the_creator() -> None:
     server = servers.Server()
     one = region(server.url, arguments={"timeout": 20})
     one.set("key", 1)

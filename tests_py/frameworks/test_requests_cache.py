@@ -83,7 +83,7 @@ def test_responses_may_end_by_themselves(site: str) -> None:
 
 @pytest.mark.timing
 @outside.needs("server")
-def test_a_session_goes_on_while_nobody_can_reach_the_cache(site: str) -> None:
+def test_a_session_continues_while_the_cache_is_unreachable(site: str) -> None:
     server = servers.Server()
     session = CachedSession(backend=Cache(server.url, near=None, timeout=0.1))
     assert [is_cached(session, f"{site}/7") for _ in range(2)] == [False, True]

@@ -154,7 +154,7 @@ def test_sentinels_are_verified_although_the_data_nodes_are_not(site):
 
 
 @pytest.mark.parametrize(("url", "options"), [("rediss://main", {}), ("redis://main", {"ssl": True})])
-def test_sentinels_keep_the_tls_of_the_data_nodes_with_a_warning_unless_told_otherwise(url, options):
+def test_sentinels_keep_the_tls_of_the_data_nodes_with_a_warning_unless_overridden(url, options):
     options = {"sentinels": [(HOST, 1)], **options}
     silent, told = (Translation([url], options | {"sentinel_kwargs": given}) for given in ({}, {"ssl": False}))
     assert ("sentinel_ssl" in silent.urls[0], "reached over TLS" in silent.warnings[0]) == (False, True)

@@ -73,7 +73,7 @@ def test_each_has_the_page_for_their_headers(cache: Cache) -> None:
     assert calls == languages
 
 
-def test_of_many_who_miss_a_page_one_calls_the_app(cache: Cache) -> None:
+def test_concurrent_misses_of_a_page_call_the_app_once(cache: Cache) -> None:
     calls: list[int] = []
 
     async def slow(request: Request) -> Response:
@@ -88,7 +88,7 @@ def test_of_many_who_miss_a_page_one_calls_the_app(cache: Cache) -> None:
 
 
 @pytest.mark.timing
-def test_nobody_waits_for_what_is_not_kept_or_fails() -> None:
+def test_no_request_waits_for_an_uncacheable_or_failing_response() -> None:
     """All requests are in the app at once: otherwise none would leave it."""
     within = 0
 
@@ -110,7 +110,7 @@ def test_nobody_waits_for_what_is_not_kept_or_fails() -> None:
 
 
 @pytest.mark.timing
-def test_who_goes_away_takes_nobodys_answer(cache: Cache) -> None:
+def test_a_client_that_disconnects_does_not_affect_other_responses(cache: Cache) -> None:
     calls, may_answer = [], threading.Event()
 
     async def slow(request: Request) -> Response:
@@ -150,7 +150,7 @@ def test_what_has_no_length_passes_on_as_it_comes_and_is_kept_when_it_ended(cach
         assert client.get("/").text == "one two"
 
 
-def test_a_long_response_is_not_kept_and_work_after_a_response_holds_nobody_up() -> None:
+def test_a_long_response_is_not_cached_and_background_tasks_delay_no_request() -> None:
     has_read, done = threading.Event(), []
 
     async def afterwards() -> None:
@@ -172,7 +172,7 @@ def test_a_long_response_is_not_kept_and_work_after_a_response_holds_nobody_up()
     assert len(done) == 3
 
 
-def test_a_change_forgets_the_page_and_so_does_who_clears_a_tag(cache: Cache) -> None:
+def test_an_unsafe_method_or_a_cleared_tag_invalidates_the_page(cache: Cache) -> None:
     said = Said()
     with serving(said.answer, cache) as client:
 
@@ -271,7 +271,7 @@ def test_it_keeps_what_other_middleware_has_compressed() -> None:
     assert [answer.headers.get("content-encoding") for answer in answers] == ["gzip", None] * 2
 
 
-def test_nobody_gets_the_page_of_anothers_session() -> None:
+def test_no_visitor_gets_the_page_of_another_session() -> None:
     async def greet(request: Request) -> Response:
         if request.query_params:
             request.session.update(request.query_params)

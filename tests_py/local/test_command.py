@@ -43,7 +43,7 @@ def test_those_that_run_are_listed_and_names_do_nothing_to_a_terminal() -> None:
         assert "unix:///" in status
 
 
-def test_wrong_usage_and_what_cannot_be_done_are_told() -> None:
+def test_wrong_usage_and_impossible_requests_are_reported() -> None:
     assert run("start", "shop", "--memory", "much").returncode == 2
     assert run("stop").returncode == 2
     missing = run("stop", "absent")

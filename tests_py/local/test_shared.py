@@ -148,7 +148,7 @@ def test_a_server_that_dies_is_started_again_with_the_memory_that_it_had() -> No
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends a server with its keeper")
-def test_who_notices_that_server_and_keeper_are_gone_starts_them_again() -> None:
+def test_a_client_restarts_the_server_and_its_supervisor() -> None:
     with Cache.local("shop") as cache:
         cache.put("key", 1)
         os.kill(pid_of_keeper("shop"), signal.SIGKILL)
@@ -158,7 +158,7 @@ def test_who_notices_that_server_and_keeper_are_gone_starts_them_again() -> None
 
 
 @pytest.mark.slow
-def test_a_folder_that_somebody_removes_is_made_again(temporary: Path) -> None:
+def test_a_deleted_folder_is_created_again(temporary: Path) -> None:
     with Cache.local("shop") as cache:
         before = pid_of_server("shop")
         shutil.rmtree(_local.home())
@@ -170,7 +170,7 @@ def test_a_folder_that_somebody_removes_is_made_again(temporary: Path) -> None:
         os.kill(before, 0)
 
 
-def test_a_ctrl_c_that_ends_who_started_it_does_not_reach_the_server(run_program: RunProgram) -> None:
+def test_ctrl_c_in_the_starting_process_does_not_reach_the_server(run_program: RunProgram) -> None:
     program = """
         import os, signal
         from distributed_consistent_cache import Cache

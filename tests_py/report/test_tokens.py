@@ -78,7 +78,7 @@ def test_names_numbers_and_times_are_not_masked(key):
     assert mask_tokens(key) == key
 
 
-def test_masked_keys_can_be_told_apart():
+def test_masked_keys_stay_distinct():
     assert re.fullmatch(rf"{PREFIX}<token#[0-9a-f]{{6}}>", mask_tokens(KEY))
     assert mask_tokens(KEY) != mask_tokens(KEY[:-1] + "1")
 

@@ -36,7 +36,7 @@ def test_all_are_found() -> None:
 
 
 @pytest.mark.parametrize("counter", declared(), ids=lambda counter: counter.name)
-def test_every_report_tells_of_it(counter: Counter) -> None:
+def test_every_report_includes_the_counter(counter: Counter) -> None:
     with Cache(2, gossip_interval=None) as cache, cache.serve() as server:
         stats, metrics = cache.stats(), cache.metrics()
         with urllib.request.urlopen(f"{server.url}api/stats.json", timeout=10) as answer:

@@ -87,7 +87,7 @@ def test_every_path_answers(path: str, server: Server) -> None:
 
 
 @pytest.mark.parametrize("path", [*PATHS, "/nothing", "/api/explain.json"])
-def test_every_answer_is_for_nobody_else_and_is_not_kept(path: str, server: Server) -> None:
+def test_every_response_is_private_and_not_cacheable(path: str, server: Server) -> None:
     _, headers, _ = ask(server, path)
     assert headers["cache-control"] == "no-store"
     assert headers["x-content-type-options"] == "nosniff"
@@ -437,7 +437,7 @@ def test_clients_that_ask_again_and_again_and_read_nothing_have_no_probe_reset(s
 
 @pytest.mark.timing
 @pytest.mark.parametrize("sent", [b"", b"GET /metr", b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n" * 30], ids=len)
-def test_clients_that_hold_on_to_their_places_keep_nobody_out(sent: bytes, server: Server) -> None:
+def test_clients_that_hold_their_connections_do_not_lock_others_out(sent: bytes, server: Server) -> None:
     """They say nothing, half of a request, or ask for much and read none of it; and come again when sent away."""
     ended = threading.Event()
 
@@ -569,7 +569,7 @@ def test_it_ends_when_the_cache_is_dropped_and_goes_on_when_the_server_is() -> N
             socket.create_connection(("127.0.0.1", gone)).close()
 
 
-def test_dropping_caches_while_they_are_asked_hangs_nobody(run_threads: RunThreads) -> None:
+def test_dropping_caches_during_requests_does_not_deadlock(run_threads: RunThreads) -> None:
     def work(thread: int) -> None:
         for _ in range(15):
             cache = Cache(2, gossip_interval=0.001)

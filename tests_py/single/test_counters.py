@@ -67,7 +67,7 @@ def test_counter_keeps_its_ttl_and_counts_its_versions(cache, server):
     assert cache.put("count", "next", 2**31 + 2)
 
 
-def test_counter_restarts_after_a_clear_that_the_client_has_not_heard_of(cache, server, options):
+def test_counter_restarts_after_a_clear_that_the_client_has_not_seen(cache, server, options):
     assert cache.incr("count", 10) == 10
     with Cache.connect(server.url, timeout=20, **options) as other:
         other.clear()

@@ -144,7 +144,7 @@ def test_server_that_refuses_writes_is_still_read(start, servers_in_use, trouble
         assert late.get("kept")[0] == "Ada"
 
 
-def test_client_that_only_reads_is_told_that_writes_are_refused(start):
+def test_read_only_client_gets_advice_about_refused_writes(start):
     server = start()
     lacks_replicas(server)
     with Cache.connect(server.url, timeout=20) as cache:

@@ -24,7 +24,7 @@ def setting(name: str, what: str) -> str:
 
 
 @needs_server
-def test_nobody_else_can_reach_it_and_it_saves_nothing(temporary: Path) -> None:
+def test_other_users_cannot_reach_it_and_it_saves_nothing(temporary: Path) -> None:
     with Cache.local("shop", timeout=20) as cache:
         cache.put("key", "value")
         (status,) = cache.servers()
@@ -38,7 +38,7 @@ def test_nobody_else_can_reach_it_and_it_saves_nothing(temporary: Path) -> None:
 
 
 @needs_server
-def test_the_last_who_names_a_memory_sets_it() -> None:
+def test_the_last_client_that_gives_a_memory_limit_sets_it() -> None:
     with Cache.local("shop", "64MiB", timeout=20) as first:
         assert first.servers()[0].bytes_max == 64 << 20
         with Cache.local("shop", timeout=20):
@@ -90,7 +90,7 @@ def test_a_link_to_a_folder_is_refused(temporary: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives folders away")
-def test_a_folder_of_somebody_else_is_refused() -> None:
+def test_a_folder_of_another_user_is_refused() -> None:
     _local.home().mkdir(mode=0o700)
     os.chown(_local.home(), 12345, 12345)
     with pytest.raises(CacheError, match="belongs to another user"):
@@ -120,7 +120,7 @@ def test_the_servers_of_the_system_come_before_that_of_the_extra(
         assert cache.put("key", 1, 1)
 
 
-def test_of_a_program_that_does_not_work_it_says_where_it_is_told_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_for_a_broken_server_program_names_its_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_local, "program", lambda: "/bin/ls")
     with pytest.raises(CacheError, match="/bin/ls failed to start") as raised:
         Cache.local("shop")

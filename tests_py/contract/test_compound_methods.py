@@ -55,7 +55,7 @@ def test_a_namespace_refuses_the_items_that_a_cache_refuses(item: Any, make_cach
     assert list(users) == ["first"]
 
 
-def test_add_and_incr_tell_of_a_remove_in_another_unit(make_cache: MakeCache) -> None:
+def test_add_and_incr_report_a_tombstone_in_another_timestamp_unit(make_cache: MakeCache) -> None:
     cache = make_cache()
     cache.remove("key", time.time_ns())
     with pytest.warns(TimestampWarning, match="the previous remove"):

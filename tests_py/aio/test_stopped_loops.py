@@ -10,7 +10,9 @@ from distributed_consistent_cache import AsyncCache, Cache
 
 @pytest.mark.parametrize("is_closed", [False, True])
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::RuntimeWarning")
-def test_a_task_of_a_loop_that_stands_still_holds_up_nobody(is_closed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_task_of_a_stopped_loop_does_not_block_other_callers(
+    is_closed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # Without a takeover, a caller that waited for the task would hang.
     monkeypatch.setattr("distributed_consistent_cache._compute.patience._TAKEOVER_SECONDS", 3600.0)
     cache: Cache[Any] = Cache(nodes=1)

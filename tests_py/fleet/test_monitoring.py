@@ -60,7 +60,7 @@ def get(url: str) -> Any:
         return json.load(answer)
 
 
-def test_a_server_that_is_killed_and_comes_back_empty_is_told_of(cache: Cache, servers: list[Server]) -> None:
+def test_a_server_that_is_killed_and_restarts_empty_is_reported(cache: Cache, servers: list[Server]) -> None:
     heard: list[Event] = []
     cache.on_event(heard.append)
     cache.put_many({f"key {number}": number for number in range(100)})
@@ -77,7 +77,7 @@ def test_a_server_that_is_killed_and_comes_back_empty_is_told_of(cache: Cache, s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cache", [2], indirect=True)
-def test_a_server_that_missed_writes_is_told_of_until_it_has_them(cache: Cache, servers: list[Server]) -> None:
+def test_a_lagging_server_is_reported_until_it_is_in_sync(cache: Cache, servers: list[Server]) -> None:
     heard: list[Event] = []
     cache.on_event(heard.append)
     node = place(cache, servers[2])
@@ -94,7 +94,7 @@ def test_a_server_that_missed_writes_is_told_of_until_it_has_them(cache: Cache, 
 
 
 @pytest.mark.slow
-def test_a_change_of_the_ring_is_told_when_it_begins_and_when_keys_are_handed_over(cache: Cache) -> None:
+def test_a_ring_change_has_events_for_its_start_and_for_the_rebalance(cache: Cache) -> None:
     heard: list[Event] = []
     cache.on_event(heard.append)
     cache.remove_server(0)

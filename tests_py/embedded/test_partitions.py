@@ -23,7 +23,7 @@ def everywhere(cache: Cache, key: str, nodes: int = 4) -> list[tuple[Any, int]]:
     return [cache.node(node).get(key) for node in range(nodes)]
 
 
-def test_each_side_knows_what_its_own_nodes_were_told() -> None:
+def test_each_side_of_a_partition_sees_only_its_own_writes() -> None:
     cache, left, right = split()
     assert cache.node(left[0]).put("key", "left", 5) is True
     assert cache.node(right[0]).put("key", "right", 4) is True
@@ -179,7 +179,7 @@ def test_cuts_add_up_and_healing_undoes_them_all() -> None:
     assert everywhere(cache, "key", 3) == [(1, 1)] * 3
 
 
-def test_a_cut_of_nobody_changes_nothing() -> None:
+def test_an_empty_partition_changes_nothing() -> None:
     cache = Cache(3, 3, gossip_interval=None)
     cache.cut([], [])
     cache.cut([0, 1, 2], [])

@@ -7,7 +7,7 @@ from distributed_consistent_cache import Cache
 SECRET = b"a secret of some length"
 
 
-def test_a_signature_does_not_cover_lifetime_age_or_cache_and_hides_nothing(tmp_path: Path) -> None:
+def test_a_signature_does_not_protect_ttl_age_or_cache_and_does_not_encrypt(tmp_path: Path) -> None:
     signer, file = Cache(signing_key=SECRET, compression=None), tmp_path / "snapshot"
     signer.put_many({"key": "no secret", "other": 1}, 1, ttl=60)
     signer.save(file)

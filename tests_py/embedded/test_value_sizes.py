@@ -52,7 +52,7 @@ def test_a_value_that_is_too_large_before_it_is_packed_says_its_key_the_most_and
     assert cache.get("key") == (None, -1)
 
 
-def test_copies_are_packed_too_and_survive_a_failure() -> None:
+def test_replicas_are_compressed_too_and_survive_a_failure() -> None:
     cache = Cache(5, 3, "1MiB", gossip_interval=None)
     cache.put_many({f"key {number}": f"{number} {SOURCE}" for number in range(50)}, 1)
     cache.fail_node(0)
@@ -65,7 +65,7 @@ def test_copies_are_packed_too_and_survive_a_failure() -> None:
 
 
 @pytest.mark.parametrize("compression", ["lz4", "zstd", None])
-def test_buffers_beside_a_pickle_are_compressed_too(compression: str | None) -> None:
+def test_out_of_band_buffers_are_compressed_too(compression: str | None) -> None:
     zeros = bytearray(2**20)
     with Cache(3, 2, "4MiB", gossip_interval=None, compression=compression) as cache:
         cache.put_many({"zeros": Framed(zeros, bytes(zeros)), "view": memoryview(zeros), "array": zeros}, 1)

@@ -19,7 +19,7 @@ def test_a_write_that_follows_what_was_read_is_made_once(cache: Cache[Any]) -> N
     assert timestamp > seen
 
 
-def test_of_two_who_write_the_same_one_is_told_so(cache: Cache[Any]) -> None:
+def test_only_one_of_two_identical_conditional_writes_succeeds(cache: Cache[Any]) -> None:
     # Both writes have the next timestamp, where the clock is behind what was read.
     ahead = cache.now() + 1_000_000
     cache.put("visits", 1, timestamp=ahead)
