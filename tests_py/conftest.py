@@ -57,6 +57,11 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(item.nodeid)
 
 
+def seeds(count: int, *, everyday: int) -> list[Any]:
+    """Seeds for `parametrize`. `make test` runs the first `everyday`, and `make test-full` the others."""
+    return [pytest.param(seed, marks=[pytest.mark.slow] if seed >= everyday else []) for seed in range(count)]
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List the tests that were skipped because something is not installed. For `make`, append them to $LEFT_OUT."""
     # A pytest-xdist worker sends its reports to the main process, which writes them.

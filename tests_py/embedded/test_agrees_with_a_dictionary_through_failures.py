@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from conftest import seeds
 from contract.test_agrees_with_a_dictionary import CALLS, KEYS, VALUES, Model, Step, compare, ranks, take
 from distributed_consistent_cache import Cache
 
@@ -147,7 +148,7 @@ def test_any_writes_and_any_failures_agree_with_a_dictionary(
     live_through(steps, start, data.draw(st.integers(1, start), label="replicas"))
 
 
-@pytest.mark.parametrize("seed", [*range(25), 90, 146, 261, 309, 376, 1796])
+@pytest.mark.parametrize("seed", [*seeds(25, everyday=3), 90, 146, 261, 309, 376, 1796])
 def test_a_long_sequence_of_calls_agrees_with_a_dictionary(seed: int) -> None:
     random = Random(seed)
     start = random.randint(2, 8)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from conftest import seeds
 from distributed_consistent_cache import Cache, CacheError, ManualClock
 
 STEPS = 120
@@ -64,7 +65,7 @@ MOVES: dict[Move, int] = {
 
 
 @pytest.mark.filterwarnings("ignore:.* with the same timestamp:distributed_consistent_cache.TimestampWarning")
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(40, everyday=8))
 def test_all_count_the_same_keys(seed: int) -> None:
     chance, clock = random.Random(seed), ManualClock()
     nodes = chance.randint(1, 5)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from conftest import seeds
 from distributed_consistent_cache import Cache, ValueTooLargeError
 
 
@@ -144,7 +145,7 @@ def test_what_counts_as_a_use(use: str, counts: bool) -> None:
     assert ("old" in cache, "next" in cache) == ((True, False) if counts else (False, True))
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", seeds(16, everyday=4))
 def test_contents_and_order_agree_with_an_ordered_dictionary(seed: int) -> None:
     rng = random.Random(seed)
     shelf = new_shelf("16KiB" if seed % 4 < 2 else "40KiB")

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from conftest import seeds
 from distributed_consistent_cache import Cache
 from helpers import owners_hold
 
@@ -98,7 +99,7 @@ def test_a_caller_reaches_both_sides() -> None:
     assert [cache.get(key) for key in KEYS if cache.get(key)[1] >= 0] == [(1, 1)] * len(cache.get_many(KEYS))
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10, everyday=3))
 def test_writes_on_both_sides_of_many_cuts_converge(seed: int) -> None:
     rng = random.Random(seed)
     nodes = rng.randint(3, 7)

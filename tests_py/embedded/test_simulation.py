@@ -33,8 +33,15 @@ def bad_day(seed: int = 7) -> Scenario:
 # Seeds.
 
 
-def test_200_seeds_keep_every_promise() -> None:
-    report = simulate(0, 200)
+@pytest.fixture(scope="module")
+def first_200() -> tuple[Any, list[int]]:
+    """The report of the first 200 seeds, and the progress that their run reported."""
+    progress: list[int] = []
+    return simulate(0, 200, progress=progress.append), progress
+
+
+def test_200_seeds_keep_every_promise(first_200: tuple[Any, list[int]]) -> None:
+    report, _ = first_200
     assert report.violations == []
     assert report.seeds == sum(report.rounds.values()) == 200
 
@@ -63,9 +70,9 @@ def test_a_seed_is_the_same_alone_and_among_others() -> None:
     }
 
 
-def test_much_happens_in_a_simulation() -> None:
-    report = simulate(0, 100)
-    assert report.events > 100_000
+def test_much_happens_in_a_simulation(first_200: tuple[Any, list[int]]) -> None:
+    report, _ = first_200
+    assert report.events > 200_000
     for name in ("faults", "writes", "reads", "hits", "refused", "evictions", "node_seconds", "trace"):
         assert getattr(report, name) > 0, name
     assert report.hits < report.reads
@@ -77,11 +84,10 @@ def test_no_seeds_are_an_empty_report() -> None:
     assert (report.seeds, report.events, report.rounds, report.violations) == (0, 0, {}, [])
 
 
-def test_progress_is_reported_for_every_seed() -> None:
-    told: list[int] = []
-    simulate(0, 150, progress=told.append)
-    assert sum(told) == 150
-    assert len(told) > 1
+def test_progress_is_reported_for_every_seed(first_200: tuple[Any, list[int]]) -> None:
+    _, progress = first_200
+    assert sum(progress) == 200
+    assert len(progress) > 1
 
 
 def test_what_progress_raises_ends_the_simulation() -> None:
