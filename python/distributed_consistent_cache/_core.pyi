@@ -916,17 +916,17 @@ class Cache(Generic[_Value]):
         """
     def _run_get(
         self, key: str, default: Any, read_quorum: _Quorum | None, executor: _Conversations | None = None
-    ) -> Any:
+    ) -> tuple[Any, int]:
         """Continues a `get` that `_get_here` could not answer."""
     def _run_get_many(
         self, keys: Iterable[str], on_error: str, read_quorum: _Quorum | None, executor: _Conversations | None = None
     ) -> Any:
         """See `get_many`."""
-    def _run_contains(self, key: str, executor: _Conversations | None = None) -> Any:
+    def _run_contains(self, key: str, executor: _Conversations | None = None) -> bool:
         """See `__contains__`."""
-    def _run_ttl(self, key: str, executor: _Conversations | None = None) -> Any:
+    def _run_ttl(self, key: str, executor: _Conversations | None = None) -> float | None:
         """See `ttl`."""
-    def _run_touch(self, key: str, ttl: _Seconds | None, executor: _Conversations | None = None) -> Any:
+    def _run_touch(self, key: str, ttl: _Seconds | None, executor: _Conversations | None = None) -> bool:
         """See `touch`."""
     def _run_put(
         self,
@@ -936,7 +936,7 @@ class Cache(Generic[_Value]):
         ttl: _Seconds | None,
         write_quorum: _Quorum | None,
         executor: _Conversations | None = None,
-    ) -> Any:
+    ) -> bool:
         """See `put`."""
     def _run_compare_and_put(
         self,
@@ -946,7 +946,7 @@ class Cache(Generic[_Value]):
         ttl: _Seconds | None,
         write_quorum: _Quorum | None,
         executor: _Conversations | None = None,
-    ) -> Any:
+    ) -> bool:
         """See `compare_and_put`."""
     def _run_put_many(
         self,
@@ -955,15 +955,15 @@ class Cache(Generic[_Value]):
         ttl: _Seconds | None,
         write_quorum: _Quorum | None,
         executor: _Conversations | None = None,
-    ) -> Any:
+    ) -> list[str]:
         """See `put_many`."""
     def _run_remove(
         self, key: str, timestamp: _Int | None, write_quorum: _Quorum | None, executor: _Conversations | None = None
-    ) -> Any:
+    ) -> bool:
         """See `remove`."""
     def _run_compare_and_remove(
         self, key: str, expected: _Int, write_quorum: _Quorum | None, executor: _Conversations | None = None
-    ) -> Any:
+    ) -> bool:
         """See `compare_and_remove`."""
     def _run_remove_many(
         self,
@@ -971,7 +971,7 @@ class Cache(Generic[_Value]):
         timestamp: _Int | None,
         write_quorum: _Quorum | None,
         executor: _Conversations | None = None,
-    ) -> Any:
+    ) -> int:
         """See `remove_many`."""
     def _begin_fills(self, keys: list[str], executor: _Conversations | None = None) -> list[_Fill]:
         """Begins to fill keys. On servers this takes their leases, which are

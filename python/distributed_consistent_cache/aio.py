@@ -17,8 +17,8 @@ from ._compute.policy import NEVER_FRESH, Policy
 from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
-from ._transactions import view, writes
-from ._transactions.state import is_tracking
+from ._transactions import view
+from ._transactions.hooks import HOOKS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -176,19 +176,15 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.put`."""
         if self._drivers is None:
             return self.cache.put(key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
-        if writes.is_in_transaction(self.cache):
-            again = functools.partial(AsyncCache.put, self, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
-            return await writes.put(self._driver(), writes.PutCall(key, value, timestamp, ttl, write_quorum), again)
-        return await self._drivers.current().call(self.cache._run_put, key, value, timestamp, ttl, write_quorum)
+        return await self._request(
+            "put", self.cache._run_put, key, value, timestamp, ttl=ttl, write_quorum=write_quorum
+        )
 
     async def remove(self, key: str, timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.remove`."""
         if self._drivers is None:
             return self.cache.remove(key, timestamp, write_quorum=write_quorum)
-        if is_tracking(self.cache):
-            again = functools.partial(AsyncCache.remove, self, key, timestamp, write_quorum=write_quorum)
-            return any(await writes.remove(self._driver(), [key], timestamp, again))
-        return await self._drivers.current().call(self.cache._run_remove, key, timestamp, write_quorum)
+        return await self._request("remove", self.cache._run_remove, key, timestamp, write_quorum=write_quorum)
 
     @overload
     async def get_or_compute(
@@ -289,20 +285,24 @@ class AsyncCache(Generic[_Value]):
 
         return async_driver.AsyncDriver(self)
 
+    def _request(self, name: str, method: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Awaitable[_Result]:
+        """Run the binding of a method on the event loop, through the method's transaction hook if that applies."""
+        assert self._drivers is not None, "the cache is on servers"
+        call, hook = self._drivers.current().call, HOOKS[name]
+        if hook.applies(self.cache):
+            return hook.run(self._driver(), functools.partial(call, method), *args, **kwargs)
+        return call(method, *args, **kwargs)
+
     async def _on_server(self, method: Callable[..., Any], *args: Any) -> Any:
         return None if self._drivers is None else await self._drivers.current().call(method, *args)
 
     async def _begin_fills(self, keys: list[str]) -> list[_Fill]:
         if self._drivers is None:
             return self.cache._begin_fills(keys)
-        driver = self._drivers.current()
         from asyncio import CancelledError, ensure_future, shield
 
-        async def begin() -> list[_Fill]:
-            # Start the request and wait for it in one step of the loop. A poll in between would drop its reply.
-            return await driver.call(self.cache._begin_fills, keys)
-
-        begun = ensure_future(begin())
+        # The new task starts the request and waits for it in one step. A poll in between would drop the reply.
+        begun = ensure_future(self._drivers.current().call(self.cache._begin_fills, keys))
         try:
             fills: list[_Fill] = await shield(begun)
         except CancelledError:
@@ -349,20 +349,17 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.compare_and_put`."""
         if self._drivers is None:
             return self.cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=write_quorum)
-        if writes.is_in_transaction(self.cache):
-            call = writes.PutCall(key, value, None, ttl, write_quorum)
-            return await writes.compare_and_put(self._driver(), call, expected)
-        return await self._drivers.current().call(
-            self.cache._run_compare_and_put, key, value, expected, ttl, write_quorum
+        return await self._request(
+            "compare_and_put", self.cache._run_compare_and_put, key, value, expected, ttl=ttl, write_quorum=write_quorum
         )
 
     async def compare_and_remove(self, key: str, expected: _Int, *, write_quorum: _Quorum | None = None) -> bool:
         """See `Cache.compare_and_remove`."""
         if self._drivers is None:
             return self.cache.compare_and_remove(key, expected, write_quorum=write_quorum)
-        if is_tracking(self.cache):
-            return await writes.compare_and_remove(self._driver(), key, expected, write_quorum)
-        return await self._drivers.current().call(self.cache._run_compare_and_remove, key, expected, write_quorum)
+        return await self._request(
+            "compare_and_remove", self.cache._run_compare_and_remove, key, expected, write_quorum=write_quorum
+        )
 
     async def add(
         self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
@@ -425,11 +422,9 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.get_many`."""
         if self._drivers is None:
             return self.cache.get_many(keys, on_error=on_error, read_quorum=read_quorum)
-        if not is_tracking(self.cache) or isinstance(keys, (str, bytes)):
-            return await self._drivers.current().call(self.cache._run_get_many, keys, on_error, read_quorum)
-        keys = list(keys)
-        found = await self._drivers.current().call(self.cache._run_get_many, keys, on_error, read_quorum)
-        return view.with_own_changes(self.cache, keys, found)
+        return await self._request(
+            "get_many", self.cache._run_get_many, keys, on_error=on_error, read_quorum=read_quorum
+        )
 
     async def put_many(
         self,
@@ -442,10 +437,9 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.put_many`."""
         if self._drivers is None:
             return self.cache.put_many(items, timestamp, ttl=ttl, write_quorum=write_quorum)
-        if writes.is_in_transaction(self.cache) and not isinstance(items, (str, bytes)):
-            put_one = functools.partial(self.put, ttl=ttl, write_quorum=write_quorum)
-            return await writes.put_many(items, timestamp, put_one, self.put_many)
-        return await self._drivers.current().call(self.cache._run_put_many, items, timestamp, ttl, write_quorum)
+        return await self._request(
+            "put_many", self.cache._run_put_many, items, timestamp, ttl=ttl, write_quorum=write_quorum
+        )
 
     async def remove_many(
         self, keys: Iterable[str], timestamp: _Int | None = None, *, write_quorum: _Quorum | None = None
@@ -453,11 +447,9 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.remove_many`."""
         if self._drivers is None:
             return self.cache.remove_many(keys, timestamp, write_quorum=write_quorum)
-        if is_tracking(self.cache) and not isinstance(keys, (str, bytes)):
-            keys = list(keys)
-            again = functools.partial(AsyncCache.remove_many, self, keys, timestamp, write_quorum=write_quorum)
-            return max(await writes.remove(self._driver(), keys, timestamp, again))
-        return await self._drivers.current().call(self.cache._run_remove_many, keys, timestamp, write_quorum)
+        return await self._request(
+            "remove_many", self.cache._run_remove_many, keys, timestamp, write_quorum=write_quorum
+        )
 
     async def clear(self, timestamp: _Int | None = None) -> int | None:
         """See `Cache.clear`."""

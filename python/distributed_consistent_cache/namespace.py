@@ -23,27 +23,51 @@ from .aio import AsyncCache
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
     from ._compute.driver import Driver
 
 _Value = TypeVar("_Value")
 
-# Methods whose first argument is a key, and whose result contains no key that would need its prefix removed.
-_SINGLE_KEY_METHODS: Final = {
+
+def _prefixed(prefix: str, key: Any) -> Any:
+    # Pass other types through, so that the cache reports the error.
+    return prefix + key if isinstance(key, str) else key
+
+
+def _prefixed_keys(prefix: str, keys: Any) -> Any:
+    # A single string is not a list of keys. The cache reports that error.
+    return keys if isinstance(keys, (str, bytes)) else (_prefixed(prefix, key) for key in keys)
+
+
+def _prefixed_items(prefix: str, items: Any) -> Any:
+    if isinstance(items, (str, bytes)):
+        return items
+    pairs = items.items() if hasattr(items, "items") else items
+    # Pass malformed items through, so that the cache reports the error.
+    return ((_prefixed(prefix, item[0]), *item[1:]) if isinstance(item, tuple) and item else item for item in pairs)
+
+
+# The methods that a namespace forwards to its cache, with its prefix before the keys of their first argument.
+_FORWARDED: Final = {
     # Without a marker there is no value that these could change.
-    **dict.fromkeys(("ttl", "explain", "touch", "get_and_touch", "replace"), Purpose.READ),
+    **dict.fromkeys(("get_many", "ttl", "explain", "touch", "get_and_touch", "replace"), Purpose.READ),
     **dict.fromkeys(("add", "incr", "compare_and_put"), Purpose.WRITE),
-    **dict.fromkeys(("put", "set", "remove", "delete", "pop", "compare_and_remove"), Purpose.INVALIDATE),
+    **dict.fromkeys(("put", "put_many", "set"), Purpose.INVALIDATE),
+    **dict.fromkeys(("remove", "remove_many", "delete", "pop", "compare_and_remove"), Purpose.INVALIDATE),
 }
 
-# The methods that give an entry a TTL, with the position of `ttl` after the key if it may be positional.
+# The name of the first argument and how it gets the prefix, where that is not one key.
+_BULK_ARGUMENTS: Final = {
+    **dict.fromkeys(("get_many", "remove_many"), ("keys", _prefixed_keys)),
+    "put_many": ("items", _prefixed_items),
+}
+
+# The methods that give an entry a TTL, with the position of `ttl` if it may be positional.
 _TTL_POSITIONS: Final[dict[str, int | None]] = {
     **dict.fromkeys(("put", "put_many", "replace", "incr", "compare_and_put")),
-    "set": 1,
-    "add": 1,
-    "touch": 0,
-    "get_and_touch": 0,
+    **dict.fromkeys(("set", "add"), 2),
+    **dict.fromkeys(("touch", "get_and_touch"), 1),
 }
 
 
@@ -51,6 +75,9 @@ class _NamespaceBase(_Scope):
     """The part of a namespace that is the same for threads and tasks."""
 
     __slots__ = ("__weakref__", "_driver", "_names", "_root", "cache", "name")
+
+    # Added at the end of this file, like the other forwarded methods.
+    remove_many: Callable[..., Any]
 
     def __new__(cls, cache: Any, name: str) -> Self:
         """cache: the cache or namespace that contains it. Raises TypeError
@@ -78,14 +105,19 @@ class _NamespaceBase(_Scope):
     async def _path(self, purpose: Purpose) -> Path:
         return await find_path(self._driver, self._names, purpose)
 
-    async def _prefix_for(self, method: str, purpose: Purpose, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        """Return the key prefix for a call, after making the markers outlive the entry that it writes."""
-        path = await find_path(self._driver, self._names, purpose)
+    async def _prefix_call(self, method: str, args: list[Any], kwargs: dict[str, Any]) -> str:
+        """Prefix the keys among a call's arguments, and return the prefix. Makes the markers outlive what it writes."""
+        path = await find_path(self._driver, self._names, _FORWARDED[method])
         if method in _TTL_POSITIONS:
             position = _TTL_POSITIONS[method]
             ttl = args[position] if position is not None and position < len(args) else kwargs.get("ttl")
             for marker in path.markers:
                 await markers.outlast(self._driver, marker, None if ttl is None else _seconds("ttl", ttl))
+        first, prefixed = _BULK_ARGUMENTS.get(method, ("key", _prefixed))
+        if args:
+            args[0] = prefixed(path.prefix, args[0])
+        elif first in kwargs:
+            kwargs[first] = prefixed(path.prefix, kwargs[first])
         return path.prefix
 
     async def _own_prefix(self) -> str:
@@ -113,27 +145,9 @@ class _NamespaceBase(_Scope):
         return f"<{self.name!r} of {self.cache!r}>"
 
 
-def _prefixed(prefix: str, key: Any) -> Any:
-    # Pass other types through, so that the cache reports the error.
-    return prefix + key if isinstance(key, str) else key
-
-
 def _given(**arguments: Any) -> dict[str, Any]:
     # The `get` of a subclass may not know them all.
     return {name: value for name, value in arguments.items() if value is not None}
-
-
-def _prefixed_keys(prefix: str, keys: Any) -> Any:
-    # A single string is not a list of keys. The cache reports that error.
-    return keys if isinstance(keys, (str, bytes)) else (_prefixed(prefix, key) for key in keys)
-
-
-def _prefixed_items(prefix: str, items: Any) -> Any:
-    if isinstance(items, (str, bytes)):
-        return items
-    pairs = items.items() if hasattr(items, "items") else items
-    # Pass malformed items through, so that the cache reports the error.
-    return ((_prefixed(prefix, item[0]), *item[1:]) if isinstance(item, tuple) and item else item for item in pairs)
 
 
 class _SyncNamespace(_NamespaceBase):
@@ -178,27 +192,10 @@ class _SyncNamespace(_NamespaceBase):
         """See `Cache.get_or_compute_many`."""
         return unwrap(run_sync(self._get_or_compute_many(keys, factory, options)))
 
-    def get_many(self, keys: Iterable[str], **kwargs: Any) -> dict[str, Any]:
-        """See `Cache.get_many`."""
-        prefix = self._read_prefix()
-        found = self._root.get_many(_prefixed_keys(prefix, keys), **kwargs)
-        return {key[len(prefix) :]: value for key, value in found.items()}
-
-    def put_many(self, items: Any, timestamp: Any = None, **kwargs: Any) -> list[str]:
-        """See `Cache.put_many`."""
-        prefix = run_sync(self._prefix_for("put_many", Purpose.INVALIDATE, (), kwargs))
-        return [key[len(prefix) :] for key in self._root.put_many(_prefixed_items(prefix, items), timestamp, **kwargs)]
-
-    def remove_many(self, keys: Iterable[str], timestamp: Any = None, **kwargs: Any) -> int:
-        """See `Cache.remove_many`."""
-        prefix = run_sync(self._path(Purpose.INVALIDATE)).prefix
-        removed: int = self._root.remove_many(_prefixed_keys(prefix, keys), timestamp, **kwargs)
-        return removed
-
     def clear(self, timestamp: Any = None) -> int | None:
         """Invalidate all its entries with one write. See `Cache.clear`."""
         if timestamp is not None:
-            return self.remove_many(iter(self), timestamp)
+            return int(self.remove_many(iter(self), timestamp))
         return run_sync(generations.clear(self._driver, self._names))
 
     def awaited(self, cache: Any) -> Any:
@@ -273,30 +270,10 @@ class _AsyncNamespace(_NamespaceBase):
         """See `AsyncCache.get_or_compute_many`."""
         return unwrap(await self._get_or_compute_many(keys, factory, options))
 
-    async def get_many(self, keys: Iterable[str], **kwargs: Any) -> dict[str, Any]:
-        """See `Cache.get_many`."""
-        prefix = (await self._path(Purpose.READ)).prefix
-        found = await self._root.get_many(_prefixed_keys(prefix, keys), **kwargs)
-        return {key[len(prefix) :]: value for key, value in found.items()}
-
-    async def put_many(
-        self, items: Mapping[str, Any] | Iterable[Any], timestamp: Any = None, **kwargs: Any
-    ) -> list[str]:
-        """See `Cache.put_many`."""
-        prefix = await self._prefix_for("put_many", Purpose.INVALIDATE, (), kwargs)
-        refused = await self._root.put_many(_prefixed_items(prefix, items), timestamp, **kwargs)
-        return [key[len(prefix) :] for key in refused]
-
-    async def remove_many(self, keys: Iterable[str], timestamp: Any = None, **kwargs: Any) -> int:
-        """See `Cache.remove_many`."""
-        prefix = (await self._path(Purpose.INVALIDATE)).prefix
-        removed: int = await self._root.remove_many(_prefixed_keys(prefix, keys), timestamp, **kwargs)
-        return removed
-
     async def clear(self, timestamp: Any = None) -> int | None:
         """See `Namespace.clear`."""
         if timestamp is not None:
-            return await self.remove_many([key async for key in self], timestamp)
+            return int(await self.remove_many([key async for key in self], timestamp))
         await generations.clear(self._driver, self._names)
         return None
 
@@ -319,31 +296,46 @@ class _AsyncNamespace(_NamespaceBase):
                 yield key[len(prefix) :]
 
 
-def _sync_method(name: str, purpose: Purpose) -> Any:
-    def call(self: _SyncNamespace, key: str, *args: Any, **kwargs: Any) -> Any:
-        prefix = run_sync(self._prefix_for(name, purpose, args, kwargs))
-        return getattr(self._root, name)(_prefixed(prefix, key), *args, **kwargs)
+def _without_prefix(method: str, prefix: str, result: Any) -> Any:
+    if method == "get_many":
+        return {key[len(prefix) :]: entry for key, entry in result.items()}
+    return [key[len(prefix) :] for key in result] if method == "put_many" else result
+
+
+def _sync_method(name: str) -> Any:
+    def call(self: _SyncNamespace, /, *given: Any, **kwargs: Any) -> Any:
+        prefix = run_sync(self._prefix_call(name, args := list(given), kwargs))
+        return _without_prefix(name, prefix, getattr(self._root, name)(*args, **kwargs))
 
     return call
 
 
-def _async_method(name: str, purpose: Purpose) -> Any:
-    async def call(self: _AsyncNamespace, key: str, *args: Any, **kwargs: Any) -> Any:
-        prefix = await self._prefix_for(name, purpose, args, kwargs)
-        return await getattr(self._root, name)(_prefixed(prefix, key), *args, **kwargs)
+def _async_method(name: str) -> Any:
+    async def call(self: _AsyncNamespace, /, *given: Any, **kwargs: Any) -> Any:
+        prefix = await self._prefix_call(name, args := list(given), kwargs)
+        return _without_prefix(name, prefix, await getattr(self._root, name)(*args, **kwargs))
 
     return call
+
+
+def _signature_of(method: Callable[..., Any]) -> inspect.Signature:
+    signature = inspect.signature(method)
+    if method.__name__ not in _BULK_ARGUMENTS:
+        return signature
+    # Their released signatures end with `**kwargs`, which reach the method of a subclass of the cache.
+    kwargs = inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD)
+    return signature.replace(parameters=[*signature.parameters.values(), kwargs])
 
 
 for _own, _cache_class, _forwarding in (
     (_SyncNamespace, Cache, _sync_method),
     (_AsyncNamespace, AsyncCache, _async_method),
 ):
-    for _name, _purpose in _SINGLE_KEY_METHODS.items():
-        setattr(_own, _name, _forwarding(_name, _purpose))
-    for _name in (*_SINGLE_KEY_METHODS, "get_value", "get_or_compute", "get_or_compute_many"):
+    for _name in _FORWARDED:
+        setattr(_own, _name, _forwarding(_name))
+    for _name in (*_FORWARDED, "get_value", "get_or_compute", "get_or_compute_many"):
         _model, _copy = getattr(_cache_class, _name), getattr(_own, _name)
-        _copy.__name__, _copy.__doc__, _copy.__signature__ = _name, _model.__doc__, inspect.signature(_model)
+        _copy.__name__, _copy.__doc__, _copy.__signature__ = _name, _model.__doc__, _signature_of(_model)
 
 
 if TYPE_CHECKING:

@@ -39,7 +39,8 @@ pub fn has_scheduler() -> bool {
     SCHEDULER.try_with(|scheduler| scheduler.borrow().is_some()).unwrap_or(false)
 }
 
-/// Polls `future` until it is ready.
+/// Polls `future` until it is ready. It is inlined so that a future of several kilobytes is not copied.
+#[inline(always)]
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let (mut future, scheduler) = (pin!(future), current());
     loop {

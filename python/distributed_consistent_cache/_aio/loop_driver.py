@@ -12,7 +12,7 @@ import contextlib
 import sys
 import weakref
 from asyncio import AbstractEventLoop, Future, get_running_loop
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .._core import Cache, _Answer, _Conversations
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 if sys.platform == "win32":
     from .thread_fallback import ThreadFallback
+
+_Result = TypeVar("_Result")
 
 
 class LoopDriver:
@@ -35,13 +37,13 @@ class LoopDriver:
         self._is_poll_scheduled = self._is_timer_set = self._is_detaching = False
         loop.add_reader(self.native.fileno(), self._poll)
 
-    async def call(self, method: Callable[..., Any], *args: Any) -> Any:
-        """Call a native method of the cache that takes an executor as its last argument, and wait for its result."""
-        answer = method(*args, self.native)
+    async def call(self, method: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> _Result:
+        """Call a native method of the cache that takes an executor, and wait for its result."""
+        answer: Any = method(*args, **kwargs, executor=self.native)
         while True:
             if answer.number is not None:
                 await self._wait_for_reply(answer, answer.number)
-            result = answer.take()
+            result: _Result | _Answer[Any] = answer.take()
             if not isinstance(result, _Answer):
                 return result
             # A bulk call has finished one batch; wait for the next.

@@ -15,9 +15,9 @@ class ThreadFallback:
         """Return this object, which serves every loop."""
         return self
 
-    async def call(self, method: Callable[..., Any], *args: Any) -> Any:
+    async def call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a native method of the cache, without an executor."""
-        return await to_thread(method, *args)
+        return await to_thread(method, *args, **kwargs)
 
     def detach(self) -> None:
         """Do nothing: no loop has a registration."""

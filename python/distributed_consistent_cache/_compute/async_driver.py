@@ -9,15 +9,16 @@ import asyncio
 import contextvars
 import time
 from inspect import isawaitable, isbuiltin
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from . import django_db
+from .driver import Driver
 from .singleflight import Waiter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from .._core import Cache, _Fill
+    from .._core import Cache
 
 _Result = TypeVar("_Result")
 
@@ -28,23 +29,12 @@ _DATABASE_THREAD_SECONDS: Final = 0.5
 
 
 class AsyncOperations(Protocol):
-    """The part of `AsyncCache` that the driver calls. `aio.py` imports this module, so it cannot be named here."""
+    """The part of `AsyncCache` that the driver calls directly. `aio.py` imports this module."""
 
     cache: Cache[Any]
 
-    async def get(self, key: str, *, read_quorum: Any, copy: bool | None = None) -> tuple[Any, int]: ...
-    async def ttl(self, key: str) -> float | None: ...
     async def contains(self, key: str) -> bool: ...
-    async def put(self, key: str, value: Any, timestamp: int | None, *, ttl: Any) -> bool: ...
-    async def compare_and_put(self, key: str, value: Any, expected: int, *, ttl: Any, write_quorum: Any) -> bool: ...
-    async def compare_and_remove(self, key: str, expected: int, *, write_quorum: Any) -> bool: ...
-    async def get_many(self, keys: list[str], *, on_error: Any) -> dict[str, tuple[Any, int]]: ...
-    async def remove(self, key: str, timestamp: int | None) -> bool: ...
-    async def remove_many(self, keys: list[str]) -> int: ...
-    async def touch(self, key: str, ttl: float) -> bool: ...
     async def _on_server(self, method: Callable[..., Any], *args: Any) -> Any: ...
-    async def _begin_fills(self, keys: list[str]) -> list[_Fill]: ...
-    async def _end_fills(self, fills: list[_Fill]) -> list[bool | Exception]: ...
 
 
 class _TaskWaiter(Waiter):
@@ -95,50 +85,17 @@ class _TaskWaiter(Waiter):
         return True
 
 
-class AsyncDriver:
+class AsyncDriver(Driver):
     """Implements `Driver` with an `AsyncCache`."""
 
     def __init__(self, async_cache: AsyncOperations) -> None:
         self.async_cache, self.cache = async_cache, async_cache.cache
 
-    async def get(self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True) -> tuple[Any, int]:
-        # The `get` of a subclass may not know `copy`.
-        if copy is None or copy is self.cache._copies:
-            return await self.async_cache.get(key, read_quorum=quorum)
-        return await self.async_cache.get(key, read_quorum=quorum, copy=copy)
-
-    async def ttl(self, key: str) -> float | None:
-        return await self.async_cache.ttl(key)
-
-    async def get_many(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
-        return await self.async_cache.get_many(keys, on_error="skip")
-
-    async def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> bool:
-        return await self.async_cache.put(key, value, timestamp, ttl=ttl)
-
-    async def remove(self, key: str, timestamp: int | None) -> bool:
-        return await self.async_cache.remove(key, timestamp)
-
-    async def remove_many(self, keys: list[str]) -> int:
-        return await self.async_cache.remove_many(keys)
-
-    async def touch(self, key: str, ttl: float) -> bool:
-        return await self.async_cache.touch(key, ttl)
-
-    async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
-        return await self.async_cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=quorum)
-
-    async def compare_and_remove(self, key: str, expected: int, quorum: Any) -> bool:
-        return await self.async_cache.compare_and_remove(key, expected, write_quorum=quorum)
+    def forward(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self.async_cache, method)(*args, **kwargs)
 
     async def contains(self, key: str) -> bool:
         return await self.async_cache.contains(key)
-
-    async def begin_fills(self, keys: list[str]) -> list[_Fill]:
-        return await self.async_cache._begin_fills(keys)
-
-    async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
-        return await self.async_cache._end_fills(fills)
 
     async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
         return await self.async_cache._on_server(method, *args)

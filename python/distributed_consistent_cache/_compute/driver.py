@@ -21,45 +21,64 @@ TagStamps: TypeAlias = "list[tuple[str, int]]"
 
 
 class Driver(Protocol):
-    """The cache operations and ways of waiting that differ between threads and tasks."""
+    """The cache operations, and the ways of waiting that differ between threads and tasks."""
 
     cache: Cache[Any]
 
-    async def get(self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True) -> tuple[Any, int]:
+    def forward(self, method: str, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        """Call a method that `Cache` and `AsyncCache` both have. A subclass may override it."""
+
+    def get(
+        self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True
+    ) -> Coroutine[Any, Any, tuple[Any, int]]:
         """See `Cache.get`."""
+        # The `get` of a subclass may not know `copy`.
+        if copy is None or copy is self.cache._copies:
+            return self.forward("get", key, read_quorum=quorum)
+        return self.forward("get", key, read_quorum=quorum, copy=copy)
 
-    async def ttl(self, key: str) -> float | None:
+    def ttl(self, key: str) -> Coroutine[Any, Any, float | None]:
         """See `Cache.ttl`."""
+        return self.forward("ttl", key)
 
-    async def get_many(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
+    def get_many(self, keys: list[str]) -> Coroutine[Any, Any, dict[str, tuple[Any, int]]]:
         """See `Cache.get_many`. Unreadable values are skipped."""
+        return self.forward("get_many", keys, on_error="skip")
 
-    async def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> bool:
+    def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> Coroutine[Any, Any, bool]:
         """See `Cache.put`."""
+        return self.forward("put", key, value, timestamp, ttl=ttl)
 
-    async def remove(self, key: str, timestamp: int | None) -> bool:
+    def remove(self, key: str, timestamp: int | None) -> Coroutine[Any, Any, bool]:
         """See `Cache.remove`."""
+        return self.forward("remove", key, timestamp)
 
-    async def remove_many(self, keys: list[str]) -> int:
+    def remove_many(self, keys: list[str]) -> Coroutine[Any, Any, int]:
         """See `Cache.remove_many`."""
+        return self.forward("remove_many", keys)
 
-    async def touch(self, key: str, ttl: float) -> bool:
+    def touch(self, key: str, ttl: float) -> Coroutine[Any, Any, bool]:
         """See `Cache.touch`."""
+        return self.forward("touch", key, ttl)
 
-    async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
+    def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> Coroutine[Any, Any, bool]:
         """See `Cache.compare_and_put`."""
+        return self.forward("compare_and_put", key, value, expected, ttl=ttl, write_quorum=quorum)
 
-    async def compare_and_remove(self, key: str, expected: int, quorum: Any) -> bool:
+    def compare_and_remove(self, key: str, expected: int, quorum: Any) -> Coroutine[Any, Any, bool]:
         """See `Cache.compare_and_remove`."""
+        return self.forward("compare_and_remove", key, expected, write_quorum=quorum)
+
+    def begin_fills(self, keys: list[str]) -> Coroutine[Any, Any, list[_Fill]]:
+        """See `Cache._begin_fills`."""
+        return self.forward("_begin_fills", keys)
+
+    def end_fills(self, fills: list[_Fill]) -> Coroutine[Any, Any, list[bool | Exception]]:
+        """See `Cache._end_fills`."""
+        return self.forward("_end_fills", fills)
 
     async def contains(self, key: str) -> bool:
         """See `Cache.__contains__`."""
-
-    async def begin_fills(self, keys: list[str]) -> list[_Fill]:
-        """See `Cache._begin_fills`."""
-
-    async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
-        """See `Cache._end_fills`."""
 
     async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
         """Call a native method that a server decides in one round trip: see single_trip.py."""

@@ -6,16 +6,17 @@ import contextlib
 import contextvars
 import threading
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .. import _green
 from . import django_db
+from .driver import Driver
 from .singleflight import Waiter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from .._core import Cache, _Fill
+    from .._core import Cache
 
 _Result = TypeVar("_Result")
 
@@ -36,50 +37,17 @@ class _ThreadWaiter(Waiter):
         return True
 
 
-class SyncDriver:
+class SyncDriver(Driver):
     """Implements `Driver` with blocking calls. Run its coroutines with `run_sync`."""
 
     def __init__(self, cache: Cache[Any]) -> None:
         self.cache = cache
 
-    async def get(self, key: str, quorum: Literal["one"] | None = None, copy: bool | None = True) -> tuple[Any, int]:
-        # The `get` of a subclass may not know `copy`.
-        if copy is None or copy is self.cache._copies:
-            return self.cache.get(key, read_quorum=quorum)
-        return self.cache.get(key, read_quorum=quorum, copy=copy)
-
-    async def ttl(self, key: str) -> float | None:
-        return self.cache.ttl(key)
-
-    async def get_many(self, keys: list[str]) -> dict[str, tuple[Any, int]]:
-        return self.cache.get_many(keys, on_error="skip")
-
-    async def put(self, key: str, value: Any, timestamp: int | None, ttl: float | None) -> bool:
-        return self.cache.put(key, value, timestamp, ttl=ttl)
-
-    async def remove(self, key: str, timestamp: int | None) -> bool:
-        return self.cache.remove(key, timestamp)
-
-    async def remove_many(self, keys: list[str]) -> int:
-        return self.cache.remove_many(keys)
-
-    async def touch(self, key: str, ttl: float) -> bool:
-        return self.cache.touch(key, ttl)
-
-    async def compare_and_put(self, key: str, value: Any, expected: int, ttl: Any, quorum: Any) -> bool:
-        return self.cache.compare_and_put(key, value, expected, ttl=ttl, write_quorum=quorum)
-
-    async def compare_and_remove(self, key: str, expected: int, quorum: Any) -> bool:
-        return self.cache.compare_and_remove(key, expected, write_quorum=quorum)
+    async def forward(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self.cache, method)(*args, **kwargs)
 
     async def contains(self, key: str) -> bool:
         return key in self.cache
-
-    async def begin_fills(self, keys: list[str]) -> list[_Fill]:
-        return self.cache._begin_fills(keys)
-
-    async def end_fills(self, fills: list[_Fill]) -> list[bool | Exception]:
-        return self.cache._end_fills(fills)
 
     async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
         return method(*args)

@@ -13,13 +13,13 @@ from .._compute.sync_driver import SyncDriver, run_sync
 from .._core import Cache, _seconds
 from ..aio import AsyncCache
 from . import view, writes
+from .hooks import HOOKS, Hook
 from .own_calls import note_misses
-from .state import is_tracking, repeat_at_end, tracked
+from .state import repeat_at_end, tracked
 from .view import MISS, is_hidden, own_entry, own_put
-from .writes import PutCall
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Callable
 
     from .._compute.driver import Driver
     from .state import Lags
@@ -65,21 +65,10 @@ def _tracked_class(base: type) -> Any:
     return type(base.__name__, (Tracked, base), {"__slots__": (), "__module__": base.__module__})
 
 
-def _awaitable(call: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
-    """Give a blocking function the form that `writes.py` takes."""
-
-    async def blocking(*args: Any) -> Any:
-        return call(*args)
-
-    return blocking
-
-
 class Tracked(_Base):  # type: ignore[misc]
-    """See `Cache` for each method, and `writes.py` for what a transaction changes."""
+    """See `Cache` for each method, and `hooks.py` for those added below. Reads see the caller's own changes."""
 
     __slots__ = ()
-
-    # ---- reads see the transaction's own changes
 
     def get(self, key: str, default: Any = None, *, read_quorum: Any = None, **kwargs: Any) -> Any:
         if is_hidden(self, key):
@@ -96,12 +85,6 @@ class Tracked(_Base):  # type: ignore[misc]
         if found is None or found[1] == MISS:
             note_misses([key])
         return found
-
-    def get_many(self, keys: Iterable[str], **kwargs: Any) -> Any:
-        if not is_tracking(self) or isinstance(keys, (str, bytes)):
-            return super().get_many(keys, **kwargs)
-        keys = list(keys)
-        return view.with_own_changes(self, keys, super().get_many(keys, **kwargs))
 
     def __contains__(self, key: str) -> bool:
         if is_hidden(self, key):
@@ -124,35 +107,6 @@ class Tracked(_Base):  # type: ignore[misc]
             put.expires_ms = view.expiry_ms(self, None if ttl is None else _seconds("ttl", ttl))
         return put is not None
 
-    # ---- writes
-
-    def put(self, key: str, value: Any, timestamp: Any = None, *, ttl: Any = None, write_quorum: Any = None) -> Any:
-        native = functools.partial(super().put, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
-        if not writes.is_in_transaction(self):
-            return native()
-        call = PutCall(key, value, timestamp, ttl, write_quorum)
-        return run_sync(writes.put(SyncDriver(self), call, _awaitable(native)))
-
-    def put_many(self, items: Any, timestamp: Any = None, **kwargs: Any) -> Any:
-        native = functools.partial(super().put_many, timestamp=timestamp, **kwargs)
-        if not writes.is_in_transaction(self) or isinstance(items, (str, bytes)):
-            return native(items)
-        put_one = _awaitable(functools.partial(self.put, **kwargs))
-        return run_sync(writes.put_many(items, timestamp, put_one, _awaitable(native)))
-
-    def remove(self, key: str, timestamp: Any = None, *, write_quorum: Any = None) -> Any:
-        native = functools.partial(super().remove, key, timestamp, write_quorum=write_quorum)
-        if not is_tracking(self):
-            return native()
-        return any(run_sync(writes.remove(SyncDriver(self), [key], timestamp, _awaitable(native))))
-
-    def remove_many(self, keys: Iterable[str], timestamp: Any = None, **kwargs: Any) -> Any:
-        if not is_tracking(self) or isinstance(keys, (str, bytes)):
-            return super().remove_many(keys, timestamp, **kwargs)
-        keys = list(keys)
-        native = functools.partial(super().remove_many, keys, timestamp, **kwargs)
-        return max(run_sync(writes.remove(SyncDriver(self), keys, timestamp, _awaitable(native))))
-
     def clear(self, timestamp: Any = None) -> Any:
         if not writes.is_timestamp(timestamp):
             return super().clear(timestamp)
@@ -171,13 +125,21 @@ class Tracked(_Base):  # type: ignore[misc]
         finally:
             view.note_deleted(self, [""], are_prefixes=True)
 
-    def compare_and_put(self, key: str, value: Any, expected: Any, *, ttl: Any = None, write_quorum: Any = None) -> Any:
-        if not writes.is_in_transaction(self):
-            return super().compare_and_put(key, value, expected, ttl=ttl, write_quorum=write_quorum)
-        call = PutCall(key, value, None, ttl, write_quorum)
-        return run_sync(writes.compare_and_put(SyncDriver(self), call, expected))
 
-    def compare_and_remove(self, key: str, expected: Any, *, write_quorum: Any = None) -> Any:
-        if not is_tracking(self):
-            return super().compare_and_remove(key, expected, write_quorum=write_quorum)
-        return run_sync(writes.compare_and_remove(SyncDriver(self), key, expected, write_quorum))
+def _hooked(name: str, hook: Hook) -> Callable[..., Any]:
+    @functools.wraps(getattr(Cache, name))
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        native = getattr(super(Tracked, self), name)
+        if not hook.applies(self):
+            return native(*args, **kwargs)
+
+        async def blocking(*args: Any, **kwargs: Any) -> Any:
+            return native(*args, **kwargs)
+
+        return run_sync(hook.run(SyncDriver(self), blocking, *args, **kwargs))
+
+    return method
+
+
+for _name, _hook in HOOKS.items():
+    setattr(Tracked, _name, _hooked(_name, _hook))

@@ -1,6 +1,6 @@
 """Puts, removes and compare-and-swap on a tracked cache. Written once, for `Cache` and `AsyncCache`.
 
-Call these only if `is_tracking`. Each makes the call that it stands for with tracking suspended. Invalid arguments
+`hooks.py` says when each applies. Each makes the call that it stands for with tracking suspended. Invalid arguments
 are passed on, so that the native method reports them.
 
   put, before a database write   acts at once; loses only to another context's delete since the transaction began
@@ -15,7 +15,7 @@ import contextlib
 import functools
 import pickle
 from operator import index
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from .._core import CacheError, _seconds
 from . import history, own_calls, view
@@ -31,15 +31,8 @@ if TYPE_CHECKING:
 
 _Result = TypeVar("_Result")
 
-
-class PutCall(NamedTuple):
-    """The arguments of `put`."""
-
-    key: str
-    value: Any
-    timestamp: Any
-    ttl: Any
-    write_quorum: Any
+# The method that a hook stands in for, with the arguments of the `Cache` method.
+Native: TypeAlias = "Callable[..., Awaitable[Any]]"
 
 
 def is_timestamp(given: Any) -> bool:
@@ -47,17 +40,21 @@ def is_timestamp(given: Any) -> bool:
     return given is None or (hasattr(given, "__index__") and 0 <= given < 2**63)
 
 
-def is_in_transaction(cache: Cache[Any]) -> bool:
-    """Return whether a put must go through this module. Outside a transaction it is the native call."""
-    return is_tracking(cache) and bool(open_for(cache))
-
-
-async def put(driver: Driver, call: PutCall, native: Callable[[], Awaitable[bool]]) -> bool:
+async def put(
+    driver: Driver,
+    native: Native,
+    key: str,
+    value: Any,
+    timestamp: Any = None,
+    *,
+    ttl: Any = None,
+    write_quorum: Any = None,
+) -> Any:
     """Put a value while a transaction is open."""
-    cache, (key, value, timestamp, ttl, quorum) = driver.cache, call
+    cache, plain = driver.cache, functools.partial(native, key, value, timestamp, ttl=ttl, write_quorum=write_quorum)
     if not (view.is_key(key) and is_timestamp(timestamp)):
         with suspended():
-            return await native()
+            return await plain()
     if has_written(cache):
         seconds = None if ttl is None else _seconds("ttl", ttl)
         view.defer_put(cache, key, _freeze(cache, key, value), None if timestamp is None else index(timestamp), seconds)
@@ -67,11 +64,15 @@ async def put(driver: Driver, call: PutCall, native: Callable[[], Awaitable[bool
     with suspended():
         if timestamp is None:
             is_stored = await history.put_unless_lost(
-                driver, key, Guard(since), lambda seen: driver.compare_and_put(key, value, seen, ttl, quorum), native
+                driver,
+                key,
+                Guard(since),
+                lambda seen: driver.compare_and_put(key, value, seen, ttl, write_quorum),
+                plain,
             )
         else:
             # An older timestamp, such as a version number, decides by itself.
-            is_stored = not (timestamp > since and await _is_deleted(driver, key, since)) and await native()
+            is_stored = not (timestamp > since and await _is_deleted(driver, key, since)) and await plain()
     if is_stored:
         view.note_applied(cache, key)
     return is_stored
@@ -97,19 +98,16 @@ def _freeze(cache: Cache[Any], key: str, value: Any) -> Callable[[], Any]:
     return lambda: value
 
 
-async def put_many(
-    items: Any,
-    timestamp: Any,
-    put_one: Callable[[str, Any, Any], Awaitable[bool]],
-    native: Callable[[list[Any]], Awaitable[object]],
-) -> list[str]:
+async def put_many(driver: Driver, native: Native, items: Any, timestamp: Any = None, **options: Any) -> Any:
     """Put values while a transaction is open. Returns the keys that were rejected."""
+    if isinstance(items, (str, bytes)):
+        return await native(items, timestamp, **options)
     rejected = []
     for item in items.items() if hasattr(items, "items") else items:
         if not (isinstance(item, (tuple, list)) and len(item) in (2, 3)):
             with suspended():
-                await native([item])
-        elif not await put_one(item[0], item[1], item[2] if len(item) == 3 else timestamp):
+                await native([item], timestamp, **options)
+        elif not await driver.forward("put", item[0], item[1], item[2] if len(item) == 3 else timestamp, **options):
             rejected.append(item[0])
     return rejected
 
@@ -135,24 +133,38 @@ async def remove(
         view.note_deleted(cache, keys)
 
 
-async def compare_and_put(driver: Driver, call: PutCall, expected: Any) -> bool:
+async def remove_one(driver: Driver, native: Native, key: str, timestamp: Any = None, **options: Any) -> bool:
+    """Remove a key. Returns whether it had a value or a deferred put."""
+    return any(await remove(driver, [key], timestamp, lambda: native(key, timestamp, **options)))
+
+
+async def remove_many(driver: Driver, native: Native, keys: Any, timestamp: Any = None, **options: Any) -> Any:
+    """Remove keys. Returns how many had a value or a deferred put."""
+    if isinstance(keys, (str, bytes)):
+        return await native(keys, timestamp, **options)
+    keys = list(keys)
+    return max(await remove(driver, keys, timestamp, lambda: native(keys, timestamp, **options)))
+
+
+async def compare_and_put(
+    driver: Driver, _: Native, key: str, value: Any, expected: Any, *, ttl: Any = None, write_quorum: Any = None
+) -> bool:
     """Compare-and-swap while a transaction is open."""
-    key, value, _, ttl, quorum = call
     if (deferred := view.note_swap(driver.cache, key)) is not None:
         return expected == deferred.timestamp and await driver.put(key, value, None, ttl)
     with suspended():
-        is_stored = await driver.compare_and_put(key, value, expected, ttl, quorum)
+        is_stored = await driver.compare_and_put(key, value, expected, ttl, write_quorum)
     if is_stored:
         view.note_applied(driver.cache, key)
     return is_stored
 
 
-async def compare_and_remove(driver: Driver, key: str, expected: Any, quorum: Any) -> bool:
+async def compare_and_remove(driver: Driver, _: Native, key: str, expected: Any, *, write_quorum: Any = None) -> bool:
     """Remove a key if it is unchanged. That is not repeated, unless it applies to a deferred put."""
     if (deferred := view.note_swap(driver.cache, key)) is not None:
         return expected == deferred.timestamp and await driver.remove(key, None)
     with suspended():
-        is_removed = await driver.compare_and_remove(key, expected, quorum)
+        is_removed = await driver.compare_and_remove(key, expected, write_quorum)
     if is_removed or expected == view.MISS:
         view.note_deleted(driver.cache, [key])
     return is_removed

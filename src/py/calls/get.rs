@@ -69,7 +69,7 @@ impl Cache {
     ) -> Reply {
         let key = convert::key(key)?;
         let (servers, key) = match slf.get().engine()? {
-            Engine::Nodes(cluster) => return on_nodes(slf.py(), || cluster.contains(key)),
+            Engine::Nodes(cluster) => return on_nodes(slf.py(), || Store::contains(&**cluster, key)),
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
         Caller::reading(slf, executor).answer(async move { servers.client.contains(Key::new(&key)?).await })
@@ -84,7 +84,9 @@ impl Cache {
     ) -> Reply {
         let key = convert::key(key)?;
         let (servers, key) = match slf.get().engine()? {
-            Engine::Nodes(cluster) => return on_nodes(slf.py(), || cluster.time_left(key).map(seconds_left)),
+            Engine::Nodes(cluster) => {
+                return on_nodes(slf.py(), || Store::time_left(&**cluster, key).map(seconds_left));
+            }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
         Caller::reading(slf, executor)

@@ -69,11 +69,10 @@ impl Cache {
         let (key, only) = (convert::key(key)?, convert::expected(expected)?);
         let (servers, key) = match slf.get().engine()? {
             Engine::Nodes(cluster) => {
+                let store: &dyn Store = &**cluster;
                 return on_nodes(slf.py(), || {
-                    let seen = only.seen().or_else(|| Store::newest_timestamp(&**cluster, key));
-                    cluster
-                        .write(compare::remove(key, only, seen, Store::now(&**cluster)), quorum, None)
-                        .map(has_removed)
+                    let seen = only.seen().or_else(|| store.newest_timestamp(key));
+                    store.write(compare::remove(key, only, seen, store.now()), quorum).map(has_removed)
                 });
             }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),

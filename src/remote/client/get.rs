@@ -55,8 +55,9 @@ impl<B: Backend> Client<B> {
 
     async fn unless_stale<K: Kept>(&self, key: Key<'_>, entry: Entry<K>) -> Entry<K> {
         let (version, kept) = entry?;
+        // Boxed, so that the future of every read does not have the size of a write's.
         if let Some(value) = kept.tagged()
-            && !self.keep_if_current(key, version.timestamp, value).await
+            && !Box::pin(self.keep_if_current(key, version.timestamp, value)).await
         {
             return None;
         }
