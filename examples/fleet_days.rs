@@ -4,25 +4,31 @@
 //! $ cargo run --profile simulation --example fleet_days -- 0 100000      the first seed, and the number of seeds
 //! $ cargo run --profile simulation --example fleet_days -- 7             the event log of one seed
 //! ```
-//! With `--deployment`, it runs the seeds of the deployment simulator.
+//! With `--deployment`, it runs the seeds of the deployment simulator. With `--basic`, it runs them as the regression
+//! tests do.
 
 use std::time::Instant;
 
-use distributed_consistent_cache::simulation::{deployment, fleet};
+use distributed_consistent_cache::simulation::servers::{Workload, deployment, fleet};
 
 fn main() {
     let numbers: Vec<u64> = std::env::args().skip(1).filter_map(|word| word.parse().ok()).collect();
     let (first, seeds) = (numbers.first().copied().unwrap_or(0), numbers.get(1).copied().unwrap_or(1));
     let is_deployment = std::env::args().any(|word| word == "--deployment");
+    let workload = if std::env::args().any(|word| word == "--basic") { Workload::Basic } else { Workload::Full };
     if numbers.len() == 1 {
-        let (ended, log) = if is_deployment { deployment::run_with_log(first) } else { fleet::tell(first) };
+        let (ended, log) = if is_deployment {
+            deployment::run_with_log(first, workload)
+        } else {
+            fleet::run_with_log(first, workload)
+        };
         log.iter().for_each(|line| println!("{line}"));
         println!("{ended:?}");
         return;
     }
     let (began, mut broken, mut events, mut writes, mut hits) = (Instant::now(), 0_u64, 0, 0, 0);
     for seed in first..first + seeds {
-        match if is_deployment { deployment::run(seed) } else { fleet::run(seed) } {
+        match if is_deployment { deployment::run(seed, workload) } else { fleet::run(seed, workload) } {
             Ok(counts) => {
                 events += counts.events;
                 writes += counts.writes;

@@ -15,7 +15,8 @@ use distributed_consistent_cache::remote::protocol::member::Member;
 use distributed_consistent_cache::remote::protocol::request::{Hello, Request, Response, SlotReport};
 use distributed_consistent_cache::remote::protocol::slot::SLOTS;
 use distributed_consistent_cache::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
-use distributed_consistent_cache::simulation::deployment;
+use distributed_consistent_cache::simulation::servers::Workload::{Basic, Full};
+use distributed_consistent_cache::simulation::servers::deployment;
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
 use distributed_consistent_cache::wire::ServerError;
@@ -25,15 +26,16 @@ fn seeds_violate_no_invariant_and_exercise_hits_and_failures() {
     let (mut hits, mut refused) = (0, 0);
     for seed in 0..500 {
         let replay = format!("dccache simulate --deployment --seeds 1 --first-seed {seed}");
-        let counts = deployment::run(seed).unwrap_or_else(|violation| panic!("{violation}\nreplay: {replay}"));
+        let counts = deployment::run(seed, Full).unwrap_or_else(|violation| panic!("{violation}\nreplay: {replay}"));
         (hits, refused) = (hits + counts.hits, refused + counts.refused);
     }
     assert!(hits > 5_000 && refused > 500, "{hits} hits and {refused} failed calls");
 }
 
+/// Runs seeds that once failed, with the workload that they had then.
 fn passes(seeds: &[u64]) {
     for &seed in seeds {
-        assert_eq!(deployment::run(seed).err(), None, "seed {seed}");
+        assert_eq!(deployment::run(seed, Basic).err(), None, "seed {seed}");
     }
 }
 
@@ -110,10 +112,10 @@ fn overtaken_heartbeat_still_shows_the_servers_clock() {
 #[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
-        let (result, log) = deployment::run_with_log(seed);
-        assert_eq!(deployment::run_with_log(seed), (result.clone(), log));
-        assert_eq!(deployment::run(seed), result);
-        assert_ne!(deployment::run(seed + 1), result);
+        let (result, log) = deployment::run_with_log(seed, Full);
+        assert_eq!(deployment::run_with_log(seed, Full), (result.clone(), log));
+        assert_eq!(deployment::run(seed, Full), result);
+        assert_ne!(deployment::run(seed + 1, Full), result);
     }
 }
 
@@ -134,9 +136,15 @@ fn seeds_reach_every_redirect_and_error() {
         "Lag(",
         "Save(",
         "Evict",
+        "is_only_for_miss: true",
+        "has_tags: true",
+        "IfAbsent",
+        "change: Touch {",
+        "change: Increment {",
+        "Renew {",
     ];
     for seed in 0..500 {
-        let (_, log) = deployment::run_with_log(seed);
+        let (_, log) = deployment::run_with_log(seed, Full);
         missing.retain(|text| !log.iter().any(|line| line.contains(text)));
         if missing.is_empty() {
             return;
@@ -155,6 +163,10 @@ struct Scripted {
     unreachable: Cell<&'static str>,
     /// Reads are redirected for 200 ms, and then get `TRYAGAIN`.
     is_migrating: Cell<bool>,
+    /// The responses to the next reads, last first.
+    responses: RefCell<Vec<Response>>,
+    /// For each read so far, whether it came with `ASKING`.
+    reads: RefCell<Vec<bool>>,
     elapsed_us: Cell<u64>,
     members: RefCell<Vec<Member>>,
 }
@@ -170,7 +182,9 @@ impl Scripted {
             }
             Request::PrimaryEpoch(_) => Response::PrimaryEpoch(epoch),
             Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(address.into())),
-            Request::Read(_) if !self.is_migrating.get() => Response::Record(None),
+            Request::Read(_) if !self.is_migrating.get() => {
+                self.responses.borrow_mut().pop().unwrap_or(Response::Record(None))
+            }
             Request::Read(_) if self.elapsed_us.get() < 200_000 => Response::Ask(address.into()),
             Request::Read(_) => Response::Retry(ServerError::of(b"TRYAGAIN").into()),
             _ => Response::Done,
@@ -185,6 +199,7 @@ impl Scripted {
 impl Transport for Scripted {
     fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
         for batch in batches.iter_mut().filter(|batch| self.is_reachable(batch.server)) {
+            self.reads.borrow_mut().extend(matches!(batch.requests[0], Request::Read(_)).then_some(batch.is_asking));
             let responses = batch.requests.iter().map(|request| self.answer(batch.server, request)).collect();
             batch.reply = Ok(BatchReply { link: 1, took_us: 0, responses });
         }
@@ -230,14 +245,47 @@ fn call_reaches_a_new_owner_that_its_own_heartbeat_discovers() {
     assert_eq!(block_on(client.read(Key::new(b"key").expect("valid"))), Ok(Lookup::Miss(Miss::NeverSeen)));
 }
 
+/// A cluster's client that has read a key and got these responses first, and the result of that read.
+fn after_read(responses: Vec<Response>) -> (Client<Deployment<Scripted>>, Lookup) {
+    let client = connect(Seeds::Cluster(vec!["node".into()]), (0, "node"));
+    client.backend.transport().responses.replace(responses);
+    let found = read(&client);
+    (client, found)
+}
+
+fn read(client: &Client<Deployment<Scripted>>) -> Lookup {
+    block_on(client.read(Key::new(b"key").expect("valid"))).expect("open")
+}
+
+#[test]
+fn ask_redirect_is_followed_with_asking_for_one_request() {
+    let (client, found) = after_read(vec![Response::Ask("importer".into())]);
+    assert_eq!([found, read(&client)], [Miss::NeverSeen; 2].map(Lookup::Miss));
+    assert_eq!(client.backend.transport().reads.take(), [false, true, false]);
+}
+
+#[test]
+fn tryagain_is_retried_after_a_pause() {
+    let (client, found) = after_read(vec![Response::Retry(ServerError::of(b"TRYAGAIN").into())]);
+    assert_eq!(found, Lookup::Miss(Miss::NeverSeen));
+    assert!(client.backend.transport().elapsed_us.get() > 0);
+}
+
+#[test]
+fn primary_that_stays_busy_is_not_asked_by_the_next_call() {
+    let (client, found) = after_read(vec![Response::Retry(ServerError::of(b"CLUSTERDOWN").into()); 100]);
+    client.backend.transport().reads.take();
+    assert_eq!([found, read(&client)], [Miss::ServerDown; 2].map(Lookup::Miss));
+    assert_eq!(client.backend.transport().reads.take(), [false; 0]);
+}
+
 #[test]
 fn one_temporary_error_at_the_deadline_does_not_mark_a_primary_down() {
     let client = connect(Seeds::Cluster(vec!["node".into()]), (0, "node"));
-    let read = || block_on(client.read(Key::new(b"key").expect("valid")));
     client.backend.transport().is_migrating.set(true);
-    assert_eq!(read(), Ok(Lookup::Miss(Miss::ServerDown)));
+    assert_eq!(read(&client), Lookup::Miss(Miss::ServerDown));
     client.backend.transport().is_migrating.set(false);
-    assert_eq!(read(), Ok(Lookup::Miss(Miss::NeverSeen)));
+    assert_eq!(read(&client), Lookup::Miss(Miss::NeverSeen));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Fleet guarantees, step by step on modelled servers. The fault-injection runs are in `simulation::fleet`.
+//! Fleet guarantees, step by step on modelled servers. The fault-injection runs are in `simulation::servers::fleet`.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
 use distributed_consistent_cache::remote::protocol::request::{PutRequest, Request, Response};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
-use distributed_consistent_cache::simulation::fleet;
-use distributed_consistent_cache::simulation::fleet::direct::Direct;
-use distributed_consistent_cache::simulation::fleet::server::Memory;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::model::Memory;
+use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::store::RejectReason;
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::telemetry::counters::Miss;
@@ -545,9 +545,11 @@ const ONCE_BROKEN: [u64; 21] = [
 
 #[test]
 fn seeds_violate_no_invariant_and_are_deterministic() {
-    for seed in (0..300).chain(ONCE_BROKEN) {
-        match fleet::run(seed) {
-            Ok(counts) if seed % 50 == 0 => assert_eq!(fleet::run(seed), Ok(counts), "seed {seed} diverged"),
+    for (seed, workload) in
+        (0..300).map(|seed| (seed, Workload::Full)).chain(ONCE_BROKEN.map(|seed| (seed, Workload::Basic)))
+    {
+        match fleet::run(seed, workload) {
+            Ok(counts) if seed % 50 == 0 => assert_eq!(fleet::run(seed, workload), Ok(counts), "seed {seed} diverged"),
             Ok(_) => {}
             Err(violation) => panic!("seed {seed}: {violation}"),
         }

@@ -12,8 +12,9 @@ use distributed_consistent_cache::remote::protocol::member::State;
 use distributed_consistent_cache::remote::protocol::record::Header;
 use distributed_consistent_cache::remote::protocol::request::{LeaseKind, Request};
 use distributed_consistent_cache::remote::protocol::transport::Transport;
-use distributed_consistent_cache::simulation::fleet::direct::Direct;
-use distributed_consistent_cache::simulation::fleet::server::Memory;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::simulation::servers::model::Memory;
+use distributed_consistent_cache::simulation::servers::{Workload, fleet};
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::{Error, near};
 
@@ -105,7 +106,7 @@ fn put_that_reaches_no_server_says_that_nothing_was_written() {
 
 #[test]
 fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
-    assert_eq!(distributed_consistent_cache::simulation::fleet::run(15_063_929).err(), None);
+    assert_eq!(fleet::run(15_063_929, Workload::Basic).err(), None);
 }
 
 #[test]

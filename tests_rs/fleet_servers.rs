@@ -25,8 +25,9 @@ use distributed_consistent_cache::remote::protocol::request::{
 };
 use distributed_consistent_cache::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 use distributed_consistent_cache::remote::transport::RespTransport;
-use distributed_consistent_cache::simulation::fleet::direct::Direct;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::values::ValueCodec;
 use distributed_consistent_cache::{Cache, Config, wire};
 
 use crate::fleet::client_of;
@@ -80,6 +81,11 @@ fn ask(chance: &mut Chance) -> Request<'static> {
         ),
         12 if chance.permille(400) => Request::Clear(number, clear),
         12 => Request::Sweep(names.iter().map(|name| name.to_vec()).collect()),
+        13 if chance.permille(300) => {
+            let mut topology = Topology::first(&[format!("server:{}", chance.below(3))], 1, 1).expect("valid");
+            topology.number += chance.below(20) as u32;
+            Request::StoreTopology(topology.to_text())
+        }
         7 if chance.permille(500) => Request::Hints(member_id),
         7 => {
             let kind = if chance.permille(500) { LeaseKind::Repair } else { LeaseKind::Fill(KeyPrint::of(&key)) };
@@ -130,6 +136,93 @@ fn claim(key: Vec<u8>, placeholder: Header, cleared: Option<Header>, chance: &mu
     Request::Edit(key.into(), Box::new(Edit { change: Change::Claim(claim), cleared, now_ms: 1 << 40 }))
 }
 
+/// The time of touches and increments. Values expire an hour before or after it, so that no server's TTL ends during a test.
+const NOW_MS: u64 = 1 << 41;
+
+/// A touch, an increment, or a put of what they may meet: a counter, another value, one with tags, or a tombstone.
+fn edit(chance: &mut Chance) -> Request<'static> {
+    let ends = |chance: &mut Chance| {
+        let ttl = [None, Some(1), Some(7_200), Some(7_201)][chance.below(4) as usize];
+        Lifetime::new(NOW_MS - 3_600_000, ttl.map(Duration::from_secs))
+    };
+    let near = [1, 1 << 31, 1 << 51, (1 << 51) + 5_000_000, (1 << 63) - 4][chance.below(5) as usize];
+    let timestamp = Timestamp::new(near - 1 + chance.below(3)).expect("in range");
+    let number = [1, -1, 1 << 31, (1 << 32) - 1, i64::MAX, i64::MIN][chance.below(6) as usize];
+    let codec = ValueCodec::new(&Config::new(1, None).expect("valid"));
+    let (value, form) = codec.counter(Key::new(b"key").expect("valid"), number);
+    let header = Header::new(Version::put(timestamp, 1).with_expiry(ends(chance)), NOW_MS + chance.below(3), form);
+    let (mut record, key) = (Record { header, value: value.into() }, b"key"[..].into());
+    let change = match chance.below(10) {
+        0 => return Request::Purge(key, Header::clear(timestamp, 2 * NOW_MS)),
+        1..4 => {
+            match chance.below(6) {
+                0 => record = Record::without_value(Header::new(Version::remove(timestamp), NOW_MS, Form::Raw)),
+                1 => record.header = Header { form: Form::Packed, has_tags: true, ..header },
+                2 | 3 => record.value = vec![b'.'; [3, 13, 96, 97][chance.below(4) as usize]].into(),
+                _ => {}
+            }
+            return Request::Put(PutRequest::copy(key, record, None, None));
+        }
+        4..6 => {
+            let (lifetime, before_ms) =
+                (ends(chance), [ends(chance).expires_at_ms(), u64::MAX][chance.below(2) as usize]);
+            // A server would delete a value at once that a touch has made expire.
+            let lifetime = if lifetime.is_expired(NOW_MS) { Lifetime::NONE } else { lifetime };
+            Change::Touch { lifetime, tombstone_ms: 5_000, before_ms }
+        }
+        _ => {
+            let creates = [None, Some(None), Some(Some(7_200_000))][chance.below(3) as usize];
+            Change::Increment { counter: record, creates, verified: None }
+        }
+    };
+    let cleared = chance.permille(100).then(|| Header::clear(timestamp, NOW_MS));
+    Request::Edit(key, Box::new(Edit { change, cleared, now_ms: NOW_MS }))
+}
+
+/// A real server and its model.
+struct Compared(RespTransport, Direct);
+
+impl Compared {
+    fn new(server: &RealServer) -> Self {
+        let (real, model) = (transport(&[server.url()]), Direct::new(1));
+        real.set_members(&Topology::first(&[server.url()], 1, 1).expect("valid").members);
+        model.set_members(&Topology::first(&model.addresses(), 1, 1).expect("valid").members);
+        Self(real, model)
+    }
+
+    /// Sends requests to both, and returns the responses, which must be the same.
+    fn send(&self, requests: &[Request<'static>]) -> Vec<Response> {
+        let batches = || vec![ServerBatch::new(0, requests.to_vec())];
+        let responses = |mut batches: Vec<ServerBatch<'_>>| batches.remove(0).reply.expect("it is up").responses;
+        let (said, expected) =
+            (responses(block_on(self.0.execute(batches()))), responses(block_on(self.1.execute(batches()))));
+        let text = |responses: &[Response]| responses.iter().map(shown).collect::<Vec<_>>();
+        assert_eq!(text(&said), text(&expected), "{requests:#?}");
+        said
+    }
+}
+
+#[test]
+fn touch_and_increment_scripts_match_their_model() {
+    with_each(&[], |server| {
+        let (both, mut chance, mut held, mut done) = (Compared::new(server), Chance::new(7), None, 0);
+        for _ in 0..3_000 {
+            let mut request = edit(&mut chance);
+            if let Request::Edit(_, edit) = &mut request
+                && let Change::Increment { verified, .. } = &mut edit.change
+            {
+                *verified = held.filter(|_| chance.permille(300)).map(|header| (header, -7));
+            }
+            let responses = both.send(&[request, Request::Read(b"key"[..].into())]);
+            done += u32::from(matches!(&responses[0], Response::Edited(edited) if edited.is_done));
+            if let Response::Record(Some(record)) = &responses[1] {
+                held = Some(record.header);
+            }
+        }
+        assert!(done > 300, "only {done} edits changed a record");
+    });
+}
+
 /// A response as text, without the parts that differ between a real server and its model.
 fn shown(answer: &Response) -> String {
     match answer {
@@ -145,11 +238,8 @@ fn shown(answer: &Response) -> String {
 #[test]
 fn scripts_match_their_model_even_with_large_numbers() {
     with_each(&[], |server| {
-        let (real, model) = (transport(&[server.url()]), Direct::new(1));
-        real.set_members(&Topology::first(&[server.url()], 1, 1).expect("valid").members);
-        model.set_members(&Topology::first(&model.addresses(), 1, 1).expect("valid").members);
-        let mut chance = Chance::new(7);
-        for message in 0..3_000 {
+        let (both, mut chance) = (Compared::new(server), Chance::new(7));
+        for _ in 0..3_000 {
             let mut requests: Vec<_> = (0..1 + chance.below(5)).map(|_| ask(&mut chance)).collect();
             if let Some(Request::Put(put)) = requests.last() {
                 let (key, held) = (put.key.clone(), put.record.header);
@@ -164,13 +254,7 @@ fn scripts_match_their_model_even_with_large_numbers() {
                     _ => Request::Renew { key, held, header: Header { written_ms: 1, ..held }, keep_ms: None },
                 });
             }
-            let responses = |batches: Vec<ServerBatch<'_>>| {
-                let heard = batches.into_iter().next().expect("one").reply;
-                heard.map(|heard| heard.responses.iter().map(shown).collect::<Vec<_>>())
-            };
-            let said = responses(block_on(real.execute(vec![ServerBatch::new(0, requests.clone())])));
-            let expected = responses(block_on(model.execute(vec![ServerBatch::new(0, requests.clone())])));
-            assert_eq!(said, expected, "message {message}: {requests:#?}");
+            both.send(&requests);
         }
     });
 }

@@ -18,6 +18,8 @@ mod expiry;
 #[cfg(all(feature = "fleet", unix))]
 mod fake_servers;
 #[cfg(feature = "fleet")]
+mod fills;
+#[cfg(feature = "fleet")]
 mod fleet;
 #[cfg(feature = "fleet")]
 mod fleet_rules;

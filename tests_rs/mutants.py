@@ -6,6 +6,9 @@ it names or else by the simulator. If one survives, its rule is unnecessary or u
     python tests_rs/mutants.py --list               check that every mutant still applies; builds nothing
     python tests_rs/mutants.py --by test            run the mutants that name a test
     python tests_rs/mutants.py --only lagging-is-trusted --seconds 300
+    python tests_rs/mutants.py --only 'script-*'    a mutant of a Lua script needs no build of its own
+
+With CARGO_TARGET_DIR=target, it reuses the dependencies that `cargo test` has built.
 """
 
 import argparse
@@ -16,6 +19,7 @@ import sys
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatch
 from pathlib import Path
 from time import perf_counter
 from typing import Final
@@ -23,7 +27,7 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parent.parent
 LIST: Final = "tests_rs/mutants.toml"
 CRATE: Final = ROOT / "target" / "mutants" / "crate"
-BUILT: Final = ROOT / "target" / "mutants" / "built"
+BUILT: Final = ROOT / os.environ.get("CARGO_TARGET_DIR", "target/mutants/built")
 # Everything that cargo and the tests read.
 COPIED: Final = (
     "Cargo.toml", "Cargo.lock", "build.rs", "README.md", "CHANGELOG.md", "LICENSE", "pyproject.toml", "src", "examples",
@@ -180,14 +184,26 @@ def cargo(*arguments: str) -> str:
     return result.stderr
 
 
-def build_test(test: str) -> list[str]:
-    """Builds a test. Returns the command that runs it."""
+def copy_with_scripts(built: Path, copy: Path, scripts: dict[str, str]) -> None:
+    """Copies a binary, and replaces Lua scripts in it. Each keeps its length, at the cost of its comments."""
+    content = built.read_bytes()
+    for file, text in scripts.items():
+        old, new = read_source(file).encode(), re.sub(r"(?m)^ *--.*\n", "", text).encode()
+        if old not in content or len(new) > len(old):
+            raise MutantError(f"{file} cannot be replaced in {built}")
+        content = content.replace(old, new.ljust(len(old), b"\n"))
+    copy.write_bytes(content)
+    copy.chmod(0o755)
+
+
+def build_test(test: str, scripts: dict[str, str]) -> list[str]:
+    """Builds a test, with these texts of Lua scripts. Returns the command that runs it."""
     file, name = test.split("::", 1)
     if file.startswith("tests_py/"):
         cargo("rustc", "--profile=quick", "--features=python", "--lib", "--crate-type=cdylib")
         libraries = (BUILT / "quick").glob("libdistributed_consistent_cache.*")
         library = next(path for path in libraries if path.suffix in {".so", ".dylib"})
-        (CRATE / "python" / "distributed_consistent_cache" / "_core.abi3.so").write_bytes(library.read_bytes())
+        copy_with_scripts(library, CRATE / "python" / "distributed_consistent_cache" / "_core.abi3.so", scripts)
         return [sys.executable, "-m", "pytest", "-x", "-p", "no:cacheprovider", test]
     if file.startswith("src/"):
         module = "::".join(Path(file).with_suffix("").parts[1:]).removesuffix("::mod")
@@ -196,12 +212,13 @@ def build_test(test: str) -> list[str]:
         target, name = "--test=tests_rs", test
     # Run the executable directly, so that a timeout kills the test and not just cargo.
     (executable,) = re.findall(r"Executable .* \((.+)\)", cargo("test", "--no-run", target, *TEST_PROFILE))
-    return [executable, "--exact", name]
+    copy_with_scripts(CRATE / executable, CRATE / "test", scripts)
+    return [str(CRATE / "test"), "--exact", name]
 
 
-def run_test(test: str) -> str | None:
+def run_test(test: str, scripts: dict[str, str]) -> str | None:
     """Returns how a test failed, or None if it passed."""
-    command = build_test(test)
+    command = build_test(test, scripts)
     try:
         result = run(command)
     except subprocess.TimeoutExpired:
@@ -245,7 +262,7 @@ def baseline_failure(mutants: list[Mutant], first_seed: int) -> str | None:
     """Runs the mutants' tests and simulators on the unmutated code. Returns the first failure, or None."""
     copy_crate({})
     for test in sorted({mutant.test for mutant in mutants if mutant.test}):
-        if failure := run_test(test):
+        if failure := run_test(test, {}):
             return failure
     for simulator in sorted({mutant.simulator for mutant in mutants if not mutant.test}):
         cargo("build", *SIMULATOR_PROFILE, "--example", simulator.split()[0])
@@ -257,10 +274,12 @@ def baseline_failure(mutants: list[Mutant], first_seed: int) -> str | None:
 def run_mutant(mutant: Mutant, first_seed: int, seconds: float) -> tuple[bool, str]:
     """Returns whether the mutant's outcome is the expected one, and a description of it."""
     excuse = mutant.equivalent or mutant.unseen
-    copy_crate(mutant.mutated_files())
+    files = mutant.mutated_files()
+    scripts = {file: files.pop(file) for file in list(files) if file.endswith(".lua")}
+    copy_crate(files)
     try:
         if mutant.test:
-            failure = run_test(mutant.test)
+            failure = run_test(mutant.test, scripts)
         else:
             failure = search_seeds(mutant.simulator, first_seed, min(seconds, SURVIVOR_SECONDS) if excuse else seconds)
     except MutantError as error:
@@ -276,17 +295,17 @@ def main() -> None:
     """Lists or runs the selected mutants. Exits with 1 if any is out of date or has an unexpected outcome."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--list", action="store_true", help="check and list the mutants without running them")
-    parser.add_argument("--only", action="append", metavar="NAME", help="select this mutant; may be repeated")
+    parser.add_argument("--only", action="append", metavar="NAME", help="select by name or glob; may be repeated")
     parser.add_argument("--by", choices=("test", "seeds"), help="select those checked by a test, or by the simulator")
     parser.add_argument("--seconds", type=float, default=60.0, help="simulator time for each mutant (default: 60)")
     parser.add_argument("--seeds-first", type=int, default=0, metavar="SEED", help="the first seed (default: 0)")
     arguments = parser.parse_args()
 
     mutants = load_mutants()
-    if unknown := set(arguments.only or ()) - {mutant.name for mutant in mutants}:
+    if unknown := [name for name in arguments.only or () if not any(fnmatch(of.name, name) for of in mutants)]:
         parser.error(f"unknown mutant: {', '.join(sorted(unknown))}; see --list")
     if arguments.only:
-        mutants = [mutant for mutant in mutants if mutant.name in arguments.only]
+        mutants = [mutant for mutant in mutants if any(fnmatch(mutant.name, name) for name in arguments.only)]
     if arguments.by:
         mutants = [mutant for mutant in mutants if bool(mutant.test) == (arguments.by == "test")]
     if arguments.list:
@@ -301,6 +320,8 @@ def main() -> None:
     if failure:
         sys.exit(f"The unmutated code fails: {failure}\nNo mutant was run. Fix that first.")
     print("The unmutated code passes.")
+    # Those of scripts come first, while the unmutated build is still there.
+    mutants.sort(key=lambda mutant: not mutant.edits[0].file.endswith(".lua"))
     unexpected = []
     for number, mutant in enumerate(mutants, 1):
         print(f"[{number:>3}/{len(mutants)}] {mutant.name:<38} ", end="", flush=True)

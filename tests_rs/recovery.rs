@@ -17,7 +17,7 @@ use distributed_consistent_cache::remote::protocol::member::Member;
 use distributed_consistent_cache::remote::protocol::request::{Hello, Request, Response, SlotReport};
 use distributed_consistent_cache::remote::protocol::slot::SLOTS;
 use distributed_consistent_cache::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
-use distributed_consistent_cache::simulation::fleet::direct::Direct;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::store::RejectReason;
 use distributed_consistent_cache::system::block_on::block_on;
 use distributed_consistent_cache::wire::ServerError;
@@ -25,14 +25,14 @@ use distributed_consistent_cache::wire::ServerError;
 use crate::fleet::{at, key};
 
 /// One client's connections to the single server "0", or to a cluster of "0" and "1". A reply arrives at the second poll.
-struct Connections {
+pub(crate) struct Connections {
     servers: Direct,
     members: RefCell<Vec<Member>>,
     is_cut: Cell<bool>,
     is_cluster_down: Cell<bool>,
 }
 
-type TestClient = Client<Deployment<Connections>>;
+pub(crate) type TestClient = Client<Deployment<Connections>>;
 
 impl Connections {
     fn answer(&self, id: NodeId, requests: &[Request<'_>]) -> Option<BatchReply> {
@@ -89,7 +89,7 @@ impl Transport for Connections {
     }
 }
 
-fn connect(servers: &Direct) -> TestClient {
+pub(crate) fn connect(servers: &Direct) -> TestClient {
     let transport = Connections {
         servers: servers.clone(),
         members: RefCell::default(),

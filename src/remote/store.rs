@@ -41,7 +41,7 @@ impl Store for Servers {
     }
 
     fn read_many(&self, keys: &[Key<'_>], quorum: Option<Quorum>, visit: VisitMany<'_>) -> Vec<Found> {
-        block_on(self.client.get_many_stored(keys, quorum, visit))
+        block_on(self.client.get_many_stored(keys, quorum, visit, |_, _| {}))
     }
 
     fn keep_current(&self, key: Key<'_>, seen: Timestamp, stored: Value<'_>) -> bool {

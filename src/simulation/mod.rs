@@ -5,17 +5,11 @@
 //!                     +------------------- shrink: fewer faults that still fail  <------------------+
 //! ```
 
-#[cfg(feature = "fleet")]
-mod client;
-#[cfg(feature = "fleet")]
-pub mod deployment;
-#[cfg(feature = "fleet")]
-pub mod fleet;
 pub mod oracle;
+#[cfg(feature = "fleet")]
+pub mod servers;
 mod shrink;
 pub mod swarm;
-#[cfg(feature = "fleet")]
-mod tasks;
 pub mod world;
 
 pub use oracle::Violation;

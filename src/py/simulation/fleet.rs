@@ -1,5 +1,5 @@
 //! ```text
-//!   [(at, what, ..), ..] -> happenings -> servers and clients in virtual time: without the GIL -> what became of everything
+//!   [(at, what, ..), ..] -> steps -> servers and clients in virtual time: without the GIL -> what became of everything
 //! ```
 //! A user's fault-injection scenario for a fleet. It is passed as data, like a scenario for in-process nodes.
 
@@ -19,8 +19,8 @@ use crate::py::errors::raise;
 use crate::py::given::shown;
 use crate::py::runtime::unwinding::Run;
 use crate::simulation;
-use crate::simulation::fleet::happening::{Comeback, Fault, Happening, Operation};
-use crate::simulation::fleet::world::World;
+use crate::simulation::servers::Call;
+use crate::simulation::servers::fleet::{self, Comeback, Fault};
 
 /// The most servers, with those that join, and the most clients.
 const SERVERS_MAX: u64 = 16;
@@ -34,6 +34,12 @@ const SLICE_US: u64 = 100_000;
 /// A server keeps so many hints for another.
 const HINTS_MAX: u64 = 10_000;
 
+/// A call of a client, or a fault.
+enum Step {
+    Call(usize, Call),
+    Fault(Fault),
+}
+
 /// A scenario, ready to be run.
 struct Scenario {
     seed: u64,
@@ -41,7 +47,7 @@ struct Scenario {
     replicas: u8,
     clients: usize,
     lost_permille: u64,
-    steps: Vec<(u64, Happening)>,
+    steps: Vec<(u64, Step)>,
     until_us: u64,
 }
 
@@ -96,11 +102,15 @@ impl Scenario {
     /// Runs it, and ends early only when a signal does.
     fn run(&self) -> PyResult<ScenarioReport> {
         let skews = vec![0; self.clients];
-        let mut world = World::new(self.seed, self.servers, self.replicas, &skews, HINTS_MAX).map_err(raise)?;
+        let mut world =
+            fleet::Scenario::new(self.seed, self.servers, self.replicas, &skews, HINTS_MAX).map_err(raise)?;
         world.run_until(BEGIN_US);
         world.lose_messages(self.lost_permille, 0);
-        for (at_us, happening) in &self.steps {
-            world.plan(BEGIN_US + at_us, happening.clone());
+        for (at_us, step) in &self.steps {
+            match step {
+                Step::Call(client, call) => world.call(BEGIN_US + at_us, *client, call.clone()),
+                Step::Fault(fault) => world.fault(BEGIN_US + at_us, *fault),
+            }
         }
         let (mut heard, mut now_us) = (Instant::now(), 0);
         while now_us < self.until_us {
@@ -125,10 +135,8 @@ impl Scenario {
 
     /// The keys that it names.
     fn keys(&self) -> BTreeSet<String> {
-        let of = |step: &(u64, Happening)| match &step.1 {
-            Happening::Call(_, Operation::Put { key, .. } | Operation::Remove { key, .. }) => {
-                String::from_utf8(key.clone()).ok()
-            }
+        let of = |step: &(u64, Step)| match &step.1 {
+            Step::Call(_, Call::Put { key, .. } | Call::Remove { key, .. }) => String::from_utf8(key.clone()).ok(),
             _ => None,
         };
         self.steps.iter().filter_map(of).collect()
@@ -136,7 +144,7 @@ impl Scenario {
 }
 
 /// Steps as Python gives them. What is wrong in one is raised with a note that says in which.
-fn parse(steps: &Bound<'_, PyAny>, servers: u64, clients: u64) -> PyResult<Vec<(u64, Happening)>> {
+fn parse(steps: &Bound<'_, PyAny>, servers: u64, clients: u64) -> PyResult<Vec<(u64, Step)>> {
     convert::check_iterable("steps", "an iterable of steps", steps)?;
     let rows = steps.iterate()?.collect::<PyResult<Vec<_>>>()?;
     let is_join = |row: &&Bound<'_, PyAny>| row.get_item(1).is_ok_and(|kind| kind.eq("add").unwrap_or(false));
@@ -162,28 +170,28 @@ struct Numbers {
 }
 
 impl Numbers {
-    fn step(&self, row: &Bound<'_, PyAny>) -> PyResult<(u64, Happening)> {
+    fn step(&self, row: &Bound<'_, PyAny>) -> PyResult<(u64, Step)> {
         let Ok(row) = row.cast::<PyTuple>() else { return Err(convert::wrong_type("a step", "tuple", row)) };
         let parts: Vec<_> = row.iter().collect();
         let [at, kind, arguments @ ..] = parts.as_slice() else { return Err(no_step()) };
         let at = convert::real("at", at, 0.0..=SECONDS_MAX, &format!("from 0 to {SECONDS_MAX} seconds"))?;
         let Ok(kind) = kind.cast::<PyString>() else { return Err(no_step()) };
         let kind = kind.to_string_lossy();
-        let happening = match self.call(&kind, arguments)? {
-            Some((client, operation)) => Happening::Call(client, operation),
-            None => Happening::Fault(self.fault(&kind, arguments)?),
+        let step = match self.call(&kind, arguments)? {
+            Some((client, call)) => Step::Call(client, call),
+            None => Step::Fault(self.fault(&kind, arguments)?),
         };
-        Ok((microseconds(at), happening))
+        Ok((microseconds(at), step))
     }
 
     /// What a client does.
-    fn call(&self, kind: &str, arguments: &[Bound<'_, PyAny>]) -> PyResult<Option<(usize, Operation)>> {
+    fn call(&self, kind: &str, arguments: &[Bound<'_, PyAny>]) -> PyResult<Option<(usize, Call)>> {
         let key = |key: &Bound<'_, PyAny>| convert::key(key).map(|key| key.bytes().to_vec());
         let timestamp = |given: &Bound<'_, PyAny>| {
             if given.is_none() { Ok(None) } else { convert::timestamp(given).map(|timestamp| Some(timestamp.get())) }
         };
         let ttl = |given| lives(given).map(|ttl| ttl.map(|ttl| ttl.as_millis() as u64));
-        let (client, operation) = match (kind, arguments) {
+        let (client, call) = match (kind, arguments) {
             ("put", [client, name, value, time, left]) => {
                 let Ok(value) = value.cast::<PyBytes>() else {
                     return Err(convert::wrong_type("value", "bytes", value));
@@ -191,18 +199,14 @@ impl Numbers {
                 Value::new(value.as_bytes()).map_err(raise)?;
                 let (key, value) = (key(name)?, Some(value.as_bytes().to_vec()));
                 let (timestamp, ttl_ms) = (timestamp(time)?, ttl(left)?);
-                (client, Operation::Put { key, value, timestamp, ttl_ms, if_absent: false })
+                (client, Call::Put { key, value, timestamp, ttl_ms, if_absent: false })
             }
-            ("touch", [client, name, left]) => (client, Operation::Touch { key: key(name)?, ttl_ms: ttl(left)? }),
-            ("remove", [client, name, time]) => {
-                (client, Operation::Remove { key: key(name)?, timestamp: timestamp(time)? })
-            }
-            ("get", [client, name]) => (client, Operation::Get { keys: vec![key(name)?] }),
-            ("add", [client]) => (client, Operation::Add),
-            ("remove_server", [client, server]) => (client, Operation::Dismiss(self.server(server)?)),
+            ("touch", [client, name, left]) => (client, Call::Touch { key: key(name)?, ttl_ms: ttl(left)? }),
+            ("remove", [client, name, time]) => (client, Call::Remove { key: key(name)?, timestamp: timestamp(time)? }),
+            ("get", [client, name]) => (client, Call::Get { keys: vec![key(name)?] }),
             _ => return Ok(None),
         };
-        Ok(Some((self.client(client)?, operation)))
+        Ok(Some((self.client(client)?, call)))
     }
 
     fn fault(&self, kind: &str, arguments: &[Bound<'_, PyAny>]) -> PyResult<Fault> {
@@ -222,8 +226,10 @@ impl Numbers {
             ("fill", [at]) => Fault::Full(server(at)?, true),
             ("make_room", [at]) => Fault::Full(server(at)?, false),
             ("slow", [at, by]) => Fault::Slow(server(at)?, time("by", by)?),
-            ("cut", [client, at]) => Fault::Cut(self.client(client)?, server(at)?, true),
-            ("heal", [client, at]) => Fault::Cut(self.client(client)?, server(at)?, false),
+            ("cut", [client, at]) => Fault::Partition(self.client(client)?, server(at)?, true),
+            ("heal", [client, at]) => Fault::Partition(self.client(client)?, server(at)?, false),
+            ("add", [client]) => Fault::Join(self.client(client)?),
+            ("remove_server", [client, at]) => Fault::Dismiss(self.client(client)?, server(at)?),
             ("kill", [client]) => Fault::Die(self.client(client)?),
             ("freeze", [client, seconds]) => Fault::Freeze(self.client(client)?, time("seconds", seconds)?),
             _ => return Err(no_step()),

@@ -14,6 +14,7 @@ use pyo3::prelude::*;
 
 use crate::py::convert;
 use crate::py::runtime::unwinding::Run;
+use crate::simulation::servers::{Workload, deployment, fleet};
 use crate::simulation::{self, Counts, Options};
 use crate::system::workers;
 
@@ -84,7 +85,7 @@ pub(crate) fn simulate_fleet(
     let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
     let seeds = seeds.map_or(Ok(1000), |given| convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32"))?;
     // A day of a fleet is over within milliseconds.
-    run_seeds(py, first..first + seeds, progress, |seed, _| simulation::fleet::run(seed))
+    run_seeds(py, first..first + seeds, progress, |seed, _| fleet::run(seed, Workload::Full))
 }
 
 /// Runs seeds of the deployment simulator, on all cores: real clients of a
@@ -110,7 +111,7 @@ pub(crate) fn simulate_deployment(
 ) -> PyResult<SimulationReport> {
     let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
     let seeds = seeds.map_or(Ok(1000), |given| convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32"))?;
-    run_seeds(py, first..first + seeds, progress, |seed, _| simulation::deployment::run(seed))
+    run_seeds(py, first..first + seeds, progress, |seed, _| deployment::run(seed, Workload::Full))
 }
 
 /// Runs these seeds on all cores, and sums them up.

@@ -42,7 +42,7 @@ pub struct Met {
 }
 
 /// Values on servers use no compression dictionaries, because every process would need the same ones.
-struct NoDictionaries;
+pub(crate) struct NoDictionaries;
 
 impl Library for NoDictionaries {
     fn find(&self, _: DictionaryId) -> Option<Dictionary> {

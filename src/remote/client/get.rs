@@ -13,6 +13,7 @@ use crate::remote::backend::{Backend, Lookup};
 use crate::remote::protocol::record::{Header, Record};
 use crate::store::Found;
 use crate::store::tags::{stale_value_removal, tags_are_current};
+use crate::telemetry::counters::Miss;
 use crate::values::lent::{BorrowedValue, Entry, Kept, OwnedValue, entry};
 
 /// Keeps a value only if it has tags to check.
@@ -41,8 +42,18 @@ impl<B: Backend> Client<B> {
 
     /// Reads many keys, each as [`Client::get`] does, with one message per server.
     pub async fn get_many<K: Kept>(&self, keys: &[Key<'_>], quorum: Option<Quorum>) -> Vec<Result<Entry<K>, Error>> {
+        self.get_many_with_reasons(keys, quorum, |_, _| {}).await
+    }
+
+    /// [`Client::get_many`], which also tells `on_miss` the index and the reason of each miss on the servers.
+    pub async fn get_many_with_reasons<K: Kept>(
+        &self,
+        keys: &[Key<'_>],
+        quorum: Option<Quorum>,
+        on_miss: impl FnMut(usize, Miss),
+    ) -> Vec<Result<Entry<K>, Error>> {
         let mut kept: Vec<Entry<K>> = keys.iter().map(|_| None).collect();
-        let found = self.get_many_stored(keys, quorum, |at, read, lent| kept[at] = entry(read, lent)).await;
+        let found = self.get_many_stored(keys, quorum, |at, read, lent| kept[at] = entry(read, lent), on_miss).await;
         let mut all = Vec::with_capacity(keys.len());
         for ((&key, found), kept) in keys.iter().zip(found).zip(kept) {
             all.push(match found {
@@ -87,6 +98,7 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         quorum: Option<Quorum>,
         mut visit: impl FnMut(usize, Read, BorrowedValue<'_>),
+        mut on_miss: impl FnMut(usize, Miss),
     ) -> Vec<Found> {
         let mut near = |(at, key): (usize, &Key<'_>)| {
             let known =
@@ -100,6 +112,9 @@ impl<B: Backend> Client<B> {
             let reads = self.read_many(&asked, quorum).await;
             let reads = reads.unwrap_or_else(|error| asked.iter().map(|_| Err(error.clone())).collect());
             for (at, read) in unknown.into_iter().zip(reads) {
+                if let Ok(Lookup::Miss(why)) = read {
+                    on_miss(at, why);
+                }
                 all[at] = Some(self.count_read(keys[at], true, read, &mut |read, lent| visit(at, read, lent)));
             }
         }

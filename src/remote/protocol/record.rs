@@ -95,11 +95,16 @@ impl Header {
         self.version.timestamp.get() == 0 && self.version.lifetime.expires_at_ms() == 1
     }
 
+    /// Whether the timestamp is a user's version number, which is below every clock's.
+    pub const fn has_version_number(&self) -> bool {
+        self.version.timestamp.get() >> 31 < CLOCK_HIGH
+    }
+
     /// This tombstone, which has the clock's timestamp, as it replaces `held`. If that has a user's version number or a later
     /// timestamp, the tombstone takes it. So the remove always wins, and the user's next version is not rejected.
     #[must_use]
     pub fn removing(self, held: Option<Self>) -> Self {
-        let keeps = |held: &Self| held.version.timestamp.get() >> 31 < CLOCK_HIGH || held.version > self.version;
+        let keeps = |held: &Self| held.has_version_number() || held.version > self.version;
         let held = held.filter(|held| !held.is_placeholder() && keeps(held));
         Self { version: held.map_or(self.version, |held| Version::remove(held.version.timestamp)), ..self }
     }

@@ -1,7 +1,7 @@
 //! The Lua scripts: everything that must be atomic on a server and is not a single command.
 //!
 //! Each script is a file in `scripts/`. It calls the functions in `scripts/lib/` and `scripts/put/`, and writes `$NAME` for one of
-//! the [`constants()`]. [`Assembler`] makes one text of these. `simulation/fleet/server.rs` models the scripts, and a test sends the
+//! the [`constants()`]. [`Assembler`] makes one text of these. `simulation/servers/model` models the scripts, and a test sends the
 //! same requests to the model and to real servers.
 
 mod assembler;

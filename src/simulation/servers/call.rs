@@ -1,0 +1,136 @@
+//! The calls of a simulated application, and what the oracles are told about them.
+
+use std::ops::Range;
+
+use crate::embedded::runtime::simulated::Chance;
+use crate::model::version::Version;
+
+/// The tag of all tagged values.
+pub(super) const TAG: &str = "tag";
+
+/// The key of that tag's marker. A put of it invalidates the tag.
+pub(super) const MARKER: &[u8] = b"dcc:tag:tag";
+
+/// Longer than any clock is wrong.
+pub(super) const MARKER_TTL_MS: u64 = 36_000_000;
+
+/// A call of the application. A timestamp of `None` stands for the clock's.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "the fields are the arguments of the methods of `Cache`")]
+pub enum Call {
+    /// A bulk read.
+    Get { keys: Vec<Vec<u8>> },
+    /// A put, or with `if_absent` an `add`. Without a value, it stores a unique one.
+    Put { key: Vec<u8>, value: Option<Vec<u8>>, timestamp: Option<u64>, ttl_ms: Option<u64>, if_absent: bool },
+    /// A remove.
+    Remove { key: Vec<u8>, timestamp: Option<u64> },
+    /// Sets a new TTL.
+    Touch { key: Vec<u8>, ttl_ms: Option<u64> },
+    /// Adds a unique amount to a counter, which it creates if there is none.
+    Increment { key: Vec<u8> },
+    /// `get_or_compute`: reads the key, and fills it after a miss unless another client has the lease.
+    Compute { key: Vec<u8>, compute_us: u64, ttl_ms: Option<u64>, is_tagged: bool },
+    /// A guarded fill that computes even if the key has a value or another client has the lease, as a refresh may.
+    Fill { key: Vec<u8>, compute_us: u64 },
+    /// Clears the cache.
+    Clear,
+}
+
+impl Call {
+    /// A put of a unique value with the clock's timestamp.
+    pub(super) fn put(key: &[u8], ttl_ms: Option<u64>, if_absent: bool) -> Self {
+        Self::Put { key: key.to_vec(), value: None, timestamp: None, ttl_ms, if_absent }
+    }
+}
+
+/// Which calls a seed makes. Its servers, clients and faults are the same for both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Workload {
+    /// Only those of the simulator's own plan. A seed that failed with them is kept as a test with them.
+    Basic,
+    /// Also `get_or_compute`, tags, TTLs, `add`, `touch` and `incr`.
+    Full,
+}
+
+impl Workload {
+    /// The calls that come on top of a plan: the time, the client and the call. They have their own random stream, so that they
+    /// do not change the plan. A seed enables only some kinds.
+    pub(super) fn calls(
+        self,
+        seed: u64,
+        clients: usize,
+        keys: &[Vec<u8>],
+        during_us: Range<u64>,
+    ) -> Vec<(u64, usize, Call)> {
+        let chance = &mut Chance::new(seed ^ 0xCA115);
+        let kinds = if self == Self::Full { chance.bits() } else { 0 };
+        let (has, mut calls) = (|kind: u64| kinds >> kind & 1 == 1, Vec::new());
+        let (pause_us, mut at_us) = (pick(chance, &[100_000, 400_000]), during_us.start);
+        while at_us < during_us.end {
+            let key = keys[index(chance, keys.len())].clone();
+            let (longest_ms, longest_us) = (pick(chance, &[300, 3_000]), pick(chance, &[10_000, 600_000]));
+            let ttl_ms = (has(0) && chance.permille(700)).then(|| 1 + chance.below(longest_ms));
+            let kind = chance.below(7);
+            let call = match kind {
+                0 => Call::put(&key, ttl_ms, false),
+                1 => Call::put(&key, ttl_ms, true),
+                2 => Call::Touch { key, ttl_ms },
+                3 => Call::Increment { key: format!("counter {}", chance.below(2)).into_bytes() },
+                4 if chance.permille(400) => Call::put(MARKER, Some(MARKER_TTL_MS), false),
+                _ => Call::Compute { key, compute_us: chance.below(longest_us), ttl_ms, is_tagged: has(4) },
+            };
+            if has(kind) {
+                calls.push((at_us, index(chance, clients), call));
+            }
+            at_us += 1 + chance.below(pause_us);
+        }
+        calls
+    }
+}
+
+/// Who made a call, and when.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Span {
+    pub(super) client: usize,
+    pub(super) began_us: u64,
+    pub(super) ended_us: u64,
+}
+
+/// What a call does to its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Put,
+    Add,
+    Touch,
+    Increment,
+    Remove,
+    Clear,
+    /// It begins with its computation, which reads the database.
+    Fill,
+}
+
+/// A change that has begun.
+#[derive(Clone, Debug)]
+pub(super) struct Started {
+    /// The changes of a run are numbered from 0.
+    pub(super) number: u64,
+    pub(super) change: Change,
+    /// `None` for a clear.
+    pub(super) key: Option<Vec<u8>>,
+    /// What it stores, if anything: by default its number.
+    pub(super) value: Vec<u8>,
+    pub(super) ttl_ms: Option<u64>,
+    /// For a tagged value, the version and the value that its client has read from the tag's marker.
+    pub(super) marker: Option<(Version, Vec<u8>)>,
+    pub(super) began_us: u64,
+    /// The same moment by the clock that its client measures TTLs against.
+    pub(super) client_ms: u64,
+}
+
+pub(super) fn index(chance: &mut Chance, len: usize) -> usize {
+    chance.below(len as u64) as usize
+}
+
+pub(super) fn pick<T: Copy>(chance: &mut Chance, choices: &[T]) -> T {
+    choices[index(chance, choices.len())]
+}

@@ -1,0 +1,99 @@
+//! The invariants that hold on every kind of servers.
+//!
+//! | | |
+//! |---|---|
+//! | S1 | A read returns no value whose TTL has ended by the reader's clock, unless a touch may have extended it. |
+//! | S2 | The result of `incr` includes its own amount, no amount twice, and none that was not added to this key. |
+//! | S3 | Until the first fault or clear, it includes every amount that was acknowledged before it began. |
+//!
+//! The amounts for one counter are the powers of 4, so a sum shows how often it includes each.
+
+use std::collections::BTreeMap;
+
+use super::call::{Change, Span, Started};
+use crate::model::version::Version;
+use crate::simulation::Violation;
+
+/// Sets of amounts, each as their sum.
+#[derive(Clone, Copy, Default)]
+struct Counter {
+    begun: i64,
+    acknowledged: i64,
+}
+
+/// An increment that has begun.
+#[derive(Clone, Copy)]
+pub(super) struct Increment {
+    pub(super) amount: i64,
+    acknowledged_before: i64,
+}
+
+#[derive(Default)]
+pub(super) struct CommonOracle {
+    pub(super) violation: Option<Violation>,
+    /// The changes of each key, each with the latest expiry time that it can have set. That is `u64::MAX` while it runs.
+    changes: BTreeMap<Vec<u8>, Vec<(Started, u64)>>,
+    counters: BTreeMap<Vec<u8>, Counter>,
+    has_cleared: bool,
+}
+
+impl CommonOracle {
+    pub(super) fn begin_change(&mut self, started: &Started) {
+        match (&started.key, started.change) {
+            (None, _) => self.has_cleared = true,
+            (_, Change::Remove | Change::Increment) => {}
+            (Some(key), _) => self.changes.entry(key.clone()).or_default().push((started.clone(), u64::MAX)),
+        }
+    }
+
+    /// A change has ended at this time by its client's clock, which may have been set back meanwhile.
+    pub(super) fn end_change(&mut self, started: &Started, client_ms: u64) {
+        let mut changes = started.key.as_ref().and_then(|key| self.changes.get_mut(key)).into_iter().flatten();
+        if let Some(((_, expires_ms), ttl_ms)) =
+            changes.rfind(|(of, _)| of.number == started.number).zip(started.ttl_ms)
+        {
+            *expires_ms = client_ms.max(started.client_ms) + ttl_ms;
+        }
+    }
+
+    /// Checks a hit. The reader's clock showed at least `client_ms` during the read.
+    pub(super) fn check_hit(&mut self, read: Span, key: &[u8], value: &[u8], client_ms: u64) {
+        let changes = self.changes.get(key).into_iter().flatten();
+        let setting = changes.filter(|(of, _)| of.change == Change::Touch || of.value == value);
+        if let Some(expires_ms) = setting.map(|(_, expires_ms)| *expires_ms).max().filter(|&ms| ms <= client_ms) {
+            let what = format!("{read:?} read {} {} ms after its TTL", key.escape_ascii(), client_ms - expires_ms);
+            self.violation.get_or_insert(Violation { invariant: "S1", at_us: read.ended_us, what });
+        }
+    }
+
+    /// The marker that a value was computed with, if it is tagged.
+    pub(super) fn marker_of(&self, key: &[u8], value: &[u8]) -> Option<(Version, Vec<u8>)> {
+        self.changes.get(key)?.iter().find(|(of, _)| of.value == value)?.0.marker.clone()
+    }
+
+    /// The next increment of a counter. `None` if its amounts are used up.
+    pub(super) fn begin_increment(&mut self, key: &[u8]) -> Option<Increment> {
+        let counter = self.counters.entry(key.to_vec()).or_default();
+        let amount = Some(counter.begun.count_ones()).filter(|&count| count < 30).map(|count| 1 << (2 * count))?;
+        counter.begun += amount;
+        Some(Increment { amount, acknowledged_before: counter.acknowledged })
+    }
+
+    pub(super) fn check_sum(&mut self, call: Span, key: &[u8], increment: Increment, sum: i64, is_undisturbed: bool) {
+        let (counter, Increment { amount, acknowledged_before }) =
+            (self.counters.entry(key.to_vec()).or_default(), increment);
+        counter.acknowledged |= amount;
+        let invariant = if sum & amount == 0 || sum & !counter.begun != 0 {
+            "S2"
+        } else if is_undisturbed && !self.has_cleared && acknowledged_before & !sum != 0 {
+            "S3"
+        } else {
+            return;
+        };
+        let what = format!(
+            "{call:?} added {amount:#x} to {acknowledged_before:#x} in {}, and got {sum:#x}",
+            key.escape_ascii()
+        );
+        self.violation.get_or_insert(Violation { invariant, at_us: call.ended_us, what });
+    }
+}

@@ -1,0 +1,68 @@
+//! The faults of a deployment.
+
+/// A primary stops answering.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Outage {
+    pub(super) shard: usize,
+    pub(super) for_us: u64,
+    /// Its replica is promoted after this time, if at all.
+    pub(super) failover_us: Option<u64>,
+    /// All nodes of a cluster answer `CLUSTERDOWN` until the shard has a primary again.
+    pub(super) stops_cluster: bool,
+}
+
+/// A fault, or a later step of one.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fault {
+    /// Moves a slot range to the shard `target`, key by key.
+    Migrate {
+        range: usize,
+        target: usize,
+        for_us: u64,
+    },
+    /// Promotes a shard's replica. The old primary's connections stay open.
+    Failover(usize),
+    /// The primary refuses connections, and later restarts with its data, or from its snapshot if it has one.
+    Crash(Outage),
+    /// The primary is suspended, and later answers what it was sent meanwhile.
+    Freeze(Outage),
+    /// Drops the messages between a client and a shard's current primary.
+    Partition {
+        client: usize,
+        shard: usize,
+        for_us: u64,
+    },
+    /// A Sentinel is unreachable for all clients.
+    PartitionSentinel {
+        sentinel: usize,
+        for_us: u64,
+    },
+    Slow {
+        shard: usize,
+        by_us: u64,
+        for_us: u64,
+    },
+    FreezeClient {
+        client: usize,
+        for_us: u64,
+    },
+    RestartClient(usize),
+    /// A shard's replica receives no more writes, so the next failover loses them.
+    Lag(usize),
+    /// A shard's primary writes a snapshot.
+    Save(usize),
+    /// Every primary evicts a few keys of any kind.
+    Evict,
+
+    MoveKey {
+        range: usize,
+    },
+    EndMigration {
+        range: usize,
+    },
+    RestartNode(usize),
+    /// A node learns the current configuration.
+    Gossip(usize),
+    /// The address of a single server starts to lead to the current primary.
+    MoveEndpoint,
+}

@@ -1,0 +1,221 @@
+//! Migrations, failovers, outages and evictions. Each fault schedules its own later steps.
+//!
+//! Invariant: no step comes after the plan's `faults_end_us`.
+
+use super::fault::{Fault, Outage};
+use super::nodes::{Kind, Node, Nodes, SENTINELS};
+use crate::simulation::servers::call::pick;
+use crate::simulation::servers::network::{Event, Network};
+
+impl Network<Nodes> {
+    /// Applies a fault to the servers and the network. The world applies those of clients.
+    pub(super) fn apply(&mut self, fault: Fault) {
+        let now_us = self.events.now_us();
+        match fault {
+            Fault::Migrate { range, target, for_us } => self.begin_migration(range, target, for_us),
+            Fault::MoveKey { range } => _ = self.move_key(range),
+            Fault::EndMigration { range } => self.end_migration(range),
+            Fault::Failover(shard) => self.fail_over(shard),
+            Fault::Crash(outage) => {
+                let node = self.begin_outage(outage);
+                self.nodes.all[node].server.is_up = false;
+                self.schedule(outage.for_us, Fault::RestartNode(node));
+            }
+            Fault::Freeze(outage) => {
+                let (node, until_us) = (self.begin_outage(outage), self.end_of(outage.for_us));
+                self.nodes.all[node].frozen_until_us = until_us.max(self.nodes.all[node].frozen_until_us);
+            }
+            Fault::RestartNode(node) => self.restart(node),
+            Fault::Lag(shard) => {
+                let primary = &mut self.nodes.all[self.nodes.truth.primaries[shard]];
+                primary.lagging.get_or_insert_with(|| (primary.server.backup(), now_us));
+            }
+            Fault::Save(shard) => {
+                let primary = &mut self.nodes.all[self.nodes.truth.primaries[shard]];
+                primary.snapshot = Some((primary.server.backup(), now_us));
+            }
+            Fault::Evict => self.evict(),
+            Fault::Partition { client, shard, for_us } => {
+                self.oracle.disturb_shard(shard);
+                self.oracle.losses.hinder(Some(client), self.end_of(for_us));
+                self.partitions.push((Some(client), self.nodes.truth.primaries[shard], self.end_of(for_us)));
+            }
+            Fault::PartitionSentinel { sentinel, for_us } => {
+                self.oracle.disturb_shard(0);
+                self.partitions.push((None, 2 + sentinel, self.end_of(for_us)));
+            }
+            Fault::Slow { shard, by_us, for_us } => {
+                self.oracle.disturb_shard(shard);
+                self.oracle.losses.hinder(None, self.end_of(for_us));
+                self.slow.insert(self.nodes.truth.primaries[shard], (by_us, self.end_of(for_us)));
+            }
+            Fault::Gossip(node) if self.nodes.is_running(node, now_us) || now_us >= self.faults_end_us => {
+                self.nodes.update_view(node);
+            }
+            Fault::Gossip(node) => self.schedule(300_000, Fault::Gossip(node)),
+            Fault::MoveEndpoint => self.nodes.endpoint = self.nodes.truth.primaries[0],
+            Fault::FreezeClient { .. } | Fault::RestartClient(_) => {}
+        }
+    }
+
+    /// When a fault ends that begins now and is planned to last this long.
+    pub(super) fn end_of(&self, for_us: u64) -> u64 {
+        (self.events.now_us() + for_us).min(self.faults_end_us)
+    }
+
+    fn schedule(&mut self, after_us: u64, step: Fault) {
+        self.events.after(self.end_of(after_us).saturating_sub(self.events.now_us()), Event::Fault(step));
+    }
+
+    /// Schedules steps after separate delays, which are sometimes longer than any `staleness`.
+    fn schedule_with_lag(&mut self, steps: impl IntoIterator<Item = Fault>) {
+        let longest_us = pick(&mut self.events.chance, &[5_000, 500_000, 8_000_000]);
+        for step in steps {
+            let lag_us = self.events.chance.below(longest_us);
+            // After a failover there and back, only the clients that are still connected reach a single primary.
+            let is_back = matches!(step, Fault::MoveEndpoint) && self.nodes.truth.epoch > 1;
+            if longest_us > 500_000 && (self.nodes.kind != Kind::Single || is_back) {
+                // Some clients may find the new primary long before others.
+                self.oracle.losses.hinder(None, self.end_of(lag_us));
+            }
+            self.schedule(lag_us, step);
+        }
+    }
+
+    fn spread_configuration(&mut self) {
+        self.schedule_with_lag((0..self.nodes.all.len()).map(Fault::Gossip));
+    }
+
+    /// Schedules the consequences of an outage, and returns the node that it hits.
+    fn begin_outage(&mut self, Outage { shard, for_us, failover_us, stops_cluster }: Outage) -> usize {
+        self.oracle.disturb_shard(shard);
+        if let Some(after_us) = failover_us {
+            self.schedule(after_us, Fault::Failover(shard));
+        }
+        if stops_cluster {
+            (0..self.nodes.shards()).for_each(|shard| self.oracle.disturb_shard(shard));
+            self.nodes.cluster_down_until_us = self.end_of(failover_us.unwrap_or(for_us));
+        }
+        self.nodes.truth.primaries[shard]
+    }
+
+    fn evict(&mut self) {
+        for &node in &self.nodes.truth.primaries {
+            let server = &mut self.nodes.all[node].server;
+            let had_marker = server.cleared_here().is_some();
+            (0..self.events.chance.below(4)).for_each(|_| server.evict(&mut self.events.chance));
+            if had_marker && server.cleared_here().is_none() {
+                self.oracle.losses.evict_marker(self.events.now_us());
+            }
+            server.changed.1.iter().for_each(|key| self.oracle.losses.evict(key, self.events.now_us()));
+            self.counts.evictions += server.changed.1.len() as u64;
+        }
+    }
+
+    fn restart(&mut self, node: usize) {
+        let (run, Node { server, snapshot, lagging, .. }) = (self.events.chance.bits() | 1, &mut self.nodes.all[node]);
+        // Its replica copies it anew.
+        *lagging = None;
+        let Some((backup, saved_us)) = snapshot.clone() else { return server.start(run) };
+        server.promote(backup, run);
+        let continued = server.replication;
+        server.start(run);
+        // From Redis 7 on, the snapshot of a primary with replicas names its replication id and offset.
+        if self.events.chance.permille(500) {
+            server.replication = continued;
+        }
+        self.lose_writes(node, saved_us);
+    }
+
+    /// A primary has gone back to its data of `since_us`.
+    fn lose_writes(&mut self, node: usize, since_us: u64) {
+        self.nodes.drop_foreign_keys(node);
+        self.oracle.disturb_shard(node / 2);
+        self.oracle.losses.lose(node / 2, since_us, self.events.now_us());
+    }
+
+    fn fail_over(&mut self, shard: usize) {
+        let (nodes, now_us) = (&mut self.nodes, self.events.now_us());
+        let (old, new) = (nodes.truth.primaries[shard], nodes.truth.primaries[shard] ^ 1);
+        let is_planned = nodes.is_running(old, now_us);
+        let (true, Ok([from, to])) = (nodes.is_running(new, now_us), nodes.all.get_disjoint_mut([old, new])) else {
+            return;
+        };
+        let (backup, lost_since_us) =
+            from.lagging.take().map_or_else(|| (from.server.backup(), None), |(of, us)| (of, Some(us)));
+        to.server.promote(backup, self.events.chance.bits());
+        from.snapshot = None;
+        (nodes.truth.primaries[shard], nodes.truth.epoch) = (new, nodes.truth.epoch + 1);
+        nodes.update_view(new);
+        match nodes.kind {
+            Kind::Cluster if is_planned => nodes.update_view(old),
+            Kind::Cluster => {}
+            // The Sentinel that led the failover knows at once. The old primary is reconfigured only later.
+            Kind::Sentinel => {
+                let chance = &mut self.events.chance;
+                let (sentinel, after_us) = (chance.below(SENTINELS as u64) as usize, chance.below(1_500_000));
+                nodes.update_view(2 + sentinel);
+                if chance.permille(400) {
+                    self.schedule(after_us, Fault::PartitionSentinel { sentinel, for_us: 3_000_000 });
+                }
+            }
+            Kind::Single => {
+                nodes.update_view(old);
+                self.schedule_with_lag([Fault::MoveEndpoint]);
+            }
+        }
+        if self.nodes.kind != Kind::Cluster {
+            self.oracle.disturb_shard(shard);
+        }
+        if let Some(since_us) = lost_since_us {
+            self.lose_writes(new, since_us);
+        }
+        self.oracle.fail_over(shard);
+        self.oracle.losses.fail_over(shard, now_us);
+        self.spread_configuration();
+    }
+
+    /// The primaries of a range's owner and of `target`, if they are different and both run.
+    fn migration_pair(&self, range: usize, target: usize) -> Option<[usize; 2]> {
+        let pair = [self.nodes.truth.owners[range], target].map(|shard| self.nodes.truth.primaries[shard]);
+        (pair[0] != pair[1] && pair.iter().all(|&node| self.nodes.is_running(node, self.events.now_us())))
+            .then_some(pair)
+    }
+
+    fn begin_migration(&mut self, range: usize, target: usize, for_us: u64) {
+        let pair = self.migration_pair(range, target).filter(|_| self.nodes.importers[range].is_none());
+        let Some(pair) = pair else { return };
+        pair.into_iter().for_each(|node| self.nodes.update_view(node));
+        self.nodes.importers[range] = Some(target);
+        self.oracle.begin_migration(range, target);
+        for _ in 0..4 {
+            let after_us = self.events.chance.below(for_us);
+            self.schedule(after_us, Fault::MoveKey { range });
+        }
+        self.schedule(for_us, Fault::EndMigration { range });
+    }
+
+    /// Whether a key was left to move. `None` if the migration cannot proceed.
+    fn move_key(&mut self, range: usize) -> Option<bool> {
+        let pair = self.migration_pair(range, self.nodes.importers[range]?)?;
+        let nodes = &mut self.nodes;
+        let slots = nodes.starts[range]..nodes.starts.get(range + 1).copied().unwrap_or(u16::MAX);
+        let [from, to] = nodes.all.get_disjoint_mut(pair).ok()?;
+        Some(from.server.migrate_key(&mut to.server, &nodes.keyspace, |slot| slots.contains(&slot)))
+    }
+
+    /// Moves the remaining keys and assigns the slots: first on the target, then on the source, as `valkey-cli` does.
+    fn end_migration(&mut self, range: usize) {
+        let Some(target) = self.nodes.importers[range] else { return };
+        let Some([source, importer]) = self.migration_pair(range, target) else {
+            return self.schedule(300_000, Fault::EndMigration { range });
+        };
+        while self.move_key(range) == Some(true) {}
+        (self.nodes.truth.owners[range], self.nodes.importers[range]) = (target, None);
+        self.nodes.update_view(importer);
+        self.oracle.end_migration(range, self.events.now_us());
+        let after_us = self.events.chance.below(20_000);
+        self.schedule(after_us, Fault::Gossip(source));
+        self.spread_configuration();
+    }
+}

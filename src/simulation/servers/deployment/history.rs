@@ -1,0 +1,68 @@
+//! What the oracle sees of a call: when it began and ended, and what it returned.
+
+use crate::simulation::servers::call::{Change, Span};
+
+/// The result of reading one key.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Found {
+    Value(Vec<u8>),
+    Miss {
+        is_near: bool,
+        /// The reader's clock.
+        client_ms: u64,
+    },
+    /// An error, or a miss because no server answered.
+    Failure,
+    /// A miss because the server may have lost invalidations.
+    Quarantined,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Acknowledged,
+    /// It lost to a newer change.
+    Rejected,
+    /// It raised. It may take effect at any time, and its client retries the invalidation.
+    Failed,
+    /// It is still running.
+    Unknown,
+}
+
+/// A change. The span of a fill is its computation, and its outcome stays unknown. An `add` becomes a put when it is acknowledged.
+/// Only puts, removes and clears supersede other changes.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) change: Change,
+    /// `None` for a clear.
+    pub(super) key: Option<Vec<u8>>,
+    pub(super) span: Span,
+    pub(super) outcome: Outcome,
+    /// When its call returned, or `u64::MAX`.
+    pub(super) returned_us: u64,
+    /// If it failed: how far another client's clock may be ahead of all that its own has seen. Its retry goes by timestamps.
+    pub(super) unseen_us: u64,
+    /// The TTL that it sets. 0 for a tagged value, which may become a miss at any time.
+    pub(super) ttl_ms: Option<u64>,
+    /// The earliest time that its client's clock showed during the call.
+    pub(super) client_ms: u64,
+}
+
+impl Entry {
+    pub(super) fn supersedes(&self, other: &Self, grace_us: u64) -> bool {
+        match other.change {
+            Change::Fill => other.span.began_us + grace_us < self.span.began_us,
+            _ => other.is_settled() && other.span.ended_us + grace_us < self.span.began_us,
+        }
+    }
+
+    /// Whether its TTL may have ended for a read, by the true time or by the reader's clock.
+    pub(super) fn may_have_expired(&self, read: Span, client_ms: u64) -> bool {
+        let lived_ms =
+            (read.ended_us - self.span.began_us).div_ceil(1000).max(client_ms.saturating_sub(self.client_ms));
+        self.ttl_ms.is_some_and(|ttl_ms| ttl_ms <= lived_ms)
+    }
+
+    pub(super) const fn is_settled(&self) -> bool {
+        matches!(self.outcome, Outcome::Acknowledged | Outcome::Rejected)
+    }
+}

@@ -1,0 +1,93 @@
+//! The oracle's record of lost writes, and the limits of the guarantee that `docs/promises.md` states for them.
+//!
+//! An invalidation that failed, or that a server has lost, is in force only through its client's journal. That client must
+//! still run, and must be able to reach the server.
+
+use std::collections::BTreeMap;
+
+use crate::simulation::servers::call::Span;
+
+/// A client that can reach the servers again has repeated its invalidations after this time.
+const REPEAT_US: u64 = 1_500_000;
+
+/// The staleness bound of a repeated invalidation, also for a reader with a lower `staleness`.
+pub(super) const BOUND_US: u64 = 2_000_000;
+
+/// A shard went back to older data.
+#[derive(Clone, Copy, Debug)]
+struct Loss {
+    shard: usize,
+    /// The time of that data.
+    since_us: u64,
+    at_us: u64,
+}
+
+/// What the servers have lost, and what has kept clients from repeating it.
+#[derive(Default)]
+pub(super) struct Losses {
+    all: Vec<Loss>,
+    evictions: Vec<(Vec<u8>, u64)>,
+    marker_evictions_us: Vec<u64>,
+    /// When each shard last failed over.
+    failed_over_us: BTreeMap<usize, u64>,
+    /// A client, or `None` for all, and until when it is frozen, partitioned or delayed.
+    hindered: Vec<(Option<usize>, u64)>,
+}
+
+impl Losses {
+    pub(super) fn lose(&mut self, shard: usize, since_us: u64, at_us: u64) {
+        self.all.push(Loss { shard, since_us, at_us });
+    }
+
+    /// A failover there and back keeps connections open, so clients notice it only with their next heartbeat.
+    pub(super) fn fail_over(&mut self, shard: usize, at_us: u64) {
+        if self.failed_over_us.insert(shard, at_us).is_some_and(|before_us| at_us < before_us + REPEAT_US) {
+            self.hinder(None, at_us);
+        }
+    }
+
+    pub(super) fn evict(&mut self, key: &[u8], at_us: u64) {
+        self.evictions.push((key.to_vec(), at_us));
+    }
+
+    /// A primary has evicted its clear marker. It is missing until a client that knows it stores it again.
+    pub(super) fn evict_marker(&mut self, at_us: u64) {
+        self.marker_evictions_us.push(at_us);
+        self.hinder(None, at_us);
+    }
+
+    /// When the marker of this clear may first have been evicted.
+    pub(super) fn marker_evicted_us(&self, clear: Span) -> Option<u64> {
+        self.marker_evictions_us.iter().copied().find(|&at_us| at_us >= clear.began_us)
+    }
+
+    pub(super) fn hinder(&mut self, client: Option<usize>, until_us: u64) {
+        self.hindered.push((client, until_us));
+    }
+
+    /// Whether any write was lost or any key evicted.
+    pub(super) const fn is_any(&self) -> bool {
+        !self.all.is_empty() || !self.evictions.is_empty()
+    }
+
+    pub(super) fn is_evicted_since(&self, key: &[u8], since_us: u64) -> bool {
+        self.evictions.iter().any(|(of, at_us)| of == key && *at_us >= since_us)
+    }
+
+    /// When one of these shards, as bits, first lost data that may include this call's write.
+    pub(super) fn lost_us(&self, call: Span, shards: u64) -> Option<u64> {
+        let is_hit = |loss: &&Loss| shards >> loss.shard & 1 == 1 && call.ended_us >= loss.since_us;
+        self.all.iter().filter(|loss| call.began_us <= loss.at_us).find(is_hit).map(|loss| loss.at_us)
+    }
+
+    /// Whether one of these shards has lost data since this time.
+    pub(super) fn has_lost_since(&self, since_us: u64, shards: u64) -> bool {
+        self.all.iter().any(|loss| shards >> loss.shard & 1 == 1 && loss.at_us >= since_us)
+    }
+
+    /// Whether a client that had to repeat an invalidation from `since_us` on may have been kept from that until `now_us`.
+    pub(super) fn is_hindered(&self, client: usize, since_us: u64, now_us: u64) -> bool {
+        let is_in_the_way = |until_us| until_us + REPEAT_US >= since_us && now_us <= until_us + REPEAT_US;
+        self.hindered.iter().any(|&(of, until_us)| of.is_none_or(|of| of == client) && is_in_the_way(until_us))
+    }
+}

@@ -1,0 +1,61 @@
+//! The deployment simulator: real clients of a modelled single server, Sentinel service or cluster, in virtual time.
+//!
+//! ```text
+//!   plan.rs                    a seed chooses the topology, the clients, their calls and the faults
+//!   nodes.rs, faults.rs        roles, slots and redirects; migrations, failovers and outages
+//!   oracle.rs, history.rs      the invariants D1 to D7, and the calls that they are checked on
+//!   losses.rs                  when a lost invalidation must be in force again
+//! ```
+
+mod fault;
+mod faults;
+mod history;
+mod losses;
+mod nodes;
+mod oracle;
+mod plan;
+mod site;
+
+use super::call::Workload;
+use super::network::{Event, MessageLoss, Network, TIMEOUT_US};
+use super::workload::RECOVERY_US;
+use super::world::World;
+use crate::simulation::{Counts, Violation};
+use oracle::Oracle;
+use plan::Plan;
+
+/// Runs one seed.
+///
+/// # Errors
+/// The first violated invariant.
+pub fn run(seed: u64, workload: Workload) -> Result<Counts, Violation> {
+    Violation::or_panic(|| simulate(seed, workload, None).0)?
+}
+
+/// Runs one seed like [`run`], and also returns a log of its faults, messages and calls.
+pub fn run_with_log(seed: u64, workload: Workload) -> (Result<Counts, Violation>, Vec<String>) {
+    simulate(seed, workload, Some(Vec::new()))
+}
+
+/// Runs until the last calls have had time to end, or until an invariant is violated.
+fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<Counts, Violation>, Vec<String>) {
+    let plan = Plan::new(seed, workload);
+    let oracle = Oracle::new(&plan);
+    let Plan { nodes, clients, events, faults_end_us, lost_permille: permille, .. } = plan;
+    let (kind, clocks) = (nodes.kind, nodes.all.iter().map(|node| node.server.ahead_us).collect::<Vec<_>>());
+    let mut network = Network::new(seed, nodes, oracle);
+    (network.faults_end_us, network.log) = (faults_end_us, log);
+    network.loss = MessageLoss { permille, late_permille: 300, late_us_max: 4 * TIMEOUT_US, crosses_partitions: false };
+    network.counts.faults = events.iter().filter(|(_, event)| matches!(event, Event::Fault(_))).count() as u64;
+    events.into_iter().for_each(|(at_us, event)| network.events.after(at_us, event));
+    network.note(|| format!("{kind:?}, {clients:?}, loss {permille} in 1000, faults until {faults_end_us} us"));
+    network.note(|| format!("the nodes' clocks are ahead by {clocks:?} us"));
+
+    let (mut world, end_us) = (World::new(network, clients), faults_end_us + RECOVERY_US + 2 * TIMEOUT_US);
+    world.run_until(end_us);
+    if world.result().is_ok() && world.tasks.unfinished() > world.plans.len() {
+        world.network.borrow_mut().oracle.violate("D6", end_us, "a call has not returned".to_owned());
+    }
+    let log = world.network.borrow_mut().log.take();
+    (world.result(), log.unwrap_or_default())
+}

@@ -1,0 +1,165 @@
+//! What a seed chooses. Each seed enables only a few kinds of faults, so that no kind hides the effects of another (swarm
+//! testing: Groce et al., 2012).
+
+use std::time::Duration;
+
+use super::fault::{Fault, Outage};
+use super::nodes::{Kind, Nodes, SENTINELS};
+use crate::embedded::runtime::simulated::Chance;
+use crate::near;
+use crate::remote::protocol::keyspace::Keyspace;
+use crate::remote::protocol::slot::{SLOTS, Slot};
+use crate::simulation::servers::call::{Call, Workload, index, pick};
+use crate::simulation::servers::network::Event;
+use crate::simulation::servers::workload::RECOVERY_US;
+use crate::simulation::servers::world::ClientPlan;
+
+/// The clients have connected by this time. Calls and faults begin after it.
+const START_US: u64 = 50_000;
+
+/// One run.
+pub(super) struct Plan {
+    pub(super) nodes: Nodes,
+    pub(super) clients: Vec<ClientPlan>,
+    pub(super) keys: Vec<Vec<u8>>,
+    pub(super) events: Vec<(u64, Event<Fault>)>,
+    /// Every fault has ended by this time.
+    pub(super) faults_end_us: u64,
+    /// The share of messages that are lost or very late, until then.
+    pub(super) lost_permille: u64,
+}
+
+impl Plan {
+    pub(super) fn new(seed: u64, workload: Workload) -> Self {
+        let chance = &mut Chance::new(seed ^ 0xDE9107);
+        let kind = pick(chance, &[Kind::Single, Kind::Sentinel, Kind::Cluster, Kind::Cluster]);
+        let keys: Vec<_> = (0..2 + chance.below(7)).map(|_| format!("k{}", chance.below(1000)).into_bytes()).collect();
+        let near = |ms| near::Settings { bytes: 16 << 10, ttl: None, staleness: Duration::from_millis(ms) };
+        let client = |_| ClientPlan {
+            near: pick(chance, &[None, Some(800), Some(1_000), Some(2_000)]).map(near),
+            ahead_us: pick(chance, &[0, 0, 300_000, 3_600_000_000]),
+            has_seed_list: chance.permille(500),
+        };
+        let clients = (0..2 + seed % 2).map(client).collect();
+        let (nodes, faults_end_us) = (nodes(chance, kind, &keys[0]), 2_000_000 + chance.below(4_000_000));
+        let mut plan = Self { nodes, clients, keys, events: Vec::new(), faults_end_us, lost_permille: 0 };
+        plan.set_clocks(chance);
+        plan.add_calls(chance);
+        match chance.below(20) {
+            0 => {}
+            1..6 if kind == Kind::Cluster => plan.add_faults(chance, 0, 5),
+            6..9 => {
+                let kind = 10 + chance.below(3);
+                plan.add_faults(chance, kind, 3);
+            }
+            _ => {
+                let kinds = chance.bits() & chance.bits() | 1 << chance.below(4);
+                (0..13).filter(|kind| kinds >> kind & 1 == 1).for_each(|kind| plan.add_faults(chance, kind, 3));
+                plan.lost_permille = if chance.permille(150) { 1 + chance.below(60) } else { 0 };
+            }
+        }
+        let calls = workload.calls(seed, plan.clients.len(), &plan.keys, START_US..faults_end_us + RECOVERY_US);
+        plan.events.extend(calls.into_iter().map(|(at_us, client, call)| (at_us, Event::Call(client, call))));
+        plan
+    }
+
+    /// All servers may be wrong by an hour, and differ from each other by less than the 5 seconds that clients tolerate.
+    fn set_clocks(&mut self, chance: &mut Chance) {
+        let common_us = pick(chance, &[0, 0, 3_600_000_000, -3_600_000_000]);
+        let spread_us = pick(chance, &[1, 1, 100_000, 4_000_000]);
+        for node in &mut self.nodes.all {
+            node.server.ahead_us = common_us + chance.below(spread_us).cast_signed();
+        }
+    }
+
+    fn add_calls(&mut self, chance: &mut Chance) {
+        let (clients, keys) = (self.clients.len(), self.keys.len());
+        let (pause_us, clears_permille) = (30_000 + chance.below(150_000), pick(chance, &[0, 0, 0, 30]));
+        // A stale entry survives long enough to be noticed only if writes are rare.
+        let writes_permille = pick(chance, &[80, 200, 500]);
+        let fills_permille = pick(chance, &[0, 30, 150]);
+        let (mut at_us, recovered_us) = (START_US, self.faults_end_us + RECOVERY_US);
+        while at_us < recovered_us {
+            let at = index(chance, keys);
+            let key = self.keys[at].clone();
+            let call = match (chance.permille(clears_permille), chance.permille(writes_permille)) {
+                (true, _) => Call::Clear,
+                (_, true) if chance.permille(250) => Call::Remove { key, timestamp: None },
+                (_, true) => Call::put(&key, None, false),
+                _ if chance.permille(fills_permille) => {
+                    let longest_us = pick(chance, &[10_000, 600_000, 4_000_000]);
+                    Call::Fill { key, compute_us: chance.below(longest_us) }
+                }
+                _ => Call::Get { keys: self.keys[at..keys.min(at + pick(chance, &[1, 1, 4]))].to_vec() },
+            };
+            self.events.push((at_us, Event::Call(index(chance, clients), call)));
+            at_us += 1 + chance.below(if at_us < self.faults_end_us { pause_us } else { 3 * pause_us });
+        }
+        for client in 0..clients {
+            let calls =
+                [Call::Get { keys: self.keys.clone() }, Call::put(&self.keys[index(chance, keys)], None, false)];
+            self.events.extend(calls.map(|call| (recovered_us, Event::Call(client, call))));
+        }
+    }
+
+    /// Adds at least one and at most `most` faults of one kind.
+    fn add_faults(&mut self, chance: &mut Chance, kind: u64, most: u64) {
+        let nodes = &self.nodes;
+        for _ in 0..=chance.below(most) {
+            let at_us = START_US + chance.below(self.faults_end_us - START_US);
+            let (shard, client) = (index(chance, nodes.shards()), index(chance, self.clients.len()));
+            let longest_us = pick(chance, &[300_000, 4_000_000]);
+            let for_us = 1 + chance.below(longest_us);
+            let failover_us = chance.permille(700).then(|| chance.below(for_us.min(1_500_000)));
+            let outage = Outage { shard, for_us, failover_us, stops_cluster: chance.permille(300) };
+            let fault = match (kind, nodes.kind) {
+                (0 | 8, Kind::Cluster) => {
+                    let slot = nodes.keyspace.slot(&self.keys[index(chance, self.keys.len())]);
+                    let range = if chance.permille(700) { nodes.range_of(slot) } else { index(chance, nodes.ranges()) };
+                    Fault::Migrate { range, target: shard, for_us }
+                }
+                (8 | 9, Kind::Sentinel) => Fault::PartitionSentinel { sentinel: index(chance, SENTINELS), for_us },
+                (0 | 1 | 8, _) => Fault::Failover(shard),
+                (2, _) => Fault::Crash(outage),
+                (3, _) => Fault::Freeze(outage),
+                (4 | 9, _) => Fault::Partition { client, shard, for_us },
+                (5, _) => Fault::Slow { shard, by_us: chance.below(200_000), for_us },
+                (6, _) => Fault::FreezeClient { client, for_us },
+                (10 | 11, _) => {
+                    let longest_us = pick(chance, &[500_000, 4_000_000]);
+                    let before = Event::Fault(if kind == 10 { Fault::Lag(shard) } else { Fault::Save(shard) });
+                    self.events.push((at_us.saturating_sub(chance.below(longest_us)).max(START_US), before));
+                    match kind {
+                        10 => pick(chance, &[Fault::Failover(shard), Fault::Crash(outage), Fault::Freeze(outage)]),
+                        _ => Fault::Crash(Outage { failover_us: None, ..outage }),
+                    }
+                }
+                (12, _) => {
+                    let later = (at_us..self.faults_end_us.min(at_us + for_us)).step_by(150_000).skip(1);
+                    self.events.extend(later.map(|at_us| (at_us, Event::Fault(Fault::Evict))));
+                    Fault::Evict
+                }
+                _ => Fault::RestartClient(client),
+            };
+            self.events.push((at_us, Event::Fault(fault)));
+        }
+    }
+}
+
+/// The servers. In a cluster, the last shard starts without slots.
+fn nodes(chance: &mut Chance, kind: Kind, key: &[u8]) -> Nodes {
+    let keyspace = Keyspace::new("sim:");
+    if kind != Kind::Cluster {
+        return Nodes::new(kind, keyspace, 1, &[(0, 0)]);
+    }
+    let owners = 2 + index(chance, 2);
+    let mut starts: Vec<Slot> = (0..6).map(|range| range * (SLOTS / 6)).collect();
+    if chance.permille(100) {
+        // A shard that gets only this one slot owns no metadata key.
+        starts.extend([keyspace.slot(key), (keyspace.slot(key) + 1) % SLOTS]);
+        starts.sort_unstable();
+        starts.dedup();
+    }
+    let ranges: Vec<_> = starts.into_iter().map(|start| (start, usize::from(start / (SLOTS / 6)) % owners)).collect();
+    Nodes::new(kind, keyspace, owners + 1, &ranges)
+}

@@ -1,0 +1,164 @@
+//! Connects a deployment's nodes and oracle to the shared network and workload.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use super::fault::Fault;
+use super::history::{Found, Outcome};
+use super::nodes::{ENDPOINT, Kind, Nodes, read_only};
+use super::oracle::Oracle;
+use crate::model::key::Key;
+use crate::remote::backend::{Backend, Shared};
+use crate::remote::deployment::{Config, Deployment, Seeds};
+use crate::remote::protocol::request::Response;
+use crate::remote::protocol::transport::{BatchReply, TransportError};
+use crate::simulation::Violation;
+use crate::simulation::servers::call::{Change, Span, Started};
+use crate::simulation::servers::model::Server;
+use crate::simulation::servers::network::{Message, Network, SimulatedTransport, Site, TIMEOUT_US};
+use crate::simulation::servers::workload::{Checked, Ended, Process, Seen};
+use crate::simulation::servers::world::{ClientPlan, Simulator, World};
+
+impl Site for Nodes {
+    type Fault = Fault;
+    type Oracle = Oracle;
+
+    fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    fn server(&self, node: usize) -> &Server {
+        &self.all[node].server
+    }
+
+    fn server_mut(&mut self, node: usize) -> &mut Server {
+        &mut self.all[node].server
+    }
+
+    fn resolve(&self, address: &str) -> Option<usize> {
+        if address == ENDPOINT { Some(self.endpoint) } else { self.all.iter().position(|of| *of.address == *address) }
+    }
+
+    fn frozen_until_us(&self, node: usize) -> u64 {
+        self.all[node].frozen_until_us
+    }
+
+    fn refusal(&self, node: usize) -> Option<TransportError> {
+        (self.kind != Kind::Cluster && self.is_replica(node)).then(read_only)
+    }
+
+    fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
+        let (node, time) = (message.connection.node, (network.events.now_us(), network.clock_us()));
+        let Network { nodes, oracle, events, .. } = network;
+        if nodes.kind == Kind::Sentinel && nodes.is_superseded(node) {
+            oracle.reach_superseded_primary(message.client, nodes.all[node].view.epoch, events.now_us());
+        }
+        let answer = |request| nodes.answer(node, (request, message.is_asking), time, &mut events.chance);
+        message.requests.into_iter().map(answer).collect()
+    }
+
+    fn observe(network: &mut Network<Self>, client: usize, reply: &BatchReply) {
+        if let Some(&Response::PrimaryEpoch(epoch)) = reply.responses.first() {
+            network.oracle.learn_epoch(client, epoch);
+        }
+        if let Some(&Response::Time(time_us)) = reply.responses.get(1) {
+            network.oracle.learn_clock(client, time_us.cast_signed() - network.clock_us().cast_signed());
+        }
+    }
+
+    fn violation(oracle: &Oracle) -> Option<Violation> {
+        oracle.violation.clone()
+    }
+}
+
+impl Checked for Nodes {
+    type Backend = Deployment<SimulatedTransport<Self>>;
+
+    fn begin_change(process: &Process<Self>, started: &Started) {
+        process.network.borrow_mut().oracle.begin_change(process.number, started);
+    }
+
+    fn end_computation(process: &Process<Self>, started: &Started) {
+        let span = process.span_since(started.began_us);
+        process.network.borrow_mut().oracle.end_computation(started.number, span);
+    }
+
+    fn end_change(process: &Process<Self>, started: &Started, ended: &Ended) {
+        let (span, client_ms) = (process.span_since(started.began_us), process.backend().now_ms());
+        let oracle = &mut process.network.borrow_mut().oracle;
+        let outcome = match ended.result {
+            _ if started.change == Change::Fill => return oracle.end_fill(started.number, span.ended_us),
+            Ok(true) => Outcome::Acknowledged,
+            Ok(false) => Outcome::Rejected,
+            Err(_) => Outcome::Failed,
+        };
+        oracle.end_change(started.number, span, outcome, client_ms);
+    }
+
+    fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &Seen) {
+        let backend = process.backend();
+        let found = match *seen {
+            Seen::Hit { ref value, .. } => Found::Value(value.clone()),
+            Seen::Miss { is_near } => Found::Miss { is_near, client_ms: backend.now_ms() },
+            Seen::ServerDown if backend.shared().history.has_suspects(backend.now_us()) => Found::Quarantined,
+            Seen::ServerDown | Seen::Error => Found::Failure,
+        };
+        let network = &mut *process.network.borrow_mut();
+        network.counts.refused += u64::from(found == Found::Failure);
+        network.note(|| format!("  which is {found:?}"));
+        network.oracle.check_read(span, key.bytes(), &found);
+    }
+
+    fn check_duration(network: &mut Network<Self>, span: Span, keys: &[&[u8]]) {
+        network.oracle.check_duration(span, keys);
+    }
+
+    fn is_undisturbed(network: &Network<Self>) -> bool {
+        network.oracle.is_undisturbed()
+    }
+}
+
+impl Simulator for Nodes {
+    async fn connect(
+        network: &RefCell<Network<Self>>,
+        plan: ClientPlan,
+        transport: SimulatedTransport<Self>,
+        shared: Arc<Shared>,
+    ) -> Self::Backend {
+        let config = config(&network.borrow().nodes, plan);
+        let backend = Deployment::new(transport, shared, config);
+        backend.heartbeat().await;
+        backend
+    }
+
+    fn apply(world: &mut World<Self>, fault: Fault) {
+        let (now_us, mut network) = (world.now_us(), world.network.borrow_mut());
+        network.note(|| format!("{fault:?}"));
+        match fault {
+            Fault::FreezeClient { client, for_us } => {
+                let until_us = network.end_of(for_us);
+                network.oracle.freeze_client(client, until_us);
+                world.tasks.freeze(client, until_us);
+            }
+            Fault::RestartClient(client) => {
+                network.oracle.restart_client(client, now_us);
+                drop(network);
+                world.restart_client(client);
+            }
+            _ => network.apply(fault),
+        }
+    }
+}
+
+fn config(nodes: &Nodes, plan: ClientPlan) -> Config {
+    let address = |node: usize| Arc::clone(&nodes.all[node].address);
+    let seeds = match nodes.kind {
+        Kind::Single => Seeds::Server(ENDPOINT.into()),
+        Kind::Sentinel => {
+            Seeds::Sentinel { service: "cache".into(), sentinels: (2..nodes.all.len()).map(address).collect() }
+        }
+        Kind::Cluster if plan.has_seed_list => Seeds::Cluster(vec![address(1), address(2)]),
+        Kind::Cluster => Seeds::Server(address(0)),
+    };
+    Config { seeds, keyspace: nodes.keyspace.clone(), tombstone_ms: 3_600_000, timeout_ms: TIMEOUT_US / 1000 }
+}

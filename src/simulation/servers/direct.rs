@@ -1,0 +1,115 @@
+//! A transport to modelled servers with no network, in which time passes only on request. For step-by-step tests.
+//! ```text
+//!   Fleet  --execute-->  modelled servers, immediately  -->  responses
+//! ```
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::rc::Rc;
+
+use super::model::Server;
+use super::network::EPOCH_US;
+use crate::model::ids::NodeId;
+use crate::remote::protocol::member::Member;
+use crate::remote::protocol::request::Request;
+use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
+
+/// Servers that answer at once, at the addresses `sim:0`, `sim:1` and so on.
+#[derive(Clone, Default)]
+pub struct Direct {
+    /// The servers.
+    pub servers: Rc<RefCell<Vec<Server>>>,
+    /// The time, in microseconds since the start.
+    pub now_us: Rc<Cell<u64>>,
+    last: Rc<Cell<u64>>,
+    /// The server that will go down, and after how many more messages.
+    leaving: Rc<Cell<Option<(usize, u64)>>>,
+    members: Rc<RefCell<BTreeMap<NodeId, usize>>>,
+}
+
+impl Direct {
+    /// Starts `servers` servers.
+    pub fn new(servers: usize) -> Self {
+        let direct = Self::default();
+        (0..servers).for_each(|_| direct.add());
+        direct
+    }
+
+    /// Adds a server.
+    pub fn add(&self) {
+        let run = self.ticket();
+        self.servers.borrow_mut().push(Server { run, is_up: true, hints_max: 100, ..Server::default() });
+    }
+
+    /// The same servers, seen by another client.
+    #[must_use]
+    pub fn another(&self) -> Self {
+        Self { members: Rc::default(), ..self.clone() }
+    }
+
+    /// The addresses of all servers.
+    pub fn addresses(&self) -> Vec<String> {
+        (0..self.servers.borrow().len()).map(|server| format!("sim:{server}")).collect()
+    }
+
+    /// Restarts a server: it gets a new run id, and its connections are lost.
+    pub fn restart(&self, server: usize, with: impl FnOnce(&mut Server)) {
+        let run = self.ticket();
+        let server = &mut self.servers.borrow_mut()[server];
+        (server.run, server.is_up) = (run, true);
+        with(server);
+    }
+
+    /// Makes a server go down after it has answered `messages` more messages.
+    pub fn leave_after(&self, server: usize, messages: u64) {
+        self.leaving.set(Some((server, messages)));
+    }
+
+    fn answer(&self, batch: &ServerBatch<'_>) -> Result<BatchReply, TransportError> {
+        let place = self.members.borrow().get(&batch.server).copied().ok_or(TransportError::Down)?;
+        let mut servers = self.servers.borrow_mut();
+        if let Some((leaving, messages)) = self.leaving.get().filter(|(leaving, _)| *leaving == place) {
+            self.leaving.set(messages.checked_sub(1).map(|left| (leaving, left)));
+            servers[place].is_up = messages > 0;
+        }
+        let server = servers.get_mut(place).filter(|server| server.is_up).ok_or(TransportError::Down)?;
+        let now_us = EPOCH_US + self.now_us.get();
+        let responses =
+            batch.requests.iter().cloned().map(|ask| server.answer(Request::into_owned(ask), now_us)).collect();
+        Ok(BatchReply { link: server.run, took_us: 0, responses })
+    }
+}
+
+impl Transport for Direct {
+    fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> impl Future<Output = Vec<ServerBatch<'a>>> {
+        for batch in &mut batches {
+            batch.reply = self.answer(batch);
+        }
+        ready(batches)
+    }
+
+    fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
+        // The responses are discarded.
+        batches.iter().for_each(|batch| drop(self.answer(batch)));
+    }
+
+    fn set_members(&self, members: &[Member]) {
+        let place = |member: &Member| Some((member.member_id.id, member.address.strip_prefix("sim:")?.parse().ok()?));
+        *self.members.borrow_mut() = members.iter().filter_map(place).collect();
+    }
+
+    fn sleep(&self, ms: u64) -> impl Future<Output = ()> {
+        self.now_us.set(self.now_us.get() + ms * 1000);
+        ready(())
+    }
+
+    fn now_us(&self) -> u64 {
+        EPOCH_US + self.now_us.get()
+    }
+
+    fn ticket(&self) -> u64 {
+        self.last.set(self.last.get() + 1);
+        self.last.get()
+    }
+}

@@ -1,0 +1,98 @@
+//! The end of a fleet's fault-injection run: checks that the servers converge.
+//! ```text
+//!   faults end  ->  one repair  ->  does every server hold what it should, and is every server seen as in sync?
+//! ```
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use super::nodes::{Nodes, members};
+use super::oracle::Oracle;
+use super::site::owners;
+use crate::remote::protocol::member::{Part, State};
+use crate::simulation::servers::network::MessageLoss;
+use crate::simulation::servers::workload::Process;
+use crate::simulation::servers::world::World;
+
+/// All servers are in sync this long after the last fault, without a manual repair. The repairing client may have died,
+/// so that the next waits for its lease; a rebalance may be in progress; and each message takes time.
+const REPAIRED_US: u64 = 30_000_000;
+
+impl World<Nodes> {
+    /// The connected client with the lowest number.
+    pub(super) fn first_process(&self) -> Option<Rc<Process<Nodes>>> {
+        self.processes.borrow().values().next().cloned()
+    }
+
+    /// Ends the faults, lets one client repair once, and has the oracle check the final state.
+    pub(super) fn settle(&mut self) {
+        self.end_faults();
+        // Let calls finish, heartbeats spread, and background repair run.
+        let now_us = self.now_us();
+        self.run_until(now_us + 4_000_000);
+        let Some(process) = self.first_process() else { return self.fail("no client could connect".to_owned()) };
+        // Half of all runs check that background repair is enough.
+        if now_us.is_multiple_of(2) {
+            self.run_until(now_us + REPAIRED_US);
+            self.check_in_sync(&process, "still, and no client repairs it");
+        }
+        let before: Vec<_> =
+            members(&process.backend().view().topology).into_iter().map(|(_, server)| server).collect();
+        let newest = Oracle::newest(&self.network.borrow(), &before);
+        let repaired = Rc::new(RefCell::new(None));
+        let (repairing, result) = (Rc::clone(&process), Rc::clone(&repaired));
+        self.spawn(usize::MAX, async move { *result.borrow_mut() = Some(repairing.client.sync().await) });
+        // Allow for the slowest repair: a rebalance, which starts only once all clients know of it.
+        let (mut until_us, last_us) = (self.now_us(), self.now_us() + 60_000_000);
+        while repaired.borrow().is_none() && until_us < last_us {
+            until_us += 1_000_000;
+            self.run_until(until_us);
+        }
+
+        // Another client may be in the middle of a repair, so let it finish.
+        self.run_until(until_us + 3_000_000);
+        if self.result().is_err() {
+            return;
+        }
+        if !matches!(*repaired.borrow(), Some(Ok(repaired)) if repaired.complete) {
+            self.fail(format!("a repair ended as {:?}", repaired.borrow()));
+        }
+        self.check_in_sync(&process, "in the end");
+        if process.backend().view().topology.members.iter().any(|member| member.part != Part::Stays) {
+            self.fail("keys are still to be rebalanced".to_owned());
+        }
+        let mut network = self.network.borrow_mut();
+        let clock_us = network.clock_us();
+        network.nodes.all.iter_mut().for_each(|server| server.expire(clock_us));
+        let mut oracle = network.oracle.borrow_mut();
+        for key in oracle.keys() {
+            oracle.end(&network, &key, &owners(&process, &key), newest.get(&key).copied());
+        }
+    }
+
+    /// Ends all faults: every server is up, has room, and is reachable without delay.
+    fn end_faults(&mut self) {
+        let network = &mut *self.network.borrow_mut();
+        network.loss = MessageLoss::default();
+        network.partitions.clear();
+        network.slow.clear();
+        for server in &mut network.nodes.all {
+            (server.is_full, server.is_evicting) = (false, false);
+            if !server.is_up {
+                server.start(network.events.chance.bits() | 1);
+            }
+        }
+    }
+
+    fn check_in_sync(&self, process: &Process<Nodes>, when: &str) {
+        for member in process.backend().view().members().iter().filter(|member| member.state != State::Live) {
+            self.fail(format!("server {} is {:?} {when}", member.member_id, member.state));
+        }
+    }
+
+    fn fail(&self, what: String) {
+        if self.result().is_ok() {
+            self.network.borrow().oracle.borrow_mut().fail("F6", self.now_us(), what);
+        }
+    }
+}

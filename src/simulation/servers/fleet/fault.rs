@@ -1,0 +1,63 @@
+//! The faults of a fleet.
+
+/// The start or end of a fault, or a change of the membership.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// A server goes down.
+    Stop(usize),
+    /// A server restarts with its data, its last snapshot, or no data.
+    Start(usize, Comeback),
+    /// A server saves a snapshot.
+    Save(usize),
+    /// A server evicts this many random keys.
+    Evict(usize, u8),
+    /// A running server is flushed.
+    Flush(usize),
+    /// A server rejects writes because it is full, or has room again.
+    Full(usize, bool),
+    /// A server is full and evicts, or has room again.
+    Evicting(usize, bool),
+    /// A server's messages take this many extra microseconds.
+    Slow(usize, u64),
+    /// A network partition between a client and a server begins or ends.
+    Partition(usize, usize, bool),
+    /// A client dies in the middle of its calls, and a new one starts.
+    Die(usize),
+    /// A client is suspended for this many microseconds, without noticing.
+    Freeze(usize, u64),
+    /// A client adds a new server.
+    Join(usize),
+    /// A client removes the member with this index, whether it is up or down.
+    Leave(usize, usize),
+    /// A client removes this server, if it is a member.
+    Dismiss(usize, usize),
+}
+
+/// The data with which a server restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Comeback {
+    /// All of its data.
+    Whole,
+    /// Its last snapshot.
+    Old,
+    /// No data.
+    Empty,
+}
+
+impl Fault {
+    /// The affected server, if any.
+    pub const fn server(&self) -> Option<usize> {
+        match *self {
+            Self::Stop(server)
+            | Self::Start(server, _)
+            | Self::Save(server)
+            | Self::Evict(server, _)
+            | Self::Flush(server)
+            | Self::Full(server, _)
+            | Self::Evicting(server, _)
+            | Self::Slow(server, _)
+            | Self::Partition(_, server, _) => Some(server),
+            Self::Die(_) | Self::Freeze(..) | Self::Join(_) | Self::Leave(..) | Self::Dismiss(..) => None,
+        }
+    }
+}

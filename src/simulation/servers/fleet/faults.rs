@@ -1,0 +1,133 @@
+//! Applies a fleet's faults and membership changes, and tells the oracle of them.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use super::fault::{Comeback, Fault};
+use super::nodes::{Nodes, members};
+use crate::model::ids::NodeId;
+use crate::remote::backend::Shared;
+use crate::remote::fleet::Fleet;
+use crate::remote::fleet::topology::Topology;
+use crate::simulation::servers::model::{Memory, Server};
+use crate::simulation::servers::network::{Network, SimulatedTransport};
+use crate::simulation::servers::world::{ClientPlan, Simulator, World};
+
+impl Simulator for Nodes {
+    async fn connect(
+        network: &RefCell<Network<Self>>,
+        _: ClientPlan,
+        transport: SimulatedTransport<Self>,
+        shared: Arc<Shared>,
+    ) -> Self::Backend {
+        let list = network.borrow().nodes.list.clone();
+        Fleet::connect(transport, shared, list).await
+    }
+
+    fn apply(world: &mut World<Self>, fault: Fault) {
+        world.network.borrow_mut().note(|| format!("{fault:?}"));
+        match fault {
+            Fault::Join(client) => return world.join(client),
+            Fault::Leave(client, place) => return world.dismiss(client, move |all| all.get(place % all.len())),
+            Fault::Dismiss(client, server) => {
+                return world.dismiss(client, move |all| all.iter().find(|(_, of)| *of == server));
+            }
+            Fault::Die(client) => {
+                world.update_list();
+                world.plans[client].ahead_us = 0;
+                world.restart_client(client);
+            }
+            Fault::Freeze(client, us) => world.tasks.freeze(client, world.now_us() + us),
+            _ => match fault.server().filter(|&server| server < world.network.borrow().nodes.all.len()) {
+                Some(server) => world.network.borrow_mut().apply(fault, server, world.plans.len()),
+                // The server has not joined yet.
+                None => return,
+            },
+        }
+        world.network.borrow_mut().counts.faults += 1;
+    }
+}
+
+impl Network<Nodes> {
+    fn apply(&mut self, fault: Fault, node: usize, clients: usize) {
+        let (now_us, server, oracle) = (self.events.now_us(), &mut self.nodes.all[node], self.oracle.get_mut());
+        if matches!(fault, Fault::Start(..) | Fault::Flush(_) | Fault::Slow(..)) {
+            (0..clients).for_each(|client| oracle.disturb(client, node, now_us));
+        }
+        match fault {
+            Fault::Stop(_) => server.is_up = false,
+            Fault::Start(_, comeback) if !server.is_up => {
+                if comeback != Comeback::Whole {
+                    server.memory = if comeback == Comeback::Old { server.saved.clone() } else { Memory::default() };
+                    oracle.lose(node, now_us);
+                }
+                server.start(self.events.chance.bits() | 1);
+            }
+            Fault::Save(_) => server.saved = server.memory.clone(),
+            Fault::Evict(_, times) => {
+                (0..times).for_each(|_| server.evict(&mut self.events.chance));
+                self.counts.evictions += u64::from(times);
+            }
+            Fault::Flush(_) => {
+                (server.memory, server.changed.0, oracle.emptied_us) = (Memory::default(), true, Some(now_us));
+                oracle.lose(node, now_us);
+            }
+            Fault::Full(_, is_full) => server.is_full = is_full,
+            Fault::Evicting(_, is_evicting) => {
+                server.is_evicting = is_evicting;
+                oracle.evicting_us.insert(node, if is_evicting { u64::MAX } else { now_us });
+            }
+            Fault::Slow(_, by_us) => _ = self.slow.insert(node, (by_us, u64::MAX)),
+            Fault::Partition(client, _, begins) => {
+                oracle.disturb(client, node, now_us);
+                self.partitions.retain(|&(of, to, _)| (of, to) != (Some(client), node));
+                self.partitions.extend(begins.then_some((Some(client), node, u64::MAX)));
+            }
+            _ => {}
+        }
+    }
+}
+
+impl World<Nodes> {
+    /// Starts a server, and has a client add it.
+    fn join(&mut self, client: usize) {
+        let Some(process) = self.process(client) else { return };
+        let address = {
+            let network = &mut *self.network.borrow_mut();
+            let Server { hints_max, ahead_us, .. } = network.nodes.all[0];
+            network.nodes.start(Server { hints_max, ahead_us, ..Server::default() }, &mut network.events.chance)
+        };
+        self.spawn(client, async move {
+            let _ = process.backend().add_server(&address, 1).await;
+            process.network.borrow().oracle.borrow_mut().changed_us = process.now_us();
+        });
+    }
+
+    /// Has a client remove the member that `choose` picks.
+    fn dismiss(
+        &mut self,
+        client: usize,
+        choose: impl FnOnce(&[(NodeId, usize)]) -> Option<&(NodeId, usize)> + 'static,
+    ) {
+        let Some(process) = self.process(client) else { return };
+        self.spawn(client, async move {
+            if let Some(&(id, _)) = choose(&members(&process.backend().view().topology)) {
+                let _ = process.backend().remove_server(id).await;
+            }
+            process.network.borrow().oracle.borrow_mut().changed_us = process.now_us();
+        });
+    }
+
+    /// A client whose URLs name no member is refused. So once all listed servers have left, new clients get the members' URLs.
+    fn update_list(&self) {
+        let views: Vec<_> = self.processes.borrow().values().map(|process| process.backend().view()).collect();
+        let Some(view) = views.iter().max_by_key(|view| view.topology.rank()) else { return };
+        let addresses: Vec<_> = view.topology.members.iter().map(|member| member.address.clone()).collect();
+        let list = &mut self.network.borrow_mut().nodes.list;
+        if list.members.iter().all(|listed| !addresses.contains(&listed.address))
+            && let Ok(new) = Topology::first(&addresses, 1, list.remember_ms)
+        {
+            *list = Topology { partitions: list.partitions, ..new };
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! The modelled servers of a fleet. Server `n` has the address `sim:n`.
+
+use crate::embedded::runtime::simulated::Chance;
+use crate::model::ids::NodeId;
+use crate::remote::fleet::topology::Topology;
+use crate::simulation::servers::model::Server;
+
+pub(super) struct Nodes {
+    /// Every server of the run, including former members.
+    pub(super) all: Vec<Server>,
+    /// The servers that a new client is given.
+    pub(super) list: Topology,
+}
+
+impl Nodes {
+    /// Starts a server, and returns its address.
+    pub(super) fn start(&mut self, mut server: Server, chance: &mut Chance) -> String {
+        server.start(chance.bits() | 1);
+        self.all.push(server);
+        address(self.all.len() - 1)
+    }
+}
+
+pub(super) fn address(server: usize) -> String {
+    format!("sim:{server}")
+}
+
+pub(super) fn server_at(address: &str) -> Option<usize> {
+    address.strip_prefix("sim:")?.parse().ok()
+}
+
+/// The members in a membership record, each with the number of its server.
+pub(super) fn members(topology: &Topology) -> Vec<(NodeId, usize)> {
+    topology.members.iter().filter_map(|member| Some((member.member_id.id, server_at(&member.address)?))).collect()
+}

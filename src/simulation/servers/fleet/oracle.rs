@@ -1,0 +1,321 @@
+//! The fleet's oracle: it sees inside every server, and checks the invariants of `docs/fleet-rules.md`.
+//! ```text
+//!   acknowledged writes, and the servers that held them      the servers' data losses, and their times
+//!                 \                                              /
+//!                  a read: is it older than a write on a server that the reader can reach?
+//!                  the end: do all owners hold the newest version of any server? did acknowledged writes survive?
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::nodes::Nodes;
+use crate::model::version::Version;
+use crate::remote::protocol::record::{Header, Record};
+use crate::simulation::oracle::Violation;
+use crate::simulation::servers::call::{Change, Span, Started};
+use crate::simulation::servers::model::Server;
+use crate::simulation::servers::network;
+
+type Network = network::Network<Nodes>;
+
+/// The staleness bound, in microseconds.
+const STALE_US: u64 = 2_000_000;
+
+/// A write that was acknowledged.
+struct Acknowledged {
+    version: Version,
+    /// Its write time, as stored on the servers.
+    written_ms: u64,
+    /// When its call began. `None` for a fill, and if an owner missed it.
+    began_us: Option<u64>,
+    at_us: u64,
+    /// The servers that held it, or a newer version, when it was acknowledged.
+    takers: Vec<usize>,
+}
+
+/// A clear that was acknowledged.
+struct Cleared {
+    began_us: u64,
+    at_us: u64,
+    /// The servers that had received it by then.
+    takers: Vec<usize>,
+}
+
+/// The history of a run.
+#[derive(Default)]
+pub(super) struct Oracle {
+    cleared: Vec<Cleared>,
+    /// When a value was last acknowledged, or when its computation began.
+    ended_us: BTreeMap<Vec<u8>, u64>,
+    acknowledged: BTreeMap<Vec<u8>, Vec<Acknowledged>>,
+    /// The newest write of each key that failed. Its retry removes older values.
+    failed: BTreeMap<Vec<u8>, Option<Version>>,
+    /// Every value that was ever put, with its keys.
+    put: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
+    /// When each server last lost data.
+    lost_us: BTreeMap<usize, u64>,
+    /// When each pair of client and server last had a fault.
+    wrong_us: BTreeMap<(usize, usize), u64>,
+    /// The values of late fills, each with the time of the write that it was late for, and the key's owners.
+    late: BTreeMap<Vec<u8>, (u64, Vec<usize>)>,
+    /// For the number of each fill, the newest version of its key when it began.
+    before_fill: BTreeMap<u64, Option<Version>>,
+    /// Until when a server was full and evicted.
+    pub(super) evicting_us: BTreeMap<usize, u64>,
+    /// When the membership record last changed.
+    pub(super) changed_us: u64,
+    /// When a running server was last flushed.
+    pub(super) emptied_us: Option<u64>,
+    /// Messages are lost at random, so it is unknown which servers a client can reach.
+    pub(super) is_lossy: bool,
+    /// The first violated invariant.
+    pub(super) violation: Option<Violation>,
+}
+
+impl Oracle {
+    /// Records a violation, unless there is an earlier one.
+    pub(super) fn fail(&mut self, invariant: &'static str, at_us: u64, what: String) {
+        self.violation.get_or_insert(Violation { invariant, at_us, what });
+    }
+
+    /// Records that a change has begun.
+    pub(super) fn begin(&mut self, network: &Network, started: &Started) {
+        let Some(key) = started.key.as_ref().filter(|_| !matches!(started.change, Change::Remove | Change::Touch))
+        else {
+            return;
+        };
+        self.put.entry(started.value.clone()).or_default().insert(key.clone());
+        if started.change == Change::Fill {
+            self.ended_us.insert(started.value.clone(), started.began_us);
+            let all = (0..network.nodes.all.len()).filter_map(|server| held(network, server, key));
+            self.before_fill.insert(started.number, all.map(|held| held.header.version).max());
+        }
+    }
+
+    /// A fill is about to store its value. It is late if all these owners accepted a write that began during its
+    /// computation. A write below `before`, the key's newest version at the start, is outdated itself: a repair may
+    /// restore that version.
+    pub(super) fn end_computation(&mut self, fill: &Started, key: &[u8], owners: &[usize]) {
+        let before = self.before_fill.remove(&fill.number).flatten();
+        let is_during = |write: &&Acknowledged| {
+            write.began_us > Some(fill.began_us)
+                && Some(write.version) >= before
+                && owners.iter().all(|owner| write.takers.contains(owner))
+        };
+        if let Some(write) = self.acknowledged.get(key).into_iter().flatten().rfind(is_during) {
+            self.late.insert(fill.value.clone(), (write.at_us, owners.to_vec()));
+        }
+    }
+
+    /// A clear that began at this time was acknowledged.
+    pub(super) fn acknowledge_clear(&mut self, network: &Network, began_us: u64) {
+        let last = last_clear(network);
+        let takers = (0..network.nodes.all.len()).filter(|&server| network.nodes.all[server].cleared == last).collect();
+        self.cleared.push(Cleared { began_us, at_us: network.events.now_us(), takers });
+    }
+
+    /// A write was acknowledged.
+    pub(super) fn acknowledge(
+        &mut self,
+        network: &Network,
+        (key, value): (&[u8], Option<&[u8]>),
+        version: Version,
+        began_us: Option<u64>,
+    ) {
+        let (now_us, at_us) = (network.clock_us(), network.events.now_us());
+        if let Some(value) = value {
+            self.ended_us.insert(value.to_vec(), at_us);
+        }
+        let written = |server: &Server| {
+            server.held(key, now_us).filter(|held| held.header.version == version).map(|held| held.header.written_ms)
+        };
+        // If no server holds it any more, its write time is 0, which exempts it from the checks.
+        let written_ms = network.nodes.all.iter().filter_map(written).max().unwrap_or(0);
+        let has = |server: &usize| held(network, *server, key).is_some_and(|held| held.header.version >= version);
+        let takers: Vec<usize> = (0..network.nodes.all.len()).filter(has).collect();
+        self.acknowledged.entry(key.to_vec()).or_default().push(Acknowledged {
+            version,
+            written_ms,
+            began_us,
+            at_us,
+            takers,
+        });
+    }
+
+    /// A write failed.
+    pub(super) fn note_failure(&mut self, key: &[u8], version: Version) {
+        let newest = self.failed.entry(key.to_vec()).or_default();
+        *newest = Some(version).max(*newest);
+    }
+
+    /// Records that a server lost data from before this time.
+    pub(super) fn lose(&mut self, server: usize, at_us: u64) {
+        self.lost_us.insert(server, at_us);
+    }
+
+    /// Records that a fault between a client and a server lasted until this time.
+    pub(super) fn disturb(&mut self, client: usize, server: usize, at_us: u64) {
+        self.wrong_us.insert((client, server), at_us);
+    }
+
+    fn has_kept(&self, server: usize, since_us: u64) -> bool {
+        self.lost_us.get(&server).is_none_or(|&lost_us| lost_us < since_us)
+    }
+
+    /// Whether a server that may lack a write has been evicting since. Repair does not copy to it, so it counts as having evicted
+    /// the write.
+    fn is_crowded_out(&self, write: &Acknowledged) -> bool {
+        let may_lack = |server: &usize| !write.takers.contains(server) || !self.has_kept(*server, write.at_us);
+        self.evicting_us
+            .iter()
+            .any(|(server, &until_us)| until_us.saturating_add(STALE_US) >= write.at_us && may_lack(server))
+    }
+
+    /// Checks a hit of a key with these owners.
+    pub(super) fn read(
+        &mut self,
+        network: &Network,
+        read: Span,
+        key: &[u8],
+        owners: &[usize],
+        version: Version,
+        value: &[u8],
+    ) {
+        let Span { client, began_us, ended_us: now_us } = read;
+        if self.put.get(value).is_none_or(|put_under| !put_under.contains(key)) {
+            self.fail("F1", now_us, format!("{} has a value that was never put there", name(key)));
+        }
+        // No eviction excuses this. A server that went back to its snapshot can have the fill's guard again.
+        if let Some((at_us, owners)) = self.late.get(value)
+            && owners.iter().all(|&owner| self.has_kept(owner, *at_us))
+        {
+            let what = format!("client {client} reads a fill of {} that was late for a write at {at_us}", name(key));
+            return self.fail("F7", now_us, what);
+        }
+        // Below a version that was evicted or never had room, a value counts as a new write.
+        let refused = network.nodes.all.iter().filter_map(|server| server.refused.get(key)).max().copied();
+        let forgotten = forgotten(network, key).max(refused);
+        let Some(stale_us) = began_us.checked_sub(STALE_US).filter(|_| forgotten <= Some(version)) else {
+            return;
+        };
+        // Clients detect a flushed server within one heartbeat. Until then it accepts old writes as new.
+        if self.is_lossy || self.emptied_us.is_some_and(|emptied_us| emptied_us >= stale_us) {
+            return;
+        }
+        let is_calm = |server: usize| {
+            network.nodes.all[server].is_up
+                && !network.is_partitioned(client, server)
+                && network.slow_us(server) == 0
+                && self.wrong_us.get(&(client, server)).is_none_or(|&wrong_us| wrong_us < stale_us)
+        };
+        let ended_us = self.ended_us.get(value).copied();
+        let is_old = |clear: &&Cleared| {
+            let is_before = ended_us.is_some_and(|ended_us| ended_us < clear.began_us);
+            let hears = |server: &usize| self.has_kept(*server, clear.at_us) && is_calm(*server);
+            is_before && clear.at_us < stale_us && clear.takers.iter().any(hears)
+        };
+        if let Some(clear) = self.cleared.iter().find(is_old) {
+            let what = format!("client {client} reads {}, which was cleared at {}", name(key), clear.at_us);
+            return self.fail("F2", now_us, what);
+        }
+        let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
+        let stays = |known: &&Acknowledged| known.written_ms > last_clear_ms;
+        let newer = self.acknowledged.get(key).into_iter().flatten().filter(stays).find(|known| {
+            let hears =
+                |server: &usize| owners.contains(server) && self.has_kept(*server, known.at_us) && is_calm(*server);
+            let is_put_later = ended_us.is_none_or(|ended_us| ended_us > known.at_us);
+            known.version > version
+                && known.at_us < stale_us
+                && known.takers.iter().any(hears)
+                && !(is_put_later && self.is_crowded_out(known))
+        });
+        if let Some(newer) = newer.filter(|newer| self.changed_us < newer.at_us.min(stale_us)) {
+            let what = format!(
+                "client {client} reads {} as {version:?}, and {:?} was acknowledged at {} by {:?}",
+                name(key),
+                newer.version,
+                newer.at_us,
+                newer.takers
+            );
+            self.fail("F2", now_us, what);
+        }
+    }
+
+    /// The newest version of each key that any server has.
+    pub(super) fn newest(network: &Network, members: &[usize]) -> BTreeMap<Vec<u8>, Version> {
+        let mut newest: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
+        for &server in members {
+            for key in network.nodes.all[server].keys() {
+                if let Some(held) = held(network, server, key) {
+                    let known = newest.entry(key.clone()).or_insert(held.header.version);
+                    *known = held.header.version.max(*known);
+                }
+            }
+        }
+        newest
+    }
+
+    /// Checks a key after the final repair. `newest` is the newest version that any server held before it.
+    pub(super) fn end(&mut self, network: &Network, key: &[u8], owners: &[usize], newest: Option<Version>) {
+        let (now_us, at_us) = (network.clock_us(), network.events.now_us());
+        let held = |server: &usize| held(network, *server, key).map(|held| held.header.version);
+        let newest_held = owners.iter().map(held).max().flatten();
+        // An expired value counts as absent, and servers may delete it at different times.
+        let latest_us = network.nodes.all.iter().map(|server| server.clock_us(now_us)).max().unwrap_or(now_us);
+        let has_not_ended = |version: &Version| !version.lifetime.is_expired(latest_us / 1000);
+        let all: Vec<_> = owners.iter().map(|server| held(server).filter(has_not_ended)).collect();
+        if all.iter().any(|one| *one != all[0]) {
+            self.fail("F3", at_us, format!("owners {owners:?} of {} have {all:?}", name(key)));
+        }
+        let is_forgotten = forgotten(network, key) > newest_held;
+        if newest_held < newest.filter(has_not_ended) && !is_forgotten {
+            self.fail("F4", at_us, format!("owners of {} have {all:?}, and a server had {newest:?}", name(key)));
+        }
+        // A write older than a lost one need not survive: it would be a stale result.
+        let last_clear_ms = last_clear(network).map_or(0, |clear| clear.written_ms);
+        let stays = |known: &&Acknowledged| known.written_ms > last_clear_ms;
+        let last = self.acknowledged.get(key).into_iter().flatten().filter(stays).max_by_key(|known| known.version);
+        let survives = |known: &&Acknowledged| {
+            known.takers.iter().any(|&taker| owners.contains(&taker) && self.has_kept(taker, known.at_us))
+        };
+        // A client that did not know of the clear may have overwritten it with a write that then counts as cleared.
+        let is_there = |last: &&Acknowledged| {
+            let all = self.acknowledged.get(key).into_iter().flatten();
+            !all.filter(|known| !stays(known)).any(|known| known.version > last.version && known.at_us > last.at_us)
+        };
+        let acknowledged = last.filter(survives).filter(is_there).map(|known| known.version).filter(has_not_ended);
+        // An owner that evicts may have lost a tombstone, so a value that only a server out of sync holds is dropped.
+        let may_be_dropped = last.is_some_and(|last| self.is_crowded_out(last));
+        let is_invalidated = self.failed.get(key).is_some_and(|&failed| failed > acknowledged);
+        if newest_held < acknowledged && !is_forgotten && !may_be_dropped && !is_invalidated {
+            self.fail("F5", at_us, format!("{} was acknowledged as {acknowledged:?}, and is {all:?}", name(key)));
+        }
+    }
+
+    /// All keys that were ever put.
+    pub(super) fn keys(&self) -> BTreeSet<Vec<u8>> {
+        self.put.values().flatten().cloned().collect()
+    }
+}
+
+/// The last clear that any server ever received.
+fn last_clear(network: &Network) -> Option<Header> {
+    network.nodes.all.iter().filter_map(|server| server.cleared).max_by_key(|clear| clear.written_ms)
+}
+
+/// A server's record for a key, unless it is a placeholder or was cleared.
+fn held<'n>(network: &'n Network, server: usize, key: &[u8]) -> Option<&'n Record<'static>> {
+    let held = network.nodes.all[server].held(key, network.clock_us());
+    held.filter(|held| {
+        !held.header.is_placeholder() && !last_clear(network).is_some_and(|clear| clear.clears(&held.header))
+    })
+}
+
+/// The newest version of a key that any server evicted or expired.
+fn forgotten(network: &Network, key: &[u8]) -> Option<Version> {
+    network.nodes.all.iter().filter_map(|server| server.forgotten.get(key)).max().copied()
+}
+
+fn name(key: &[u8]) -> String {
+    String::from_utf8_lossy(key).into_owned()
+}

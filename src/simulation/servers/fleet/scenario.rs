@@ -1,0 +1,95 @@
+//! One run of a simulated fleet, whose calls and faults come from a seed's plan or from a user's `FleetScenario`.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use super::fault::Fault;
+use super::nodes::{Nodes, address};
+use crate::model::key::Key;
+use crate::near;
+use crate::remote::fleet::topology::Topology;
+use crate::simulation::servers::call::Call;
+use crate::simulation::servers::model::Server;
+use crate::simulation::servers::network::{Event, MessageLoss, Network, TIMEOUT_US};
+use crate::simulation::servers::world::{ClientPlan, World};
+use crate::simulation::{Counts, Violation};
+
+/// Clients and servers. Times are virtual, in microseconds since the start.
+pub struct Scenario(pub(super) World<Nodes>);
+
+impl Scenario {
+    /// Starts `servers` servers, and clients that list all of them. `clients` has each client's clock skew.
+    ///
+    /// # Errors
+    /// Those of [`Topology::first`].
+    pub fn new(seed: u64, servers: usize, copies: u8, clients: &[i64], hints_max: u64) -> Result<Self, crate::Error> {
+        let addresses: Vec<String> = (0..servers).map(address).collect();
+        // Few partitions, so that rings are quick to build.
+        let list = Topology { partitions: 8, ..Topology::first(&addresses, copies, 3_600_000)? };
+        let mut network = Network::new(seed, Nodes { all: Vec::new(), list }, RefCell::default());
+        for _ in 0..servers {
+            network.nodes.start(Server { hints_max, ..Server::default() }, &mut network.events.chance);
+        }
+        // Every second client has a near cache.
+        let near = near::Settings { bytes: 64 << 10, ..near::Settings::default() };
+        let plan = |(client, &ahead_us): (usize, &i64)| ClientPlan {
+            near: client.is_multiple_of(2).then_some(near),
+            ahead_us,
+            has_seed_list: true,
+        };
+        Ok(Self(World::new(network, clients.iter().enumerate().map(plan).collect())))
+    }
+
+    /// Loses `permille` of the messages. Of those, `late_permille` arrive after all, mostly after their timeout.
+    pub fn lose_messages(&self, permille: u64, late_permille: u64) {
+        let mut network = self.0.network.borrow_mut();
+        network.oracle.get_mut().is_lossy = permille > 0;
+        network.loss = MessageLoss { permille, late_permille, late_us_max: 8 * TIMEOUT_US, crosses_partitions: true };
+    }
+
+    /// Schedules a call of a client.
+    pub fn call(&self, at_us: u64, client: usize, call: Call) {
+        self.0.plan(at_us, Event::Call(client, call));
+    }
+
+    /// Schedules a fault.
+    pub fn fault(&self, at_us: u64, fault: Fault) {
+        self.0.plan(at_us, Event::Fault(fault));
+    }
+
+    /// Runs until `until_us`, or until an invariant is violated.
+    pub fn run_until(&mut self, until_us: u64) {
+        self.0.run_until(until_us);
+    }
+
+    /// The current time.
+    pub fn now_us(&self) -> u64 {
+        self.0.now_us()
+    }
+
+    /// Ends the faults, lets one client repair once, and has the oracle check the final state.
+    ///
+    /// # Errors
+    /// The first violated invariant.
+    pub fn settle(&mut self) -> Result<Counts, Violation> {
+        self.0.settle();
+        self.0.result().map(|counts| Counts { rounds: 1, ..counts })
+    }
+
+    /// Reads these keys through a client, and returns the value and timestamp of each hit.
+    pub fn values(&mut self, keys: &BTreeSet<String>) -> BTreeMap<String, (Vec<u8>, u64)> {
+        let found = Rc::new(RefCell::new(BTreeMap::new()));
+        for name in keys.clone() {
+            let (Some(process), found) = (self.0.first_process(), Rc::clone(&found)) else { continue };
+            self.0.spawn(usize::MAX, async move {
+                let Ok(key) = Key::new(name.as_bytes()) else { return };
+                if let Some((version, value)) = process.get(key).await {
+                    found.borrow_mut().insert(name.clone(), (value, version.timestamp.get()));
+                }
+            });
+        }
+        self.run_until(self.now_us() + 2_000_000);
+        found.take()
+    }
+}

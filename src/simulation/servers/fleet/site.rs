@@ -1,0 +1,96 @@
+//! Connects a fleet's servers and oracle to the shared network and workload.
+
+use std::cell::RefCell;
+
+use super::fault::Fault;
+use super::nodes::{Nodes, server_at};
+use super::oracle::Oracle;
+use crate::model::hash::KeyHash;
+use crate::model::key::Key;
+use crate::remote::fleet::Fleet;
+use crate::remote::protocol::request::Response;
+use crate::remote::protocol::transport::TransportError;
+use crate::simulation::Violation;
+use crate::simulation::servers::call::{Change, Span, Started};
+use crate::simulation::servers::model::Server;
+use crate::simulation::servers::network::{Message, Network, SimulatedTransport, Site};
+use crate::simulation::servers::workload::{Checked, Ended, Process, Seen};
+
+impl Site for Nodes {
+    type Fault = Fault;
+    /// In a cell, because the oracle looks at the network that holds it.
+    type Oracle = RefCell<Oracle>;
+
+    fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    fn server(&self, node: usize) -> &Server {
+        &self.all[node]
+    }
+
+    fn server_mut(&mut self, node: usize) -> &mut Server {
+        &mut self.all[node]
+    }
+
+    fn resolve(&self, address: &str) -> Option<usize> {
+        server_at(address)
+    }
+
+    fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
+        let (clock_us, server) = (network.clock_us(), &mut network.nodes.all[message.connection.node]);
+        Ok(message.requests.into_iter().map(|request| server.answer(request, clock_us)).collect())
+    }
+
+    fn violation(oracle: &Self::Oracle) -> Option<Violation> {
+        oracle.borrow().violation.clone()
+    }
+}
+
+/// The servers that own a key, as a client sees it.
+pub(super) fn owners(process: &Process<Nodes>, key: &[u8]) -> Vec<usize> {
+    let view = process.backend().view();
+    view.owners(KeyHash::of(key)).filter_map(|id| server_at(view.topology.address(id)?)).collect()
+}
+
+impl Checked for Nodes {
+    type Backend = Fleet<SimulatedTransport<Self>>;
+
+    fn begin_change(process: &Process<Self>, started: &Started) {
+        let network = process.network.borrow();
+        network.oracle.borrow_mut().begin(&network, started);
+    }
+
+    fn end_computation(process: &Process<Self>, started: &Started) {
+        let Some(key) = &started.key else { return };
+        process.network.borrow().oracle.borrow_mut().end_computation(started, key, &owners(process, key));
+    }
+
+    fn end_change(process: &Process<Self>, started: &Started, ended: &Ended) {
+        let network = process.network.borrow();
+        let mut oracle = network.oracle.borrow_mut();
+        match (&started.key, &ended.result, ended.version) {
+            (None, Ok(_), _) => oracle.acknowledge_clear(&network, started.began_us),
+            (Some(key), Ok(true), Some(version)) if started.change == Change::Fill => {
+                oracle.acknowledge(&network, (key, None), version, None);
+            }
+            (Some(key), Ok(true), Some(version)) => {
+                let has_reached_all = usize::from(ended.reached) >= owners(process, key).len();
+                let began_us = has_reached_all.then_some(started.began_us);
+                oracle.acknowledge(&network, (key, Some(&started.value)), version, began_us);
+            }
+            (Some(key), Err(_), Some(version)) if started.change != Change::Fill => oracle.note_failure(key, version),
+            _ => {}
+        }
+    }
+
+    fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &Seen) {
+        let (Seen::Hit { version, value }, network) = (seen, process.network.borrow()) else { return };
+        network.oracle.borrow_mut().read(&network, span, key.bytes(), &owners(process, key.bytes()), *version, value);
+    }
+
+    fn is_undisturbed(network: &Network<Self>) -> bool {
+        let oracle = network.oracle.borrow();
+        network.counts.faults == 0 && !oracle.is_lossy && oracle.changed_us == 0
+    }
+}

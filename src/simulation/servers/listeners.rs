@@ -1,0 +1,127 @@
+//! The clients' invalidation streams: a model of `remote::invalidation` and of `CLIENT TRACKING ON BCAST`.
+//!
+//! Invariant: messages on one connection arrive in order, and none arrives after one that was lost.
+
+use std::cell::RefCell;
+
+use super::network::{Event, Network, Site};
+use super::tracking::{Listener, Push, Stream};
+use crate::model::key::Key;
+use crate::remote::backend::{Backend, ServerState};
+
+/// The wait before a listener connects again.
+const RETRY_US: u64 = 100_000;
+
+impl<S: Site> Network<S> {
+    /// Sends the nodes' invalidations since the last call.
+    pub(super) fn send_invalidations(&mut self) {
+        for node in 0..self.nodes.count() {
+            let server = self.nodes.server_mut(node);
+            let message = match std::mem::take(&mut server.changed) {
+                (true, _) => Push::InvalidateAll,
+                (false, keys) if keys.is_empty() => continue,
+                (false, keys) => Push::Invalidate(keys),
+            };
+            server.replicate();
+            let listens = |listener: &Listener| listener.stream.as_ref().is_some_and(|stream| stream.node == node);
+            let numbers: Vec<_> =
+                self.listeners.0.iter().filter(|(_, of)| listens(of)).map(|(number, _)| *number).collect();
+            numbers.into_iter().for_each(|number| _ = self.push(number, message.clone()));
+        }
+    }
+
+    /// Sends a message to a listener. `None` if it will not arrive.
+    fn push(&mut self, number: u64, message: Push) -> Option<()> {
+        let (now_us, listener) = (self.events.now_us(), self.listeners.0.get(&number)?);
+        let (client, node, run) = (listener.client, listener.stream.as_ref()?.node, listener.run);
+        let delay_us = self.delay_us(client, node).filter(|_| self.nodes.server(node).run == run);
+        let stream = self.listeners.0.get_mut(&number)?.stream.as_mut()?;
+        stream.last_arrival_us = stream.last_arrival_us.zip(delay_us).map(|(last_us, us)| last_us.max(now_us + us));
+        self.events.after(stream.last_arrival_us? - now_us, Event::Push(client, stream.number, message));
+        Some(())
+    }
+
+    /// One step of a listener: gives up a silent connection, connects, or sends a `PING`. Returns whether it has failed.
+    fn step_listener(&mut self, number: u64, client_us: u64, staleness_us: u64) -> bool {
+        let (now_us, new_number) = (self.events.now_us(), self.next_number());
+        let Some(listener) = self.listeners.0.get_mut(&number) else { return false };
+        let is_same_run = |node: usize| self.nodes.server(node).is_up && self.nodes.server(node).run == listener.run;
+        listener
+            .stream
+            .take_if(|stream| !is_same_run(stream.node) || now_us > stream.received_us + staleness_us * 3 / 4);
+        let has_failed = listener.stream.is_none() && listener.tracked_us.take().is_some();
+        let node = listener.stream.as_ref().map(|stream| stream.node).or_else(|| self.nodes.resolve(&listener.address));
+        let node = node.filter(|&node| is_same_run(node) && self.nodes.frozen_until_us(node) <= now_us);
+        let pause_us = if node.is_some() { staleness_us / 4 } else { RETRY_US };
+        self.events.after(pause_us, Event::Ping(listener.client, number));
+        let Some(node) = node else { return has_failed };
+        if listener.stream.is_none() {
+            listener.stream =
+                Some(Stream { number: new_number, node, last_arrival_us: Some(now_us), received_us: now_us });
+            self.push(number, Push::InvalidateAll);
+        }
+        self.push(number, Push::Pong(client_us));
+        has_failed
+    }
+}
+
+/// Starts a listener for each server that has none, and stops those of servers that changed.
+pub(super) fn follow(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend) {
+    if backend.shared().near.is_none() {
+        return;
+    }
+    let (roster, network) = (backend.roster(), &mut *network.borrow_mut());
+    network.listeners.0.retain(|_, listener| {
+        let is_same = |of: &ServerState| {
+            (of.member.member_id, of.run, &of.member.address) == (listener.member_id, listener.run, &listener.address)
+        };
+        listener.client != number || roster.servers.iter().any(is_same)
+    });
+    for ServerState { member, run, .. } in roster.up() {
+        if network.listeners.find(number, member.member_id).is_none() {
+            let (member_id, address, id) = (member.member_id, member.address.clone(), network.next_number());
+            let listener = Listener { client: number, member_id, address, run: *run, stream: None, tracked_us: None };
+            network.listeners.0.insert(id, listener);
+            network.events.after(100, Event::Ping(number, id));
+        }
+    }
+}
+
+/// Has the backend decide how long the near cache may serve hits.
+pub(super) fn trust_near(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend) {
+    backend.trust_near(|member_id| network.borrow().listeners.find(number, member_id)?.tracked_us);
+}
+
+/// Handles [`Event::Ping`].
+pub(super) fn ping(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend, listener: u64) {
+    let Some(near) = &backend.shared().near else { return };
+    let (client_us, staleness_us) = (backend.now_us(), near.settings().staleness.as_micros() as u64);
+    if network.borrow_mut().step_listener(listener, client_us, staleness_us) {
+        trust_near(network, number, backend);
+    }
+}
+
+/// Handles [`Event::Push`].
+pub(super) fn receive(
+    network: &RefCell<Network<impl Site>>,
+    number: usize,
+    backend: &impl Backend,
+    stream: u64,
+    message: &Push,
+) {
+    let (mut borrowed, Some(near)) = (network.borrow_mut(), &backend.shared().near) else { return };
+    let now_us = borrowed.events.now_us();
+    let mut streams =
+        borrowed.listeners.0.values_mut().filter_map(|of| Some((of.stream.as_mut()?, &mut of.tracked_us)));
+    let Some((stream, tracked_us)) = streams.find(|(of, _)| of.number == stream) else { return };
+    stream.received_us = now_us;
+    match message {
+        Push::InvalidateAll => near.invalidate_all(),
+        Push::Invalidate(keys) => keys.iter().filter_map(|key| Key::new(key).ok()).for_each(|key| near.invalidate(key)),
+        Push::Pong(sent_us) => {
+            *tracked_us = Some(*sent_us);
+            drop(borrowed);
+            trust_near(network, number, backend);
+        }
+    }
+}

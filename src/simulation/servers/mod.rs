@@ -1,0 +1,28 @@
+//! The simulators of caches on servers: real clients of modelled servers, in virtual time. `fleet` and `deployment` each have
+//! their own faults and oracle, and share the rest.
+//!
+//! ```text
+//!   call.rs, workload.rs       the calls of the application, and how a client runs them
+//!   world.rs, tasks.rs         the event loop, and the clients' tasks
+//!   network.rs, listeners.rs   the clients' transport, and their invalidation streams
+//!   model/                     one server, with a model of each Lua script
+//!   common_oracle.rs           the invariants S1 to S3, on TTLs and counters
+//!   direct.rs                  modelled servers without a network, for step-by-step tests
+//! ```
+//!
+//! Invariant: the same seed gives the same run.
+
+mod call;
+mod common_oracle;
+pub mod deployment;
+pub mod direct;
+pub mod fleet;
+mod listeners;
+pub mod model;
+mod network;
+mod tasks;
+mod tracking;
+mod workload;
+mod world;
+
+pub use call::{Call, Workload};

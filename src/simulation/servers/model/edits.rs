@@ -1,0 +1,134 @@
+//! The models of `claim.lua`, `touch.lua` and `increment.lua`.
+
+use super::Server;
+use crate::model::lifetime::Lifetime;
+use crate::model::version::{Timestamp, Version};
+use crate::remote::protocol::edit::{Change, Claim, Edit, Edited};
+use crate::remote::protocol::record::{HEADER_BYTES, Header, Record};
+use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, LeaseKind, PLACEHOLDER_MS, Request, Response};
+use crate::values::counter::number_of;
+use crate::wire::ServerError;
+
+/// `increment.lua` returns the value of a record that is shorter than this.
+const COUNTER_READ_BYTES: usize = 128;
+
+/// A counter's number and the opcode after it.
+const COUNTER_TAIL_BYTES: usize = size_of::<i64>() + 1;
+
+impl Server {
+    pub(super) fn edit(&mut self, key: &[u8], edit: &Edit, now_us: u64) -> Response {
+        let is_cleared = |record: &&Record<'_>| edit.cleared.is_some_and(|cleared| cleared.clears(&record.header));
+        let held = self.held(key, now_us).filter(|record| !is_cleared(record)).cloned();
+        let header = held.as_ref().map(|held| held.header);
+        let live = header.filter(|header| !header.is_over(edit.now_ms));
+        let (is_done, record) = match edit.change {
+            Change::Claim(claim) if claim.is_only_for_miss && live.is_some() => {
+                (false, live.map(Record::without_value))
+            }
+            Change::Claim(claim) => {
+                let (is_done, header) = self.claim(key, header, claim, now_us);
+                (is_done, header.map(Record::without_value))
+            }
+            Change::Touch { lifetime, tombstone_ms, before_ms } => {
+                let touched = live.and_then(|live| touched(live, lifetime, before_ms));
+                if let Some((header, held)) = touched.zip(held) {
+                    let until_us = header.keep_ms(edit.now_ms, tombstone_ms).map(|ms| now_us + ms.max(1) * 1000);
+                    self.store(key, Record { header, ..held }, until_us);
+                }
+                (touched.is_some(), live.map(Record::without_value))
+            }
+            Change::Increment { creates: None, .. } if live.is_none() => (false, None),
+            Change::Increment { ref counter, creates, verified } => match sum(held, counter, verified, edit.now_ms) {
+                Ok(_) if self.is_full => return Response::Failed(ServerError::of(b"OOM command not allowed").into()),
+                Ok(sum) => {
+                    let created_until_us = creates.flatten().map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
+                    let until_us = if live.is_some() { self.memory.records[key].1 } else { created_until_us };
+                    self.store(key, sum.clone(), until_us);
+                    (true, Some(sum))
+                }
+                Err(in_the_way) => (false, Some(in_the_way)),
+            },
+        };
+        Response::Edited(Box::new(Edited { is_done, record }))
+    }
+
+    fn store(&mut self, key: &[u8], record: Record<'static>, until_us: Option<u64>) {
+        self.memory.records.insert(key.to_vec(), (record, until_us));
+        self.changed.1.push(key.to_vec());
+    }
+
+    fn claim(&mut self, key: &[u8], mut held: Option<Header>, claim: Claim, now_us: u64) -> (bool, Option<Header>) {
+        let ticket = claim.holder.to_string().into_bytes();
+        if held.is_none_or(|held| held.is_placeholder()) {
+            let stored = self.memory.records.get(key).filter(|_| held.is_some());
+            let (other, until_us) = stored.map_or((&[][..], None), |(record, until_us)| (&record.value, *until_us));
+            let is_renewed = until_us > Some(now_us + (PLACEHOLDER_MS - FILL_LEASE_MS) * 1000);
+            if !other.is_empty() && other != ticket && is_renewed {
+                return (false, held);
+            }
+            if let Some(header) = held.or(claim.placeholder).filter(|_| claim.placeholder.is_some() || other == ticket)
+            {
+                let value = if claim.ms == 0 { Vec::new() } else { ticket };
+                self.store(key, Record { header, value: value.into() }, Some(now_us + PLACEHOLDER_MS * 1000));
+                held = Some(header);
+                if claim.ms > 0 {
+                    return (true, held);
+                }
+            }
+        } else if let Some(placeholder) = claim.placeholder {
+            self.guard(key, placeholder, None, now_us);
+        }
+        let Some(slot) = claim.slot else { return (true, held) };
+        let lease =
+            Request::Lease { kind: LeaseKind::FillInSlot(claim.print, slot), holder: claim.holder, ms: claim.ms };
+        (matches!(self.answer(lease, now_us), Response::Lease(true)), held)
+    }
+}
+
+/// The header of a value after a touch. `None` if the script leaves the value as it is.
+fn touched(held: Header, lifetime: Lifetime, before_ms: u64) -> Option<Header> {
+    let lifetime = lifetime.after(held.version.lifetime)?;
+    let is_touched = !held.has_tags && held.version.lifetime.expires_at_ms() < before_ms;
+    is_touched.then(|| Header { version: held.version.with_expiry(lifetime), ..held })
+}
+
+/// The record that an increment stores, or else the one that is in its way.
+fn sum(
+    held: Option<Record<'static>>,
+    counter: &Record<'static>,
+    verified: Option<(Header, i64)>,
+    now_ms: u64,
+) -> Result<Record<'static>, Record<'static>> {
+    let (mut header, mut number) = (counter.header, number_of(&counter.value).unwrap_or(0));
+    let (prefix, mut timestamp) =
+        (&counter.value[..counter.value.len() - COUNTER_TAIL_BYTES], header.version.timestamp);
+    if let Some(held) = held {
+        let (old, has_value) = (held.header, !held.header.is_over(now_ms));
+        let (old_us, in_the_way) = (old.version.timestamp.get(), || Record::without_value(old));
+        // Stamps count halves of a microsecond, and a tombstone's is odd.
+        let is_far_ahead = !has_value && old_us + u64::from(old.is_remove()) > timestamp.get() + AHEAD_MAX_MS * 1000;
+        let is_later = old.version.timestamp >= timestamp;
+        if is_later && (is_far_ahead || old_us >> 31 == u64::from(u32::MAX)) {
+            return Err(in_the_way());
+        }
+        if is_later || has_value && old.has_version_number() {
+            timestamp = Timestamp::new(old_us + 1).ok_or_else(in_the_way)?;
+        }
+        if has_value {
+            let is_counter = (old.form, old.has_tags, held.value.len()) == (header.form, false, counter.value.len())
+                && held.value.starts_with(prefix);
+            let verified = verified.filter(|(of, _)| *of == old).map(|(_, number)| number);
+            let Some(base) = number_of(&held.value).filter(|_| is_counter).or(verified) else {
+                return Err(if HEADER_BYTES + held.value.len() < COUNTER_READ_BYTES { held } else { in_the_way() });
+            };
+            number = number.checked_add(base).ok_or_else(in_the_way)?;
+            (header.version.lifetime, header.written_ms) =
+                (old.version.lifetime, old.written_ms.max(header.written_ms));
+        }
+    }
+    // The digest is the five lowest bytes of the number.
+    let digest = number.cast_unsigned().swap_bytes() >> 24;
+    header.version = Version { timestamp, digest, ..header.version };
+    let value = [prefix, &number.to_le_bytes(), &counter.value[counter.value.len() - 1..]].concat();
+    Ok(Record { header, value: value.into() })
+}

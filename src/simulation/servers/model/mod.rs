@@ -1,0 +1,381 @@
+//! A model of a server, without a socket. It handles each request step for step as the Lua scripts do.
+//! ```text
+//!   a Request  ->  the model of its script  ->  a Response
+//!   faults:  evicts any key, loses its data, restarts from its last snapshot, is full
+//! ```
+
+mod edits;
+mod migration;
+pub mod recovery;
+mod writes;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::embedded::runtime::simulated::Chance;
+use crate::model::hash::KeyHash;
+use crate::model::version::Version;
+use crate::remote::fleet::topology::Topology;
+use crate::remote::protocol::durability::{Persistence, Replication};
+use crate::remote::protocol::member::{MemberId, Rank};
+use crate::remote::protocol::record::{Header, Record};
+use crate::remote::protocol::request::{
+    self, ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
+};
+
+/// The limit on keys or hints in one response. It is small, so that many events fall between two responses.
+const KEYS_MAX: usize = 4;
+
+/// In place of a resync ticket: another server's missed writes are unknown, and no client is resyncing it.
+const LOST: u64 = 0;
+
+/// A server's sync state, for itself and for other members. It is stored in one key, so it is evicted as a whole.
+#[derive(Clone, Debug, Default)]
+struct Metadata {
+    life: Option<u64>,
+    filled: Option<(u64, MemberId)>,
+    whole_since_s: u64,
+    cleared: Option<Header>,
+    sweep: Option<Sweep>,
+    history: Option<u64>,
+    /// The promotion that the last heartbeat found.
+    promoted_from: Option<(u64, u64)>,
+    caught_up: BTreeMap<MemberId, u64>,
+    /// For each member: the expected number of hints and, if it needs a full resync, the resync's ticket or `LOST`.
+    missed: BTreeMap<MemberId, (u64, Option<u64>)>,
+}
+
+/// A record, and its expiry time on the server.
+type Entry = (Record<'static>, Option<u64>);
+
+/// All data that a server can lose.
+#[derive(Clone, Debug, Default)]
+pub struct Memory {
+    records: BTreeMap<Vec<u8>, Entry>,
+    metadata: Option<Metadata>,
+    /// The metadata keys from number 1 on, which only a cluster has.
+    numbered: BTreeMap<MetadataKey, Metadata>,
+    hints: BTreeMap<MemberId, BTreeMap<Vec<u8>, Header>>,
+    topology: Option<(Rank, Arc<str>)>,
+    leases: BTreeMap<LeaseKind, (u64, u64)>,
+}
+
+impl Memory {
+    fn metadata(&self, number: MetadataKey) -> Option<&Metadata> {
+        if number == 0 { self.metadata.as_ref() } else { self.numbered.get(&number) }
+    }
+
+    fn metadata_mut(&mut self, number: MetadataKey) -> &mut Metadata {
+        if number == 0 { self.metadata.get_or_insert_default() } else { self.numbered.entry(number).or_default() }
+    }
+}
+
+/// One server.
+#[derive(Clone, Debug, Default)]
+pub struct Server {
+    /// Its data.
+    pub memory: Memory,
+    /// Its last snapshot on disk.
+    pub saved: Memory,
+    /// Its run id, which changes at each restart.
+    pub run: u64,
+    /// What it reports about its replication.
+    pub replication: Option<Replication>,
+    /// What it reports about its snapshots.
+    pub persistence: Option<Persistence>,
+    /// Whether it is running.
+    pub is_up: bool,
+    /// It rejects writes that need more memory.
+    pub is_full: bool,
+    /// It reports that it is full, but accepts writes, because it evicts.
+    pub is_evicting: bool,
+    /// The limit on hints for one other member.
+    pub hints_max: u64,
+    /// How far its clock is ahead, in microseconds.
+    pub ahead_us: i64,
+    /// For each key, the newest version that it evicted, expired, or deleted when a write had no room.
+    pub forgotten: BTreeMap<Vec<u8>, Version>,
+    /// For each key, the newest version that it rejected for lack of room, which counts as an eviction.
+    pub refused: BTreeMap<Vec<u8>, Version>,
+    /// The newest fill of each key that it accepted. If another replica rejects that, it is deleted, which is like an eviction.
+    pub filled: BTreeMap<Vec<u8>, Version>,
+    /// The last clear that it ever received.
+    pub cleared: Option<Header>,
+    /// The pending invalidations: whether all keys changed, and otherwise which.
+    pub changed: (bool, Vec<Vec<u8>>),
+}
+
+impl Server {
+    /// What its clock shows when the true time is `now_us`.
+    pub const fn clock_us(&self, now_us: u64) -> u64 {
+        now_us.saturating_add_signed(self.ahead_us)
+    }
+
+    /// A key's record, unless it has expired by `now_us`.
+    pub fn held(&self, key: &[u8], now_us: u64) -> Option<&Record<'static>> {
+        let is_kept = |entry: &&Entry| entry.1.is_none_or(|until_us| until_us > now_us);
+        self.memory.records.get(key).filter(is_kept).map(|(record, _)| record)
+    }
+
+    /// The keys that have a record.
+    pub fn keys(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.memory.records.keys()
+    }
+
+    fn forget(&mut self, key: &[u8]) {
+        if let Some((record, _)) = self.memory.records.remove(key) {
+            self.changed.1.push(key.to_vec());
+            remember(&mut self.forgotten, key, record.header.version);
+        }
+    }
+
+    /// Evicts its metadata key and all hints.
+    pub fn forget_others(&mut self) {
+        (self.memory.metadata, self.memory.hints) = (None, BTreeMap::new());
+    }
+
+    /// Evicts its metadata key, but keeps the hints.
+    pub fn lose_count(&mut self) {
+        self.memory.metadata = None;
+    }
+
+    /// Evicts a random key: a record, the metadata, hints, the membership record or the leases.
+    pub fn evict(&mut self, chance: &mut Chance) {
+        let memory = &mut self.memory;
+        match chance.below(12) {
+            0 => memory.metadata = None,
+            1 => drop(memory.hints.pop_first()),
+            2 => memory.topology = None,
+            3 => memory.leases = BTreeMap::new(),
+            _ => {
+                let place = chance.below(memory.records.len() as u64) as usize;
+                if let Some(key) = memory.records.keys().nth(place).cloned() {
+                    self.forget(&key);
+                }
+            }
+        }
+    }
+
+    /// Deletes the expired records.
+    pub fn expire(&mut self, now_us: u64) {
+        let is_expired = |(_, (_, until_us)): &(&Vec<u8>, &Entry)| until_us.is_some_and(|until_us| until_us <= now_us);
+        let ended: Vec<Vec<u8>> = self.memory.records.iter().filter(is_expired).map(|(key, _)| key.clone()).collect();
+        ended.iter().for_each(|key| self.forget(key));
+    }
+
+    /// Executes a request. `now_us` is the true time.
+    pub fn answer(&mut self, ask: Request<'static>, now_us: u64) -> Response {
+        self.expire(now_us);
+        match ask {
+            Request::Read(key) => Response::Record(self.held(&key, now_us).cloned()),
+            Request::Head(key) => Response::Head(self.held(&key, now_us).map(|record| record.header)),
+            Request::Put(put) => Response::Put(self.put(put, now_us)),
+            Request::Guard(key, placeholder, cleared) => {
+                Response::Head(Some(self.guard(&key, placeholder, cleared, now_us)))
+            }
+            Request::Renew { key, held, header, keep_ms } => {
+                let has_it = self.held(&key, now_us).is_some_and(|record| record.header == held);
+                if let Some(entry) = self.memory.records.get_mut(&*key).filter(|_| has_it) {
+                    self.changed.1.push(key.to_vec());
+                    entry.0.header = header;
+                    entry.1 = keep_ms.map(|ms| now_us + ms.clamp(1, 1 << 40) * 1000);
+                }
+                Response::Renewed(has_it)
+            }
+            Request::Forget(key, upto) => {
+                let is_old = self.cleared_here().is_some_and(|cleared| cleared.clears(&upto));
+                if !is_old && self.held(&key, now_us).is_none_or(|held| held.header.version <= upto.version) {
+                    if self.filled.get(&*key) == Some(&upto.version) {
+                        self.forget(&key);
+                    }
+                    self.memory.records.remove(&*key);
+                    self.changed.1.push(key.to_vec());
+                }
+                Response::Done
+            }
+            Request::Clear(number, clear) => Response::Cleared(self.clear(number, clear)),
+            Request::Sweep(keys) => {
+                if let Some(cleared) = self.cleared_here() {
+                    keys.iter().for_each(|key| self.purge(key, cleared, now_us));
+                }
+                Response::Done
+            }
+            Request::Heartbeat(member_ids) => Response::Heartbeat(Box::new(self.heartbeat(&member_ids, now_us))),
+            Request::Scan(from) => self.scan(from),
+            Request::Hints(member_id) => {
+                let hints = self.memory.hints.get(&member_id).into_iter().flatten();
+                Response::Hints(hints.take(KEYS_MAX).map(|(key, header)| (key.clone(), *header)).collect())
+            }
+            Request::Brought(member_id, hints) => self.brought(member_id, hints, self.clock_us(now_us) / 1000),
+            Request::Begin(subject, ticket) => self.begin(subject, ticket),
+            Request::End(subject, ticket) => self.end(subject, ticket, self.clock_us(now_us) / 1000),
+            Request::Topology => self.topology(),
+            Request::StoreTopology(text) => {
+                let rank = Topology::parse(&text).map(|topology| topology.rank());
+                if self.rank() < rank {
+                    self.memory.topology = rank.zip(Some(text));
+                }
+                self.topology()
+            }
+            Request::Lease { kind, holder, ms } => {
+                let held = self.memory.leases.get(&kind);
+                let is_free = held.is_none_or(|&(other, until_us)| other == holder || until_us <= now_us);
+                if is_free {
+                    self.memory.leases.insert(kind, (holder, now_us + ms * 1000));
+                }
+                Response::Lease(is_free)
+            }
+            other => self.answer_deployment(other, now_us),
+        }
+    }
+
+    /// The requests that are not about records or hints. Those about roles and slots are for the deployment simulator to answer.
+    fn answer_deployment(&mut self, request: Request<'static>, now_us: u64) -> Response {
+        match request {
+            Request::ReadClear(number) => {
+                let state = |metadata: &Metadata| ClearState { cleared: metadata.cleared, sweep: metadata.sweep };
+                return Response::ClearState(self.memory.metadata(number).map(state).unwrap_or_default());
+            }
+            Request::ReadMarker(number) => {
+                let cleared = self.memory.metadata(number).and_then(|metadata| metadata.cleared);
+                return Response::ClearState(ClearState { cleared, sweep: None });
+            }
+            Request::Edit(key, edit) => return self.edit(&key, &edit, now_us),
+            Request::Replication => return Response::Replication(self.replication),
+            Request::Persistence => return Response::Persistence(self.persistence),
+            Request::ClientLimit | Request::KeysWithoutTtl => return Response::Number(None),
+            Request::ReadHistory(number) => {
+                return Response::History(self.memory.metadata(number).and_then(|of| of.history));
+            }
+            Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
+            Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
+            Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
+            Request::ProbeWrite(number) => {
+                self.memory.metadata_mut(number).sweep.get_or_insert(Sweep { cleared_ms: 0, cursor: 0 });
+            }
+            other => unreachable!("{other:?} is not about stored data"),
+        }
+        Response::Done
+    }
+
+    /// Deletes a record if this clear applies to it.
+    fn purge(&mut self, key: &[u8], cleared: Header, now_us: u64) {
+        if self.held(key, now_us).is_some_and(|held| cleared.clears(&held.header)) {
+            self.memory.records.remove(key);
+            self.changed.1.push(key.to_vec());
+        }
+    }
+
+    fn topology(&self) -> Response {
+        Response::Topology(self.memory.topology.as_ref().map(|(_, text)| Arc::clone(text)))
+    }
+
+    fn rank(&self) -> Option<Rank> {
+        self.memory.topology.as_ref().map(|(rank, _)| *rank)
+    }
+
+    /// The last clear in its current metadata.
+    pub fn cleared_here(&self) -> Option<Header> {
+        self.memory.metadata.as_ref().and_then(|metadata| metadata.cleared)
+    }
+
+    /// Stores this clear unless it has a later one, and returns the later.
+    fn clear(&mut self, number: MetadataKey, clear: Header) -> Header {
+        let known = &mut self.memory.metadata_mut(number).cleared;
+        let last = known.filter(|known| known.written_ms >= clear.written_ms).unwrap_or(clear);
+        *known = Some(last);
+        self.cleared = self.cleared.filter(|before| before.written_ms >= last.written_ms).or(Some(last));
+        last
+    }
+
+    fn heartbeat(&mut self, member_ids: &[MemberId], now_us: u64) -> Heartbeat {
+        let promoted_from = self.replication.and_then(|replication| replication.promoted_from);
+        if promoted_from.is_some() && self.memory.metadata(0).and_then(|of| of.promoted_from) != promoted_from {
+            let metadata = self.memory.metadata_mut(0);
+            (metadata.filled, metadata.life, metadata.promoted_from) = (None, None, promoted_from);
+        }
+        let metadata = self.memory.metadata.clone().unwrap_or_default();
+        let missed = |&member_id: &MemberId| {
+            let (count, all) = metadata.missed.get(&member_id).copied().unwrap_or_default();
+            let hints = self.memory.hints.get(&member_id).map_or(0, BTreeMap::len) as u64;
+            Missed { member_id, keys: Some(count).filter(|_| all.is_none() && count == hints) }
+        };
+        Heartbeat {
+            time_us: self.clock_us(now_us),
+            run: self.run,
+            filled: metadata.filled,
+            whole_since_s: metadata.whole_since_s,
+            cleared: metadata.cleared,
+            missed: member_ids.iter().map(missed).filter(|missed| missed.keys != Some(0)).collect(),
+            topology: self.rank().unwrap_or_default(),
+            caught_up: member_ids.iter().filter_map(|id| Some((*id, *metadata.caught_up.get(id)?))).collect(),
+            has_no_touch: true,
+            has_room: !self.is_full && !self.is_evicting,
+            memory: self.is_full.then(|| request::Memory { bytes_used: 1, bytes_max: 1, policy: "noeviction".into() }),
+        }
+    }
+
+    fn scan(&self, from: u64) -> Response {
+        let hashed = self.memory.records.keys().map(|key| (KeyHash::of(key).0 | 1, key));
+        let mut after: Vec<_> = hashed.filter(|(hash, _)| *hash > from).collect();
+        after.sort_unstable();
+        let next = after.get(KEYS_MAX - 1).map_or(0, |(hash, _)| *hash);
+        Response::Keys(after.into_iter().take(KEYS_MAX).map(|(_, key)| key.clone()).collect(), next)
+    }
+
+    fn brought(&mut self, member_id: MemberId, brought: Vec<Hint>, now_ms: u64) -> Response {
+        let last = self.cleared_here();
+        let is_cleared = |header: &Header| last.is_some_and(|last| last.clears(header));
+        if let Some(hints) = self.memory.hints.get_mut(&member_id)
+            && let Some((count, _)) =
+                self.memory.metadata.as_mut().and_then(|metadata| metadata.missed.get_mut(&member_id))
+            && *count == hints.len() as u64
+            && *count > 0
+        {
+            for (key, header) in brought {
+                let is_done = |known: &Header| !is_cleared(&header) && known.version <= header.version;
+                if hints.get(&key).is_some_and(|known| is_done(known) || is_cleared(known)) {
+                    hints.remove(&key);
+                }
+            }
+            *count = hints.len() as u64;
+            self.memory.metadata_mut(0).caught_up.insert(member_id, now_ms);
+        }
+        Response::Done
+    }
+
+    fn begin(&mut self, subject: Subject, ticket: u64) -> Response {
+        let metadata = self.memory.metadata.get_or_insert_default();
+        match subject {
+            Subject::Own(..) => metadata.life = Some(ticket),
+            Subject::Other(member_id) => {
+                metadata.missed.insert(member_id, (0, Some(ticket)));
+                self.memory.hints.remove(&member_id);
+            }
+        }
+        Response::Done
+    }
+
+    fn end(&mut self, subject: Subject, ticket: u64, now_ms: u64) -> Response {
+        let Some(metadata) = &mut self.memory.metadata else { return Response::Done };
+        match subject {
+            Subject::Own(run, member_id) if metadata.life == Some(ticket) => {
+                (metadata.filled, metadata.whole_since_s) = (Some((run, member_id)), now_ms / 1000);
+            }
+            Subject::Other(member_id) => {
+                if let Some((_, all)) = metadata.missed.get_mut(&member_id).filter(|(_, all)| *all == Some(ticket)) {
+                    *all = None;
+                    metadata.caught_up.insert(member_id, now_ms);
+                }
+            }
+            Subject::Own(..) => {}
+        }
+        Response::Done
+    }
+}
+
+/// Records a key's version, if it is the newest so far.
+fn remember(newest: &mut BTreeMap<Vec<u8>, Version>, key: &[u8], version: Version) {
+    let known = newest.entry(key.to_vec()).or_insert(version);
+    *known = version.max(*known);
+}

@@ -1,0 +1,372 @@
+//! The simulated transport: connections, delays, losses and timeouts between the clients and the modelled nodes.
+//!
+//! A connection stays with the node that it first reached, until a timeout, a restart or a `reconnect` ends it. Batches may
+//! overtake each other, as they do on the separate connections of threads and event loops.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+
+use super::call::Call;
+use super::common_oracle::CommonOracle;
+use super::model::Server;
+use super::tracking::{Listeners, Push};
+use crate::embedded::runtime::simulated::{Simulated, Weather};
+use crate::model::ids::NodeId;
+use crate::remote::protocol::member::Member;
+use crate::remote::protocol::request::{Request, Response};
+use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
+use crate::simulation::{Counts, Violation};
+
+/// A client's timeout for a message.
+pub(super) const TIMEOUT_US: u64 = 250_000;
+
+/// The time at the start of a run, in microseconds since 1970.
+pub(super) const EPOCH_US: u64 = 1_800_000_000_000_000;
+
+type Reply = Result<BatchReply, TransportError>;
+
+/// The servers of one simulator, as the network sees them. They are numbered from 0.
+pub(super) trait Site: Sized + 'static {
+    type Fault: 'static;
+    type Oracle;
+
+    fn count(&self) -> usize;
+
+    fn server(&self, node: usize) -> &Server;
+
+    fn server_mut(&mut self, node: usize) -> &mut Server;
+
+    /// The node that a new connection to this address reaches.
+    fn resolve(&self, address: &str) -> Option<usize>;
+
+    /// A node answers nothing before this time.
+    fn frozen_until_us(&self, _node: usize) -> u64 {
+        0
+    }
+
+    /// Why a running node refuses a new connection, if it does.
+    fn refusal(&self, _node: usize) -> Option<TransportError> {
+        None
+    }
+
+    /// Executes a batch that has reached a running node.
+    fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError>;
+
+    /// Shows the oracle a reply that a client has received.
+    fn observe(_network: &mut Network<Self>, _client: usize, _reply: &BatchReply) {}
+
+    /// The first invariant of this simulator that was violated.
+    fn violation(oracle: &Self::Oracle) -> Option<Violation>;
+}
+
+/// Something that happens at one moment of virtual time.
+pub(super) enum Event<Fault> {
+    /// A batch reaches its node.
+    Arrive(Box<Message>),
+    /// A reply reaches the client: the round trip, the batch's index in it, and the reply.
+    Reply(u64, usize, Reply),
+    /// The time of a round trip is up.
+    Timeout(u64),
+    /// A task continues.
+    Wake(usize),
+    /// A client begins a call.
+    Call(usize, Call),
+    /// A listener sends its next `PING`: the client and the listener's number.
+    Ping(usize, u64),
+    /// A message reaches a listener: the client, the connection's number and the message.
+    Push(usize, u64, Push),
+    Fault(Fault),
+}
+
+/// An open connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Connection {
+    link: u64,
+    pub(super) node: usize,
+    run: u64,
+}
+
+/// A batch on its way.
+pub(super) struct Message {
+    pub(super) client: usize,
+    pub(super) connection: Connection,
+    sent_us: u64,
+    /// The round trip, and the batch's index in it.
+    reply_to: (u64, usize),
+    pub(super) requests: Vec<Request<'static>>,
+    pub(super) is_asking: bool,
+}
+
+/// The random loss of messages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct MessageLoss {
+    pub(super) permille: u64,
+    /// The share of the lost messages that arrive after all, within `late_us_max`.
+    pub(super) late_permille: u64,
+    pub(super) late_us_max: u64,
+    /// That share also applies to the messages that a partition has stopped.
+    pub(super) crosses_partitions: bool,
+}
+
+/// The batches that one task waits for: the link of each, and its reply once there is one.
+struct RoundTrip {
+    client: usize,
+    task: usize,
+    batches: Vec<(u64, Option<Reply>)>,
+}
+
+/// Everything outside the clients.
+pub(super) struct Network<S: Site> {
+    pub(super) events: Simulated<Event<S::Fault>>,
+    pub(super) nodes: S,
+    pub(super) oracle: S::Oracle,
+    pub(super) common_oracle: CommonOracle,
+    pub(super) listeners: Listeners,
+    pub(super) counts: Counts,
+    /// Every fault has ended by this time, if that is planned.
+    pub(super) faults_end_us: u64,
+    pub(super) loss: MessageLoss,
+    /// The client, or `None` for all; the node that it cannot reach; and until when.
+    pub(super) partitions: Vec<(Option<usize>, usize, u64)>,
+    /// The extra delay of each slow node's messages, and when that ends.
+    pub(super) slow: BTreeMap<usize, (u64, u64)>,
+    /// The task that is being polled.
+    pub(super) running: usize,
+    pub(super) log: Option<Vec<String>>,
+    connections: BTreeMap<(usize, Arc<str>), Connection>,
+    round_trips: BTreeMap<u64, RoundTrip>,
+    last_number: u64,
+}
+
+impl<S: Site> Network<S> {
+    pub(super) fn new(seed: u64, nodes: S, oracle: S::Oracle) -> Self {
+        Self {
+            events: Simulated::new(seed, Weather::FINE),
+            nodes,
+            oracle,
+            common_oracle: CommonOracle::default(),
+            listeners: Listeners::default(),
+            counts: Counts::default(),
+            faults_end_us: u64::MAX,
+            loss: MessageLoss::default(),
+            partitions: Vec::new(),
+            slow: BTreeMap::new(),
+            running: 0,
+            log: None,
+            connections: BTreeMap::new(),
+            round_trips: BTreeMap::new(),
+            last_number: 0,
+        }
+    }
+
+    /// What a correct clock shows, in microseconds since 1970.
+    pub(super) const fn clock_us(&self) -> u64 {
+        EPOCH_US + self.events.now_us()
+    }
+
+    /// The first invariant that was violated.
+    pub(super) fn violation(&self) -> Option<Violation> {
+        S::violation(&self.oracle).or_else(|| self.common_oracle.violation.clone())
+    }
+
+    /// Adds a line to the log, if one is kept.
+    pub(super) fn note(&mut self, line: impl FnOnce() -> String) {
+        if let Some(log) = &mut self.log {
+            log.push(format!("{:.6} {}", self.events.now_us() as f64 / 1e6, line()));
+        }
+    }
+
+    /// A number that was not returned before.
+    pub(super) const fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    pub(super) fn is_partitioned(&self, client: usize, node: usize) -> bool {
+        let mut current = self.partitions.iter().filter(|(.., until_us)| self.events.now_us() < *until_us);
+        current.any(|&(of, to, _)| of.is_none_or(|of| of == client) && to == node)
+    }
+
+    /// The extra delay of a node's messages.
+    pub(super) fn slow_us(&self, node: usize) -> u64 {
+        self.slow.get(&node).filter(|(_, until_us)| self.events.now_us() < *until_us).map_or(0, |(by_us, _)| *by_us)
+    }
+
+    /// How long a message between a client and a node takes. `None` if it is lost.
+    pub(super) fn delay_us(&mut self, client: usize, node: usize) -> Option<u64> {
+        let (is_partitioned, slow_us, loss) = (self.is_partitioned(client, node), self.slow_us(node), self.loss);
+        let (now_us, chance) = (self.events.now_us(), &mut self.events.chance);
+        if is_partitioned && !loss.crosses_partitions {
+            return None;
+        }
+        if is_partitioned || now_us < self.faults_end_us && chance.permille(loss.permille) {
+            return chance.permille(loss.late_permille).then(|| chance.below(loss.late_us_max));
+        }
+        Some(50 + chance.below(2_000) + slow_us)
+    }
+
+    /// Whether a node is up, and has not restarted since this run.
+    pub(super) fn is_in_run(&self, node: usize, run: u64) -> bool {
+        self.nodes.server(node).is_up && self.nodes.server(node).run == run
+    }
+
+    /// The client's connection to an address, which is opened if there is none.
+    fn connect(&mut self, client: usize, address: &Arc<str>) -> Result<Connection, TransportError> {
+        let key = (client, Arc::clone(address));
+        if let Some(&open) = self.connections.get(&key).filter(|open| self.is_in_run(open.node, open.run)) {
+            return Ok(open);
+        }
+        // Behind a partition, a client cannot tell that a node is down.
+        let may_be_up = |&node: &usize| self.nodes.server(node).is_up || self.is_partitioned(client, node);
+        let node = self.nodes.resolve(address).filter(may_be_up).ok_or(TransportError::Down)?;
+        if let Some(error) = self.nodes.refusal(node) {
+            return Err(error);
+        }
+        let connection = Connection { link: self.next_number(), node, run: self.nodes.server(node).run };
+        self.connections.insert(key, connection);
+        Ok(connection)
+    }
+
+    /// Closes all connections of a client that exits.
+    pub(super) fn disconnect(&mut self, client: usize) {
+        self.connections.retain(|(of, _), _| *of != client);
+        self.round_trips.retain(|_, round_trip| round_trip.client != client);
+        self.listeners.stop_all(client);
+    }
+
+    /// A batch reaches its node, which answers unless it is down or frozen.
+    pub(super) fn arrive(&mut self, message: Box<Message>) {
+        let (now_us, Connection { link, node, run }) = (self.events.now_us(), message.connection);
+        if !self.is_in_run(node, run) {
+            return;
+        }
+        if let left_us @ 1.. = self.nodes.frozen_until_us(node).saturating_sub(now_us) {
+            return self.events.after(left_us, Event::Arrive(message));
+        }
+        let Message { client, sent_us, reply_to, .. } = *message;
+        self.note(|| format!("  client {client} -> node {node}: {:?}", message.requests));
+        let responses = S::execute(self, *message);
+        self.note(|| format!("  client {client} <- node {node}: {responses:?}"));
+        let Some(delay_us) = self.delay_us(client, node) else { return };
+        let reply = responses.map(|responses| BatchReply { link, took_us: now_us + delay_us - sent_us, responses });
+        self.events.after(delay_us, Event::Reply(reply_to.0, reply_to.1, reply));
+    }
+
+    /// Stores a reply. Returns the waiting task if that was its last one.
+    pub(super) fn receive(&mut self, number: u64, index: usize, reply: Reply) -> Option<usize> {
+        let round_trip = self.round_trips.get_mut(&number)?;
+        let (link, slot) = &mut round_trip.batches[index];
+        if reply.is_err() {
+            self.connections.retain(|_, connection| connection.link != *link);
+        }
+        slot.get_or_insert(reply);
+        round_trip.batches.iter().all(|(_, reply)| reply.is_some()).then_some(round_trip.task)
+    }
+
+    /// Fails the batches that have no reply yet. Returns the waiting task, if there is one.
+    pub(super) fn time_out(&mut self, number: u64) -> Option<usize> {
+        let batches = self.round_trips.get(&number)?.batches.iter().enumerate();
+        let missing: Vec<_> = batches.filter(|(_, (_, reply))| reply.is_none()).map(|(index, _)| index).collect();
+        missing.into_iter().fold(None, |_, index| self.receive(number, index, Err(TransportError::Silent)))
+    }
+
+    /// The replies of a round trip, once it has all of them.
+    fn take_replies(&mut self, number: u64) -> Option<impl Iterator<Item = Reply> + use<S>> {
+        self.round_trips.get(&number).filter(|of| of.batches.iter().all(|(_, reply)| reply.is_some()))?;
+        let RoundTrip { client, batches, .. } = self.round_trips.remove(&number)?;
+        for reply in batches.iter().filter_map(|(_, reply)| reply.as_ref()?.as_ref().ok()) {
+            S::observe(self, client, reply);
+        }
+        Some(batches.into_iter().filter_map(|(_, reply)| reply))
+    }
+}
+
+/// One client's transport.
+pub(super) struct SimulatedTransport<S: Site> {
+    client: usize,
+    network: Rc<RefCell<Network<S>>>,
+    /// How far the client's clock is ahead.
+    ahead_us: i64,
+    addresses: RefCell<BTreeMap<NodeId, Arc<str>>>,
+}
+
+impl<S: Site> SimulatedTransport<S> {
+    pub(super) fn new(client: usize, network: &Rc<RefCell<Network<S>>>, ahead_us: i64) -> Self {
+        Self { client, network: Rc::clone(network), ahead_us, addresses: RefCell::default() }
+    }
+
+    /// Sends the batches, and returns the number of their round trip.
+    fn send(&self, batches: &[ServerBatch<'_>]) -> u64 {
+        let (network, client) = (&mut *self.network.borrow_mut(), self.client);
+        let (number, sent_us, addresses) = (network.next_number(), network.events.now_us(), self.addresses.borrow());
+        let send = |(index, batch): (usize, &ServerBatch<'_>)| {
+            let address = addresses.get(&batch.server).ok_or(TransportError::Down);
+            let connection = match address.and_then(|address| network.connect(client, address)) {
+                Ok(connection) => connection,
+                Err(error) => return (0, Some(Err(error))),
+            };
+            if let Some(delay_us) = network.delay_us(client, connection.node) {
+                let requests = batch.requests.iter().cloned().map(Request::into_owned).collect();
+                let (reply_to, is_asking) = ((number, index), batch.is_asking);
+                let message = Message { client, connection, sent_us, reply_to, requests, is_asking };
+                network.events.after(delay_us, Event::Arrive(Box::new(message)));
+            }
+            (connection.link, None)
+        };
+        let batches = batches.iter().enumerate().map(send).collect();
+        network.round_trips.insert(number, RoundTrip { client, task: network.running, batches });
+        network.events.after(TIMEOUT_US, Event::Timeout(number));
+        number
+    }
+
+    /// Waits for `us` microseconds, or until a poll finds that `is_interrupted`.
+    pub(super) async fn wait(&self, us: u64, is_interrupted: impl Fn() -> bool) {
+        let until_us = self.now_us() + us;
+        let task = self.network.borrow().running;
+        self.network.borrow_mut().events.after(us, Event::Wake(task));
+        poll_fn(|_| if self.now_us() >= until_us || is_interrupted() { Poll::Ready(()) } else { Poll::Pending }).await;
+    }
+}
+
+impl<S: Site> Transport for SimulatedTransport<S> {
+    async fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> Vec<ServerBatch<'a>> {
+        let number = self.send(&batches);
+        let replies = poll_fn(|_| self.network.borrow_mut().take_replies(number).map_or(Poll::Pending, Poll::Ready));
+        let replies = replies.await;
+        batches.iter_mut().zip(replies).for_each(|(batch, reply)| batch.reply = reply);
+        batches
+    }
+
+    fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
+        let number = self.send(&batches);
+        self.network.borrow_mut().round_trips.remove(&number);
+    }
+
+    fn set_members(&self, members: &[Member]) {
+        let is_kept = |address: &str| members.iter().any(|member| member.address == address);
+        self.network.borrow_mut().connections.retain(|(client, address), _| *client != self.client || is_kept(address));
+        *self.addresses.borrow_mut() = members.iter().map(|of| (of.member_id.id, of.address.as_str().into())).collect();
+    }
+
+    fn reconnect(&self, server: NodeId) {
+        if let Some(address) = self.addresses.borrow().get(&server) {
+            self.network.borrow_mut().connections.remove(&(self.client, Arc::clone(address)));
+        }
+    }
+
+    fn sleep(&self, ms: u64) -> impl Future<Output = ()> {
+        self.wait(ms * 1000, || false)
+    }
+
+    fn now_us(&self) -> u64 {
+        self.network.borrow().clock_us().saturating_add_signed(self.ahead_us)
+    }
+
+    fn ticket(&self) -> u64 {
+        self.network.borrow_mut().events.chance.bits() | 1
+    }
+}

@@ -1,0 +1,166 @@
+//! The event loop of one run: delivers events in virtual time and polls the clients' tasks, on one thread. A client dies by
+//! having its tasks dropped, so it can stop between any two messages.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::listeners;
+use super::network::{Event, Network, SimulatedTransport};
+use super::tasks::Tasks;
+use super::workload::{Checked, Process};
+use crate::near;
+use crate::remote::backend::{Settings, Shared};
+use crate::simulation::{Counts, Violation};
+
+/// The settings of one client.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClientPlan {
+    pub(super) near: Option<near::Settings>,
+    /// How far its clock is ahead.
+    pub(super) ahead_us: i64,
+    /// In a cluster, it is given two nodes. Otherwise it is given one, and has to detect the cluster.
+    pub(super) has_seed_list: bool,
+}
+
+/// What the event loop needs from a simulator.
+pub(super) trait Simulator: Checked {
+    /// Creates a client's backend and lets it contact the servers, as `connect` does.
+    fn connect(
+        network: &RefCell<Network<Self>>,
+        plan: ClientPlan,
+        transport: SimulatedTransport<Self>,
+        shared: Arc<Shared>,
+    ) -> impl Future<Output = Self::Backend>;
+
+    fn apply(world: &mut World<Self>, fault: Self::Fault);
+}
+
+/// The clients and everything around them.
+pub(super) struct World<S: Simulator> {
+    pub(super) network: Rc<RefCell<Network<S>>>,
+    pub(super) plans: Vec<ClientPlan>,
+    pub(super) tasks: Tasks,
+    /// The clients that have connected.
+    pub(super) processes: Rc<RefCell<BTreeMap<usize, Rc<Process<S>>>>>,
+    /// The number of each client's background task.
+    background: BTreeMap<usize, usize>,
+}
+
+impl<S: Simulator> World<S> {
+    pub(super) fn new(network: Network<S>, plans: Vec<ClientPlan>) -> Self {
+        let (network, tasks) = (Rc::new(RefCell::new(network)), Tasks::default());
+        let mut world = Self { network, plans, tasks, processes: Rc::default(), background: BTreeMap::new() };
+        (0..world.plans.len()).for_each(|client| world.start_client(client));
+        world
+    }
+
+    pub(super) fn now_us(&self) -> u64 {
+        self.network.borrow().events.now_us()
+    }
+
+    /// Schedules an event for this virtual time.
+    pub(super) fn plan(&self, at_us: u64, event: Event<S::Fault>) {
+        let after_us = at_us.saturating_sub(self.now_us());
+        self.network.borrow_mut().events.after(after_us, event);
+    }
+
+    /// Runs until `until_us`, or until an invariant is violated.
+    pub(super) fn run_until(&mut self, until_us: u64) {
+        while let Some(event) = self.next_event(until_us) {
+            self.handle(event);
+            self.network.borrow_mut().send_invalidations();
+        }
+    }
+
+    /// The counts so far, or the first violation.
+    pub(super) fn result(&self) -> Result<Counts, Violation> {
+        let network = self.network.borrow();
+        let node_us = network.events.now_us() * network.nodes.count() as u64;
+        network.violation().map_or(Ok(Counts { node_us, ..network.counts }), Err)
+    }
+
+    fn next_event(&self, until_us: u64) -> Option<Event<S::Fault>> {
+        let network = &mut *self.network.borrow_mut();
+        let at_us = network.events.next_us().filter(|&at_us| at_us <= until_us && network.violation().is_none())?;
+        network.counts.events += 1;
+        network.counts.trace = (network.counts.trace ^ at_us).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(23);
+        network.events.next_event()
+    }
+
+    fn handle(&mut self, event: Event<S::Fault>) {
+        if let Event::Call(client, _) | Event::Ping(client, _) | Event::Push(client, ..) = event
+            && let left_us @ 1.. = self.tasks.frozen_for_us(client, self.now_us())
+        {
+            return self.network.borrow_mut().events.after(left_us, event);
+        }
+        let mut woken = None;
+        match event {
+            Event::Arrive(message) => self.network.borrow_mut().arrive(message),
+            Event::Reply(number, index, reply) => woken = self.network.borrow_mut().receive(number, index, reply),
+            Event::Timeout(number) => woken = self.network.borrow_mut().time_out(number),
+            Event::Wake(task) => woken = Some(task),
+            // An application makes no call before `connect` has returned.
+            Event::Call(client, call) => {
+                woken = self.process(client).map(|of| self.tasks.insert(client, of.run_call(call)))
+            }
+            Event::Ping(client, listener) => {
+                self.process(client).inspect(|of| listeners::ping(&self.network, client, of.backend(), listener));
+            }
+            Event::Push(client, stream, push) => {
+                self.process(client)
+                    .inspect(|of| listeners::receive(&self.network, client, of.backend(), stream, &push));
+            }
+            Event::Fault(fault) => S::apply(self, fault),
+        }
+        if let Some(task) = woken {
+            self.poll(task);
+        }
+    }
+
+    /// A client, if it has connected.
+    pub(super) fn process(&self, client: usize) -> Option<Rc<Process<S>>> {
+        self.processes.borrow().get(&client).cloned()
+    }
+
+    /// Starts a task of a client.
+    pub(super) fn spawn(&mut self, client: usize, future: impl Future<Output = ()> + 'static) {
+        let task = self.tasks.insert(client, future);
+        self.poll(task);
+    }
+
+    /// Polls a task, and then its client's background task, so that it sees a request for an early heartbeat.
+    fn poll(&mut self, task: usize) {
+        let Some(client) = self.tasks.client_of(task) else { return };
+        if let left_us @ 1.. = self.tasks.frozen_for_us(client, self.now_us()) {
+            return self.network.borrow_mut().events.after(left_us, Event::Wake(task));
+        }
+        for task in [task].into_iter().chain(self.background.get(&client).copied()) {
+            self.network.borrow_mut().running = task;
+            self.tasks.poll(task);
+        }
+    }
+
+    /// Kills a client, and starts a new one with its number.
+    pub(super) fn restart_client(&mut self, client: usize) {
+        self.network.borrow_mut().disconnect(client);
+        self.tasks.cancel(client);
+        self.processes.borrow_mut().remove(&client);
+        self.start_client(client);
+    }
+
+    fn start_client(&mut self, client: usize) {
+        let (plan, network, processes) = (self.plans[client], Rc::clone(&self.network), Rc::clone(&self.processes));
+        let task = self.tasks.insert(client, async move {
+            let shared = Shared::new(Settings { near: plan.near, ..Settings::default() });
+            let transport = SimulatedTransport::new(client, &network, plan.ahead_us);
+            let backend = S::connect(&network, plan, transport, shared).await;
+            let process = Rc::new(Process::new(client, backend, network));
+            processes.borrow_mut().insert(client, Rc::clone(&process));
+            process.run_background().await;
+        });
+        self.background.insert(client, task);
+        self.network.borrow_mut().events.after(0, Event::Wake(task));
+    }
+}

@@ -1,0 +1,85 @@
+//! The leases and guards of a deployment's fills, step by step on a modelled server.
+
+use distributed_consistent_cache::Config;
+use distributed_consistent_cache::model::lifetime::Lifetime;
+use distributed_consistent_cache::model::value::{Form, Value};
+use distributed_consistent_cache::model::write::Write;
+use distributed_consistent_cache::remote::backend::{Backend, WriteOptions};
+use distributed_consistent_cache::remote::client::fill::Fill;
+use distributed_consistent_cache::remote::protocol::request::FILL_LEASE_MS;
+use distributed_consistent_cache::remote::protocol::transport::Transport;
+use distributed_consistent_cache::simulation::servers::direct::Direct;
+use distributed_consistent_cache::store::fill::Computed;
+use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::values::ValueCodec;
+
+use crate::fleet::{at, key};
+use crate::recovery::{TestClient, connect};
+
+fn two_clients() -> [TestClient; 2] {
+    let servers = Direct::new(1);
+    [connect(&servers), connect(&servers)]
+}
+
+/// The fill that a read of the key begins, if any.
+fn miss(client: &TestClient) -> Option<Fill> {
+    let (found, fill) = block_on(client.get_or_begin_fill(key("key"), &[])).expect("open").expect("it applies");
+    assert_eq!(found, None);
+    fill
+}
+
+fn refresh(client: &TestClient) -> Fill {
+    block_on(client.begin_fills(&[key("key")])).expect("open").remove(0)
+}
+
+/// Ends a fill, and returns whether its value was stored.
+fn store(client: &TestClient, fill: Fill) -> bool {
+    let (value, timestamp) = ((b"computed".to_vec(), Form::Raw), fill.start.timestamp);
+    let computed = Computed { value, timestamp, lifetime: Lifetime::NONE, tags: Vec::new() };
+    let codec = ValueCodec::new(&Config::new(1, None).expect("valid"));
+    block_on(client.end_fills(&codec, vec![(fill, Some(computed))])).expect("open").remove(0).expect("answered")
+}
+
+#[test]
+fn only_the_first_miss_gets_a_fill() {
+    let [first, second] = two_clients();
+    let fill = miss(&first).expect("the lease is free");
+    assert!(miss(&second).is_none());
+    assert!(store(&first, fill));
+}
+
+#[test]
+fn dropped_fill_releases_its_lease_in_the_background() {
+    let [first, second] = two_clients();
+    drop(miss(&first));
+    block_on(first.tick(&mut None, || {}, || {}));
+    assert!(miss(&second).is_some());
+}
+
+#[test]
+fn long_computation_keeps_its_lease() {
+    let [first, second] = two_clients();
+    let fill = miss(&first).expect("the lease is free");
+    for _ in 0..12 {
+        block_on(first.backend.transport().sleep(FILL_LEASE_MS / 10));
+        block_on(first.tick(&mut None, || {}, || {}));
+    }
+    assert!(miss(&second).is_none());
+    assert!(store(&first, fill));
+}
+
+#[test]
+fn miss_that_learns_of_a_clear_can_store_its_value() {
+    let [filler, other] = two_clients();
+    block_on(other.clear()).expect("cleared");
+    assert!(store(&filler, miss(&filler).unwrap_or_else(|| refresh(&filler))));
+}
+
+#[test]
+fn refresh_replaces_a_value_from_a_faster_clock() {
+    let [filler, other] = two_clients();
+    let ahead = at(other.backend.time_us() + 1_000_000);
+    let put = Write::put(key("key"), ahead, Value::new(b"old").expect("valid")).by_clock(true);
+    assert!(block_on(other.write(put, &WriteOptions::default())).expect("answered").newest);
+    assert!(store(&filler, refresh(&filler)));
+}
