@@ -1,7 +1,8 @@
-"""A row that counts the instructions of `get` and `put` in two builds. Unlike times, counts do not depend on load.
+"""A row that counts the instructions of `get` and `put` in two builds.
 
 Each build is a folder with an unpacked wheel. It runs once under callgrind, which writes the count of all threads
 since the last mark whenever the program calls `getppid`. The kernel's and the server's instructions are not counted.
+On a server, the counts include heartbeats and grow by a few percent under load, so both builds run at the same time.
 """
 
 import os
