@@ -18,6 +18,7 @@ mod recovery;
 mod remove;
 mod tick;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,7 +99,9 @@ impl<B: Backend> Client<B> {
         quorum: Option<Quorum>,
     ) -> Result<Vec<Result<Lookup, Error>>, Error> {
         self.backend.ready().await?;
-        Ok(self.read_through(keys, self.backend.read_many(keys, Fetch::Value, quorum)).await)
+        // Pinned here, so that the layers below hold a pointer instead of a copy each.
+        let read = pin!(self.backend.read_many(keys, Fetch::Value, quorum));
+        Ok(self.read_through(keys, read).await)
     }
 
     /// Runs a read of these keys, and fills the near cache from its results.

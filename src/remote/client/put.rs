@@ -1,6 +1,6 @@
 //! The puts that callers make: `put`, with or without a condition or tags, and `put_many`. The third way to store a value is a fill.
 
-use super::Client;
+use super::{Client, single};
 use crate::model::config::Quorum;
 use crate::model::error::{Error, short};
 use crate::model::key::Key;
@@ -124,7 +124,8 @@ impl<B: Backend> Client<B> {
             self.invalidate(write.key);
             return Ok(Outcome { newest: false, was_live: false, reached: 0 });
         }
-        self.count_write(&write, self.write(write, &WriteOptions { quorum, ..WriteOptions::default() }).await)
+        let written = self.write_many(&[write], &WriteOptions { quorum, ..WriteOptions::default() }).await;
+        self.count_write(&write, written.and_then(single))
     }
 
     /// Applies many writes: with one message per server, unless one has a condition or is too large.
