@@ -102,6 +102,9 @@ class AsyncCache(Generic[_Value]):
     ({'name': 'Ada'}, 1)
     """
 
+    # `__dict__` lets a test patch a method of one instance.
+    __slots__ = ("__dict__", "__weakref__", "_drivers", "cache")
+
     cache: Cache[_Value]
     """The wrapped `Cache`."""
 
