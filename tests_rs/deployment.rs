@@ -110,6 +110,11 @@ fn overtaken_heartbeat_still_shows_the_servers_clock() {
 }
 
 #[test]
+fn clear_tag_changes_the_markers_timestamp_after_a_clock_went_back() {
+    assert_eq!(deployment::run(8_294, Full).err(), None);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed, Full);

@@ -81,6 +81,13 @@ impl Writing<'_> {
             let is_retried = may_retry && writes::outrank(&mut self.write, newer, options);
             return (!is_retried).then(|| Ok(self.rejected(!newer.is_over(now_ms))));
         }
+        // Clocks that have gone back count up from the same timestamp. A tag is cleared only if the timestamp of its marker changes,
+        // so the caller must repeat this put with a new one.
+        let is_plain_put = self.write.value.is_some() && self.write.only == Condition::Always && self.guard.is_none();
+        let is_tied = |stored: Header| stored.version.timestamp == version.timestamp && stored.version != version;
+        if self.write.by_clock && is_plain_put && stored.is_some_and(is_tied) {
+            return Some(Ok(self.rejected(true)));
+        }
         let was_live = stored.is_some_and(|stored| stored.version < version && !stored.is_over(now_ms));
         Some(Ok(WriteOutcome { version, newest: true, was_live, reached: 1 }))
     }
