@@ -63,7 +63,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
         14 => Request::ReadMarker(number),
         15 if chance.permille(500) => Request::Purge(key.into(), clear),
         15 if chance.permille(500) => Request::ProbeWrite(number),
-        15 => Request::SetSweep(number, Sweep { cleared_ms: clear.written_ms, cursor: chance.bits() }),
+        15 => Request::SetSweep(number, Sweep { cleared_ms: clear.written_ms, cursor: chance.bits(), run: 7 }),
         16 if chance.permille(300) => Request::SetHistory(number, chance.bits()),
         16 if chance.permille(300) => Request::ReadHistory(number),
         0 => Request::Read(key.into()),

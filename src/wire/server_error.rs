@@ -166,6 +166,8 @@ impl ServerErrorKind {
             "READONLY" => Self::Replica,
             "DENIED" => Self::Protected,
             "NOPROTO" => Self::TooOld,
+            // Dragonfly and Upstash.
+            _ if error.contains("Out of memory") || has("capacity quota exceeded") => Self::OutOfMemory,
             _ if rest.starts_with("max number of clients") => Self::TooManyClients,
             _ if has("invalid bulk length") || has("exceeds maximum allowed size") || has("max request size") => {
                 Self::TooLarge
@@ -198,6 +200,11 @@ impl ServerError {
         let text = String::from_utf8_lossy(error);
         let said = text.split(ECHO).next().unwrap_or_default();
         Self { kind: ServerErrorKind::of(said), said: said.to_owned() }
+    }
+
+    /// Whether the server has no room for a write.
+    pub fn says_full(&self) -> bool {
+        self.kind == ServerErrorKind::OutOfMemory
     }
 
     pub(super) fn found(kind: ServerErrorKind, said: impl Into<String>) -> Self {
@@ -251,6 +258,8 @@ mod tests {
         for (error, kind, trouble) in [
             ("LOADING Valkey is loading the dataset in memory", ServerErrorKind::Loading, Trouble::Passing),
             ("OOM command not allowed when used memory > 'maxmemory'.", ServerErrorKind::OutOfMemory, Trouble::Writes),
+            ("ERR Out of memory", ServerErrorKind::OutOfMemory, Trouble::Writes),
+            ("ERR DB capacity quota exceeded. Threshold: 256MB", ServerErrorKind::OutOfMemory, Trouble::Writes),
             ("NOREPLICAS Not enough good replicas to write.", ServerErrorKind::NoReplicas, Trouble::Writes),
             (
                 "ERR Error running script (call to f_1): @user_script:1: @user_script: 1: -READONLY You can't write",

@@ -15,10 +15,10 @@ from helpers import wait_until
 class Site:
     """One server, or a fleet in which each server has every key."""
 
-    def __init__(self, stack, size, options):
+    def __init__(self, stack, size, options, executable=None):
         self._stack, self.servers = stack, []
         for _ in range(size):
-            self.servers.append(servers.Server(*options))
+            self.servers.append(servers.Server(*options, executable=executable))
             stack.callback(self.servers[-1].kill)
 
     def connect(self, **options):
@@ -70,7 +70,7 @@ def wait_until_live(cache):
 def start():
     """`start(2, "--maxmemory", "8mb")` is a `Site` of two servers."""
     with contextlib.ExitStack() as stack:
-        yield lambda size, *options: Site(stack, size, options)
+        yield lambda size, *options, executable=None: Site(stack, size, options, executable)
 
 
 @pytest.fixture(params=[1, 2], ids=["single", "fleet"])

@@ -47,3 +47,43 @@ def test_server_that_only_evicts_is_not_reported_cold(start, policy):
         time.sleep(0.02)
     assert all(b"evicted_keys:0\r" not in stats for stats in site.ask("INFO", "stats"))
     assert "server_cold" not in events
+
+
+def test_large_batch_of_computed_results_is_stored_with_a_tag_for_each(site, style):
+    cache, keys = site.connect(), [f"row {number}" for number in range(1200)]
+    load = style.function(lambda missing: dict.fromkeys(missing[600:], 1))
+    style.run(style.of(cache).get_or_compute_many(keys, load, ttl=86_400, tags=lambda key: [key]))
+    assert list(site.connect().get_many(keys)) == keys[600:]
+    assert min(cache.ttl(f"dcc:tag:{key}") for key in (keys[600], keys[-1])) > 86_400
+
+
+@pytest.mark.timing
+def test_100_000_computed_results_are_stored_within_the_default_timeout(start, style):
+    site = start(1)
+    cache, keys = site.connect(timeout=0.25), [f"row {number}" for number in range(100_000)]
+
+    def load(missing):
+        # Long enough for the leases to be renewed.
+        time.sleep(3)
+        return dict.fromkeys(missing, 1)
+
+    style.run(style.of(cache).get_or_compute_many(keys, style.function(load), ttl=600))
+    assert len(site.connect(near=None).get_many(keys)) == len(keys)
+
+
+def test_sweep_after_a_clear_begins_again_on_a_restarted_server(start):
+    site = start(1)
+    (server,), cache = site.servers, site.connect(near=None)
+    cache.put_many(dict.fromkeys(map("row {}".format, range(25_000)), 1))
+    cache.clear()
+
+    def is_saved_midway():
+        # One tick sweeps at most 20,000 keys, and the next one comes a second later.
+        sweep = server.ask("HGET", "dcc:~ledger", "sweep") or b"0 0"
+        return sweep.split()[1] != b"0" and server.ask("SAVE")
+
+    wait_until(is_saved_midway)
+    with site.down():
+        pass
+    wait_until(lambda: b"loading:0" in server.ask("INFO", "persistence").split())
+    wait_until(lambda: server.ask("KEYS", "dcc:row*") == [], seconds=60)

@@ -5,6 +5,7 @@ import contextlib
 import pytest
 
 import outside
+import servers
 import topologies
 from distributed_consistent_cache import Cache
 from helpers import wait_until
@@ -79,3 +80,20 @@ def test_clients_agree_on_who_decides_incr_after_a_pause(start, run_threads):
 
         numbers = [number for own in run_threads(3, count) for number in own]
         assert len(set(numbers)) == len(numbers)
+
+
+def test_member_that_becomes_a_replica_is_down_for_a_client_that_only_reads(start):
+    site = start(2)
+    cache, keys = site.connect(near=None), [f"row {number}" for number in range(100)]
+    cache.put_many(dict.fromkeys(keys, 1))
+    demoted = site.servers[1]
+
+    def status():
+        return next(server for server in cache.servers() if server.address == demoted.url)
+
+    # Without a link to its primary, it keeps its data and its connections.
+    demoted.ask("REPLICAOF", "127.0.0.1", servers.free_port())
+    wait_until(lambda: status().state == "down" and "replica" in " ".join(status().advice))
+    assert len(cache.get_many(keys)) == len(keys)
+    demoted.ask("REPLICAOF", "NO", "ONE")
+    wait_until_live(cache)

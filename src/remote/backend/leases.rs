@@ -18,6 +18,10 @@ const RENEW_EVERY_US: u64 = FILL_LEASE_MS * 1000 / 4;
 /// A computation that hangs keeps other processes waiting for at most this long. Its guard is still renewed.
 const EXCLUSIVE_US_MAX: u64 = 600_000_000;
 
+/// The most leases that one tick renews, so that a huge batch does not hold up heartbeats. The guards of half a million fills
+/// are still renewed before they expire.
+const RENEWALS_MAX: usize = 10_000;
+
 /// The header that a key had on each of its servers when a fill began. The fill is stored only if they are unchanged. A put, a
 /// remove and an eviction all change them.
 pub type Guard = SmallVec<[(NodeId, Header); 2]>;
@@ -91,18 +95,26 @@ impl Leases {
         self.0.lock().get_mut(&holder).map(|held| held.is_abandoned = true).is_some()
     }
 
-    /// The leases to renew or release now: key, holder, duration, and whether the guard is renewed too.
+    /// The leases to renew or release now, those that have waited longest if there are too many: key, holder, duration, and whether the guard is renewed too.
     pub fn take_due(&self, now_us: u64) -> Vec<(Box<[u8]>, u64, u64, bool)> {
-        let mut due = Vec::new();
-        self.0.lock().retain(|&holder, held| {
-            if held.is_abandoned || now_us >= held.renewed_us + RENEW_EVERY_US {
-                let is_exclusive = !held.is_abandoned && now_us < held.began_us + EXCLUSIVE_US_MAX;
-                due.push((held.key.clone(), holder, if is_exclusive { FILL_LEASE_MS } else { 0 }, !held.is_abandoned));
-                held.renewed_us = now_us;
+        let mut all = self.0.lock();
+        let is_due = |held: &Held| held.is_abandoned || now_us >= held.renewed_us + RENEW_EVERY_US;
+        let mut due: Vec<_> =
+            all.iter().filter(|of| is_due(of.1)).map(|(&holder, held)| (held.renewed_us, holder)).collect();
+        if due.len() > RENEWALS_MAX {
+            due.select_nth_unstable(RENEWALS_MAX);
+            due.truncate(RENEWALS_MAX);
+        }
+        let take = |(_, holder)| {
+            let held = all.get_mut(&holder)?;
+            if held.is_abandoned {
+                return Some((all.remove(&holder)?.key, holder, 0, false));
             }
-            !held.is_abandoned
-        });
-        due
+            held.renewed_us = now_us;
+            let is_exclusive = now_us < held.began_us + EXCLUSIVE_US_MAX;
+            Some((held.key.clone(), holder, if is_exclusive { FILL_LEASE_MS } else { 0 }, true))
+        };
+        due.into_iter().filter_map(take).collect()
     }
 
     /// Forgets the parent's computations, in a forked child.

@@ -27,6 +27,9 @@ use crate::remote::protocol::transport::Transport;
 use crate::store::fill::{Computed, FillStart};
 use crate::values::{Packed, ValueCodec};
 
+/// Each renewal is a script call, and a round trip must end well within the timeout.
+const RENEWALS_PER_TRIP: usize = 500;
+
 /// A hit, or a miss and perhaps its fill.
 pub type ValueOrFill = (Option<Record<'static>>, Option<Fill>);
 
@@ -227,13 +230,12 @@ impl<B: Backend> Client<B> {
             Some(LeaseRequest { key: Key::new(key).ok()?, holder: *holder, ms: *ms, guards: *guards })
         });
         let requests: Vec<_> = requests.collect();
-        if requests.is_empty() {
-            return;
+        for requests in requests.chunks(RENEWALS_PER_TRIP) {
+            self.backend.lease(requests).await;
+            // A renewal may have come after the release.
+            let ended = requests.iter().filter(|request| request.ms > 0 && !leases.contains(request.holder));
+            self.release_leases(&ended.map(|request| (request.key, request.holder)).collect::<Vec<_>>()).await;
         }
-        self.backend.lease(&requests).await;
-        // A renewal may have come after the release.
-        let ended = requests.iter().filter(|request| request.ms > 0 && !leases.contains(request.holder));
-        self.release_leases(&ended.map(|request| (request.key, request.holder)).collect::<Vec<_>>()).await;
     }
 
     /// Takes a key's lease for `ms` milliseconds without a guard, and does not renew it; 0 releases it. Returns whether `holder`

@@ -14,7 +14,7 @@ use crate::remote::backend::{Backend, writes};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::Header;
 use crate::remote::protocol::request::{ClearState, LeaseKind, MetadataKey, Request, Response, Sweep};
-use crate::remote::protocol::transport::{Transport, TransportError};
+use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 
 /// The sweep lease is renewed every second. If its holder dies, another client continues after this time.
 const LEASE_MS: u64 = 3_000;
@@ -78,7 +78,10 @@ impl<T: Transport> Deployment<T> {
             }
             match state.sweep.filter(|sweep| sweep.cleared_ms >= cleared.written_ms) {
                 Some(Sweep { cursor: 0, .. }) => {}
-                sweep => sweeps.push((primary.id(), number, sweep.map_or(0, |sweep| sweep.cursor))),
+                begun => {
+                    let sweep = Sweep { cleared_ms: cleared.written_ms, ..begun.unwrap_or_default() };
+                    sweeps.push((primary.id(), number, sweep));
+                }
             }
         }
         if !sweeps.is_empty() {
@@ -92,30 +95,46 @@ impl<T: Transport> Deployment<T> {
         let has_lease = replies.last().is_some_and(|reply| matches!(reply.response, Ok(Response::Lease(true))));
         let Some(cleared) = layout.cleared.filter(|_| has_lease) else { return };
         let share_us = SWEEP_US / sweeps.len() as u64;
-        for (server, number, cursor) in sweeps {
-            self.sweep((server, number), cleared, cursor, self.now_us() + share_us).await;
+        for (server, number, sweep) in sweeps {
+            self.sweep((server, number), cleared, sweep, self.now_us() + share_us).await;
         }
     }
 
-    /// Deletes cleared records of one primary from `cursor` on, and stores how far it got.
-    async fn sweep(&self, (server, number): (NodeId, MetadataKey), cleared: Header, mut cursor: u64, until_us: u64) {
+    /// Continues the sweep of one primary, and stores how far it got.
+    async fn sweep(&self, (server, number): (NodeId, MetadataKey), cleared: Header, mut sweep: Sweep, until_us: u64) {
         for _ in 0..SWEEP_PAGES {
-            let Some((keys, next)) = self.scan(server, cursor).await else { return };
+            let mut page = self.scan_page(server, sweep.cursor).await;
+            if sweep.cursor != 0 && page.as_ref().is_some_and(|&(.., run)| run != sweep.run) {
+                // The cursor is from before a restart or a failover. Continuing from it would skip keys.
+                page = self.scan_page(server, 0).await;
+            }
+            let Some((keys, next, run)) = page else { return };
             let purges = keys.into_iter().map(|key| Request::Purge(Cow::Owned(key), cleared)).collect();
-            if !self
-                .route(purges, Mode::Background)
-                .await
-                .iter()
-                .all(|reply| matches!(reply.response, Ok(Response::Done)))
-            {
+            let replies = self.route(purges, Mode::Background).await;
+            if !replies.iter().all(|reply| matches!(reply.response, Ok(Response::Done))) {
                 return;
             }
-            cursor = next;
-            if cursor == 0 || self.now_us() >= until_us {
+            sweep = Sweep { cursor: next, run: if next == 0 { 0 } else { run }, ..sweep };
+            if next == 0 || self.now_us() >= until_us {
                 break;
             }
         }
-        self.route(vec![Request::SetSweep(number, Sweep { cleared_ms: cleared.written_ms, cursor })], Mode::Plain)
-            .await;
+        self.route(vec![Request::SetSweep(number, sweep)], Mode::Plain).await;
+    }
+
+    /// A page of keys, the next cursor, and the [`Sweep::run`] of the server that answered.
+    async fn scan_page(&self, server: NodeId, cursor: u64) -> Option<(Vec<Vec<u8>>, u64, u64)> {
+        let batch = ServerBatch::new(server, vec![Request::Hello, Request::Replication, Request::Scan(cursor)]);
+        let responses = self.transport.execute(vec![batch]).await.pop()?.reply.ok()?.responses;
+        let Ok([Response::Hello(hello), replication, Response::Keys(keys, next)]) = <[_; 3]>::try_from(responses)
+        else {
+            return None;
+        };
+        let run = match replication {
+            // Dragonfly has no `run_id`.
+            Response::Replication(Some(replication)) if hello.run == 0 => replication.id,
+            _ => hello.run,
+        };
+        Some((keys, next, run))
     }
 }

@@ -114,7 +114,7 @@ impl<T: Transport> Deployment<T> {
         let Reply { server, response, .. } = self.after_reads(&[], request).await.1;
         match response {
             Ok(Response::Edited(edited)) => Ok(*edited),
-            Ok(Response::Failed(error)) if error.said.contains("OOM ") => Err(writes::no_room(server, counter.key)),
+            Ok(Response::Failed(error)) if error.says_full() => Err(writes::no_room(server, counter.key)),
             other => Err(failure(server, counter, other)),
         }
     }

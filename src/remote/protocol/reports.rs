@@ -72,12 +72,14 @@ pub struct Hello {
 }
 
 /// The progress of deleting the records that a clear invalidated on one server. Any client can continue it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sweep {
     /// The `written_ms` of the clear.
     pub cleared_ms: u64,
     /// The `SCAN` cursor to continue from. 0 when the sweep is complete.
     pub cursor: u64,
+    /// Identifies the server process that gave the cursor: each process has its own order of keys. 0 without a cursor.
+    pub run: u64,
 }
 
 /// The contents of a metadata key that a deployment uses.

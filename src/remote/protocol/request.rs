@@ -208,6 +208,13 @@ pub enum LeaseKind {
     Change,
 }
 
+impl LeaseKind {
+    /// Whether it is for computing a value. A full server grants such a lease without storing it.
+    pub const fn is_fill(self) -> bool {
+        matches!(self, Self::Fill(_) | Self::FillInSlot(..))
+    }
+}
+
 /// The server that a resync is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {

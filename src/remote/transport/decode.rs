@@ -266,8 +266,8 @@ fn time_us<'r>(replies: &mut impl Iterator<Item = Reply<'r>>) -> Option<u64> {
 }
 
 fn sweep(text: &str) -> Option<Sweep> {
-    let (cleared_ms, cursor) = text.split_once(' ')?;
-    Some(Sweep { cleared_ms: cleared_ms.parse().ok()?, cursor: cursor.parse().ok()? })
+    let mut numbers = text.split(' ').map(|word| word.parse().ok());
+    Some(Sweep { cleared_ms: numbers.next()??, cursor: numbers.next()??, run: numbers.next().unwrap_or(Some(0))? })
 }
 
 /// The users' keys in a page of `SCAN`.

@@ -247,8 +247,8 @@ impl Encoder<'_> {
             }
             Request::Lease { kind, holder, ms } => {
                 let command =
-                    self.call(Script::Lease, &[&keyspace.lease(*kind)], 2).argument(holder.to_string().as_bytes());
-                command.number(*ms as i64);
+                    self.call(Script::Lease, &[&keyspace.lease(*kind)], 3).argument(holder.to_string().as_bytes());
+                command.number(*ms as i64).argument(if kind.is_fill() { b"1" } else { b"" });
             }
             Request::Guard(key, placeholder, cleared) => {
                 self.call(Script::Guard, &[&keyspace.of(key).concat()], 2).argument(&placeholder.to_bytes());
@@ -319,7 +319,9 @@ impl Encoder<'_> {
             }
             Request::SetSweep(number, sweep) => {
                 let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number)).argument(b"sweep");
-                command.argument(format!("{} {}", sweep.cleared_ms, sweep.cursor).as_bytes());
+                // Earlier releases parse only two words. They must recognize a complete sweep.
+                let run = if sweep.run == 0 { String::new() } else { format!(" {}", sweep.run) };
+                command.argument(format!("{} {}{run}", sweep.cleared_ms, sweep.cursor).as_bytes());
             }
             Request::ProbeWrite(number) => {
                 self.into

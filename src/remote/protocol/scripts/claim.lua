@@ -37,7 +37,5 @@ end
 if not lease then return '1' .. (held or '') end
 local other = redis.call('GET', lease)
 if other and other ~= holder then return '0' .. (held or '') end
--- After this write, a full server accepts the next one too: see even_if_full.
-if other or ms ~= '0' then redis.call('DEL', lease) end
-if ms ~= '0' then redis.call('SET', lease, holder, 'PX', ms) end
+if other or ms ~= '0' then set_fill_lease(lease, holder, ms) end
 return '1' .. (held or '')

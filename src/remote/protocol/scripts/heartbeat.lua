@@ -10,8 +10,12 @@ local memory = redis.pcall('INFO', 'memory')
 local function said(what) return type(memory) == 'string' and memory:match(what) or '' end
 local known = redis.call('HMGET', KEYS[1], 'filled', 'cleared', 'promoted')
 
--- A server that was promoted since its last resync may have older data, even under the same run_id.
+-- A demoted server keeps its connections and answers reads. Without this, only a client that writes would notice.
 local replication = redis.pcall('INFO', 'replication')
+local role = type(replication) == 'string' and replication:match('role:(%a+)')
+if role == 'slave' or role == 'replica' then return redis.error_reply('READONLY the server has become a replica') end
+
+-- A server that was promoted since its last resync may have older data, even under the same run_id.
 local promoted = type(replication) == 'string' and replication:match('master_replid2:(%x+).-second_repl_offset:%d')
 if promoted then promoted = promoted .. ' ' .. replication:match('second_repl_offset:(%d+)') end
 if promoted and promoted ~= known[3] then

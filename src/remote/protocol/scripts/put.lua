@@ -40,6 +40,9 @@ local function now_us(header)
   return time_us or timestamp_us(header)
 end
 
+-- A full server rejects only a script's first write. After a DEL it would accept the rest of the batch.
+local is_full = false
+
 -- Returns the answer for one record and, unless that was rejected, the header that the key has now.
 local function put(key, record, keep_ms, condition)
   local held, new, is_copy = header_of(key), header_in(record), condition == 'copy'
@@ -75,7 +78,8 @@ local function put(key, record, keep_ms, condition)
   if replaces_value and not has_metadata and by_clock and is_plain and written_ms(held) > written_ms(new) then
     record = with_written_ms(record, written_ms(held))
   end
-  local failure = store(key, record, keep_ms, replaces_value)
+  local failure = is_full and 'room' or store(key, record, keep_ms)
+  if failure == 'room' then is_full, failure = true, store_on_full(key, record, keep_ms, held, members > 0) end
   if failure then return failure end
   return held or '', new
 end

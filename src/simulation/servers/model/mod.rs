@@ -220,7 +220,7 @@ impl Server {
             Request::Lease { kind, holder, ms } => {
                 let held = self.memory.leases.get(&kind);
                 let is_free = held.is_none_or(|&(other, until_us)| other == holder || until_us <= now_us);
-                if is_free {
+                if is_free && !(self.is_full && kind.is_fill() && ms > 0) {
                     self.memory.leases.insert(kind, (holder, now_us + ms * 1000));
                 }
                 Response::Lease(is_free)
@@ -251,7 +251,7 @@ impl Server {
             Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
             Request::ProbeWrite(number) => {
-                self.memory.metadata_mut(number).sweep.get_or_insert(Sweep { cleared_ms: 0, cursor: 0 });
+                self.memory.metadata_mut(number).sweep.get_or_insert_default();
             }
             other => unreachable!("{other:?} is not about stored data"),
         }

@@ -61,12 +61,13 @@ impl Server {
             is_newer = put.only != Condition::Copy;
             put.record.header.written_ms = new.written_ms.max(held.written_ms + 1);
         }
-        if is_newer && self.is_full {
+        let is_remove = put.record.header.is_remove();
+        if is_newer && self.is_full && !(is_remove && held.is_some()) {
             if held.is_some_and(|held| !held.is_remove()) {
                 self.forget(&put.key);
             }
             remember(&mut self.refused, &put.key, version);
-            return PutResult::NoRoom;
+            return if is_remove && put.missed.is_empty() { PutResult::Before(None) } else { PutResult::NoRoom };
         }
         let newest = held.filter(|_| !is_newer).unwrap_or(put.record.header);
         put.missed.iter().for_each(|member_id| self.note(*member_id, &put.key, newest));

@@ -18,6 +18,27 @@ local function header_of(key)
   return false
 end
 
+-- Whether an error says that the server is full, in the words of Redis and Valkey, of Dragonfly, or of Upstash.
+local function says_full(text)
+  return text:find('OOM ', 1, true) or text:find('Out of memory', 1, true) or text:find('capacity quota exceeded', 1, true)
+end
+
+-- Sets a key, with a TTL unless that is ''. Returns nil, 'room' if the server is full, or an error reply.
+local function store(key, bytes, keep_ms)
+  local done
+  if keep_ms == '' then done = redis.pcall('SET', key, bytes) else done = redis.pcall('SET', key, bytes, 'PX', keep_ms) end
+  if not done.err then return nil end
+  return says_full(done.err) and 'room' or redis.error_reply(done.err)
+end
+
+-- Takes, renews or, for '0' milliseconds, releases the lease of a fill. A full server stores none: a batch would push it far
+-- past its limit, and nothing is gained by waiting for a value that cannot be stored either.
+local function set_fill_lease(lease, holder, ms)
+  if ms == '0' then return redis.call('DEL', lease) end
+  local failure = store(lease, holder, ms)
+  if failure and failure ~= 'room' then error(failure) end
+end
+
 -- Keeps a record for at least the lease of a fill. Readers go by its header, so this does not extend a value's life.
 local function outlast_lease(key)
   local left_ms = redis.pcall('PTTL', key)

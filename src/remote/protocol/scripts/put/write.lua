@@ -6,13 +6,18 @@ local function takes_timestamp(new, held) return not is_placeholder(held) and (h
 -- A repeat of a remove must change the header, to cancel fills.
 local function repeated_remove(new, held) return with_written_ms(new, math.max(written_ms(new), written_ms(held) + 1)) end
 
--- Stores a record. Returns nil, or the answer for a write that failed.
-local function store(key, record, keep_ms, replaces_value)
-  local done
-  if keep_ms == '' then done = redis.pcall('SET', key, record) else done = redis.pcall('SET', key, record, 'PX', keep_ms) end
-  if not done.err then return nil end
-  if not done.err:find('OOM ', 1, true) then return redis.error_reply(done.err) end
-  -- A miss is better than a stale value. A tombstone stays.
-  if replaces_value then redis.call('DEL', key) end
-  return 'room'
+-- A write to a full server. Returns nil if it counts as done, or 'room'.
+local function store_on_full(key, record, keep_ms, held, needs_hints)
+  if not is_tombstone(record) then
+    -- A miss is better than a stale value. A tombstone stays.
+    if held and not is_tombstone(held) then redis.call('DEL', key) end
+    return 'room'
+  end
+  -- A tombstone takes no more room than what it replaces. After the DEL, most servers accept it: see even_if_full.
+  if held then
+    redis.call('DEL', key)
+    if not store(key, record, keep_ms) then return nil end
+  end
+  -- The key is gone, as if its tombstone had been evicted. A member that missed the remove would still have the value.
+  if needs_hints then return 'room' end
 end
