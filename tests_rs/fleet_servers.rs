@@ -17,6 +17,7 @@ use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::connect::Options;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
+use distributed_consistent_cache::remote::protocol::durability::StoredEpoch;
 use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit};
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
@@ -66,6 +67,10 @@ fn ask(chance: &mut Chance) -> Request<'static> {
         15 => Request::SetSweep(number, Sweep { cleared_ms: clear.written_ms, cursor: chance.bits(), run: 7 }),
         16 if chance.permille(300) => Request::SetHistory(number, chance.bits()),
         16 if chance.permille(300) => Request::ReadHistory(number),
+        16 if chance.permille(300) => {
+            Request::SetEpoch(number, StoredEpoch { history_id: chance.bits(), began_us: chance.bits() })
+        }
+        16 if chance.permille(300) => Request::ReadEpoch(number),
         0 => Request::Read(key.into()),
         1 => Request::Head(key.into()),
         2 => Request::Forget(key.into(), header),

@@ -21,6 +21,7 @@ from pathlib import Path as _Path
 __path__.append(str(_Path(__path__[0], "_compat")))
 
 try:
+    from . import _exit as _exit
     from . import _verbs as _verbs
     from . import namespace as namespace
     from ._core import (

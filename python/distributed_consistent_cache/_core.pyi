@@ -224,6 +224,9 @@ def _seconds(name: str, given: _Seconds) -> float:
     seconds, or math.inf for no expiry.
     """
 
+def _deliver_pending() -> None:
+    """Retries the pending invalidations of all caches, for a few seconds at most."""
+
 def _break_down(detached: bool) -> None:
     """Raises InternalError, as a bug in this package would. For tests."""
 

@@ -27,6 +27,9 @@ const NEVER_MS: u64 = (1 << ENDS_BITS) - 1;
 /// The high bits count how often the TTL was shortened: up to two million times for one write.
 const SHORTENED_MAX: u64 = (1 << (u64::BITS - ENDS_BITS)) - 1;
 
+/// A computed result on a server starts its count here. That marks it in a way that every release reads and keeps.
+const RESULT_FROM: u64 = SHORTENED_MAX.div_ceil(2);
+
 /// The longest TTL: 100 years of 365 days.
 pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
@@ -63,6 +66,24 @@ impl Lifetime {
     pub fn after(self, other: Self) -> Option<Self> {
         let shortened = other.shortened() + u64::from(self.expires_at_ms() < other.expires_at_ms());
         (shortened <= SHORTENED_MAX).then(|| Self::of(shortened, self.expires_at_ms()))
+    }
+
+    /// This expiry time for a computed result, which recovery may drop.
+    #[must_use]
+    pub fn of_result(self) -> Self {
+        Self::of(RESULT_FROM, self.expires_at_ms())
+    }
+
+    /// This lifetime without the mark of [`Lifetime::of_result`].
+    #[must_use]
+    pub fn of_stored_value(self) -> Self {
+        Self::of(self.shortened() % RESULT_FROM, self.expires_at_ms())
+    }
+
+    /// Whether it comes from [`Lifetime::of_result`].
+    #[inline]
+    pub const fn is_of_result(self) -> bool {
+        self.shortened() >= RESULT_FROM
     }
 
     /// This lifetime with an expiry `ms` earlier, as if it had been set by a clock that is this far behind.
@@ -145,6 +166,14 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn result_is_marked_by_the_top_bit_and_stays_one_after_a_touch() {
+        let result = Lifetime::new(0, Some(9 * SECOND)).of_result();
+        assert_eq!(u64::from_le_bytes(result.to_bytes()), 1 << 63 | 9_000);
+        assert!(Lifetime::new(0, Some(SECOND)).after(result).is_some_and(Lifetime::is_of_result));
+        assert!(!Lifetime::NONE.is_of_result() && !Lifetime::NONE.of_result().expires());
+    }
 
     #[test]
     fn ttl_set_last_wins_over_any_earlier_one() {

@@ -107,6 +107,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(urls::urls_use_network, module)?)?;
     module.add_function(wrap_pyfunction!(urls::urls_timeout, module)?)?;
     module.add_function(wrap_pyfunction!(given::mask_tokens, module)?)?;
+    module.add_function(wrap_pyfunction!(runtime::process::deliver_pending, module)?)?;
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;
     module.add_function(wrap_pyfunction!(timestamps::seconds, module)?)?;
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;

@@ -2,7 +2,7 @@
 //!
 //! It holds the client, which has every operation on keys, and what a process adds to it: events, reports and background threads.
 //!
-//! Invariant: a forked child continues with its own connections and threads, and closing never waits for a server.
+//! Invariant: a forked child continues with its own connections and threads, and closing waits only for pending invalidations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -182,6 +182,11 @@ impl Servers {
         was_cut_off
     }
 
+    /// Retries pending invalidations for a few seconds at most, before the process ends or the cache is closed.
+    pub fn deliver_pending(&self) {
+        block_on(self.client.deliver_pending());
+    }
+
     /// Calls `each` with every lock, so that `fork` can hold them all.
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(self.trackers.lock());
@@ -195,7 +200,9 @@ impl Servers {
         each(raw(&self.reported));
         each(self.client.profile.lock());
         let shared = self.backend().shared();
-        [shared.journal.lock(), shared.history.lock(), shared.leases.lock()].into_iter().for_each(each);
+        [shared.journal.lock(), shared.history.lock(), shared.epoch.lock(), shared.leases.lock()]
+            .into_iter()
+            .for_each(each);
     }
 
     /// Drops what refers to the parent's threads, in a forked child.
@@ -203,6 +210,8 @@ impl Servers {
         self.backend().in_child();
         self.trackers.in_child();
         self.backend().shared().leases.in_child();
+        // The parent waits for its own invalidations when it ends.
+        self.backend().shared().journal.give_up();
         // The parent's request would keep this process from waking its own thread.
         self.backend().shared().take_heartbeat_request();
         self.client.near().inspect(|near| near.in_child());

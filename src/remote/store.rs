@@ -177,12 +177,7 @@ impl Store for Servers {
     }
 
     fn close(&self) {
-        let pending = self.backend().shared().journal.report().pending;
-        if pending > 0 && !self.is_closed() {
-            log::warn!(
-                "the cache was closed with {pending} invalidations that no server has acknowledged; their old values may still be served"
-            );
-        }
+        self.deliver_pending();
         self.publish_last();
         self.backend().shared().close();
         self.events.close();

@@ -15,6 +15,11 @@ pub fn is_function_marker(key: &[u8]) -> bool {
     key.starts_with(FUNCTION_MARKER)
 }
 
+/// Whether a key is the marker of a tag or of a memoized function.
+pub fn is_tag_marker(key: &[u8]) -> bool {
+    key.starts_with(b"dcc:tag:")
+}
+
 /// The remove for a value whose tag was invalidated. It is a copy of that invalidation, and so cancels no fill.
 pub fn stale_value_removal(key: Key<'_>, seen: Timestamp) -> Write<'_> {
     Write::remove(key, seen).only(Condition::Copy)

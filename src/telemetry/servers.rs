@@ -52,6 +52,6 @@ pub struct JournalReport {
     pub replays: u64,
     /// Entries that were dropped for room.
     pub overflows: u64,
-    /// Clears of the cache because dropped entries were needed, or because a clear had failed.
+    /// Clears that had failed, and that a retry has delivered.
     pub clears: u64,
 }

@@ -64,6 +64,6 @@ def test_a_fleet_keeps_its_invariants_under_random_faults(seed):
 
 @pytest.mark.timing
 @outside.needs("django_redis")
-@pytest.mark.parametrize("name", ["django-outages"])
+@pytest.mark.parametrize("name", ["django-outages", "django-failover"])
 def test_a_django_site_loses_no_more_sessions_or_counters_than_with_django_redis(name):
     check(name)

@@ -31,7 +31,10 @@ def test_failed_bulk_call_invalidates_the_keys_that_it_did_not_reach(site, style
     wait_until(lambda: cache.stats().journal["pending"] == 0)
     wait_until_live(cache)
     wait_until_live(reader)
-    assert (len(reader.get_many(removed)), len(reader.get_many(put))) == (0, 0)
+    assert reader.get_many(removed) == {}
+    # A put that was tried is written again. One that was not reached removes the old value.
+    values = reader.get_many(put)
+    assert ({value for value, _ in values.values()}, put[0] in values) == ({"new"}, True)
 
 
 @pytest.mark.slow

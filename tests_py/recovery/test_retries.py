@@ -86,7 +86,7 @@ def test_failed_clear_is_retried(site, style):
     wait_until(lambda: reader.get("row") == (None, -1))
 
 
-def test_refused_put_hides_the_old_value_and_its_retry_spares_a_later_write(site):
+def test_refused_put_is_written_again_and_its_retry_spares_a_later_write(site):
     cache, other = site.connect(), site.connect(near=None)
     cache.put_many({"row": "old", "written again": "old"}, 1)
     assert cache.get("row") == ("old", 1)
@@ -94,12 +94,11 @@ def test_refused_put_hides_the_old_value_and_its_retry_spares_a_later_write(site
     for key in ("row", "written again"):
         with pytest.raises(CacheError):
             cache.put(key, "new", 2)
-    assert cache.get("row") == (None, -1)
+    assert cache.get("row") == ("new", 2)
     site.ask("CONFIG", "SET", "min-replicas-to-write", 0)
     assert other.put("written again", "newest", 3)
     settle(cache, other)
-    assert other.get_many(["row", "written again"]) == {"written again": ("newest", 3)}
-    assert cache.put("row", "new", 2)
+    assert other.get_many(["row", "written again"]) == {"row": ("new", 2), "written again": ("newest", 3)}
 
 
 def test_failed_conditional_write_invalidates_nothing(site):
@@ -115,16 +114,18 @@ def test_failed_conditional_write_invalidates_nothing(site):
     wait_until(lambda: cache.get("row")[0] == "kept")
 
 
-def test_overflow_of_failed_invalidations_clears_the_cache(site):
+def test_overflow_of_failed_invalidations_drops_results_and_keeps_stored_values(site):
     cache, reader = site.connect(), site.connect(near=None)
     keys = [f"{number:01000}" for number in range(9000)]
-    cache.put_many(dict.fromkeys([keys[0], keys[-1]], "old"))
+    cache.put("session", "kept")
+    for key in (keys[0], keys[-1]):
+        cache.get_or_compute(key, lambda: "old", ttl=600)
     with site.unreachable():
         for start in range(0, len(keys), 100):
             with pytest.raises(CacheError):
                 cache.remove_many(keys[start : start + 100])
             assert cache.stats().journal["bytes"] <= 8 << 20
         assert cache.stats().journal["overflows"] > 0
-    wait_until(lambda: cache.stats().journal["clears"] == 1)
     settle(cache, reader)
-    wait_until(lambda: reader.get_many([keys[0], keys[-1]]) == {})
+    wait_until(lambda: reader.get_many([keys[0], keys[-1]]) == {} and reader.get_value("session") == "kept")
+    assert cache.stats().journal["clears"] == 0

@@ -112,11 +112,25 @@ pub(in crate::py) fn watch(py: Python<'_>) -> PyResult<()> {
     Ok(())
 }
 
+/// Retries the pending invalidations of all caches, for a few seconds at most.
+#[pyfunction(name = "_deliver_pending")]
+pub(in crate::py) fn deliver_pending(py: Python<'_>) {
+    let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
+    py.detach(|| {
+        for one in background.iter().filter(|one| !one.is_lost()) {
+            if let Engine::Servers(servers) = &one.engine {
+                servers.deliver_pending();
+            }
+        }
+    });
+}
+
 /// Waits until callbacks have received pending events and other threads
 /// have finished logging. Caches stay open, because exit functions
 /// registered earlier run later.
 #[pyfunction]
 fn at_exit(py: Python<'_>) {
+    deliver_pending(py);
     interpreter::begin_to_end();
     let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
     py.detach(|| {

@@ -2,17 +2,19 @@
 //! Backends feed it from their heartbeats, before they use a server.
 //!
 //! Every client then repeats its own invalidations (`journal.rs`). It cannot know when the other clients have done so. It
-//! therefore *quarantines* the server for as long as they need: records from before count as misses.
+//! therefore *quarantines* the server for as long as they need: computed results from before are misses, and reads of
+//! stored values wait.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::epoch::{Outdated, Verdict};
 use crate::model::hash::point;
 use crate::model::hybrid_clock::was_of_clock;
 use crate::model::ids::{NodeId, PartitionId};
-use crate::remote::protocol::durability::{Persistence, Replication};
+use crate::remote::protocol::durability::{Persistence, Replication, StoredEpoch};
 use crate::remote::protocol::record::Header;
 use crate::system::lock::{Mutex, RawLock, raw};
 
@@ -50,6 +52,8 @@ pub struct Observation {
     pub replication: Option<Replication>,
     /// `None` if it was not asked, or does not report that.
     pub persistence: Option<Persistence>,
+    /// The epoch that it stores. `None` if that was not read.
+    pub epoch: Option<Option<StoredEpoch>>,
     /// A new name may replace a known primary, as in a cluster.
     pub may_be_successor: bool,
     /// Each of its keys has another replica that is in sync.
@@ -59,6 +63,32 @@ pub struct Observation {
 impl Observation {
     fn promoted_from(&self) -> Option<(u64, u64)> {
         self.replication?.promoted_from
+    }
+
+    /// This server, in case its stored epoch is not the current one.
+    pub fn as_outdated(&self) -> Outdated {
+        // A client that may not read the `run_id` must not contradict those that may.
+        let stored_id = self.epoch.flatten().filter(|_| self.run == 0).map(|stored| stored.history_id);
+        Outdated {
+            history_id: stored_id.unwrap_or_else(|| self.history_id()),
+            decide_at_us: None,
+            may_have_log: self.promoted_from().is_none(),
+        }
+    }
+
+    /// Whether a running server has lost or changed its stored history id: its keys were replaced. In a cluster, that key can
+    /// also migrate.
+    fn is_swapped_since(&self, last: &Self) -> bool {
+        let is_decided =
+            |of: &Self| Some(of.epoch?.is_some_and(|stored| stored.history_id == of.as_outdated().history_id));
+        self.history_id() == last.history_id()
+            && !self.may_be_successor
+            && (is_decided(last), is_decided(self)) == (Some(true), Some(false))
+    }
+
+    /// Whether the server cannot hold a record from an earlier history.
+    fn is_empty(&self) -> bool {
+        self.replication.is_some_and(|of| of.started_empty && of.promoted_from.is_none())
     }
 
     /// Changes with every restart and failover.
@@ -128,6 +158,13 @@ impl Servers {
         self.known.values().filter_map(of_known).max()
     }
 
+    /// Whether a promoted server lacks at most the last moments of its old primary. `None` if this client never saw that one.
+    fn was_in_sync(&self, (id, lacks_from): (u64, u64)) -> Option<bool> {
+        let offsets = self.known.values().flat_map(|known| &known.offsets);
+        let last_us = offsets.filter(|&&(_, of, _)| of == id).map(|&(sent_us, ..)| sent_us).max()?;
+        Some(self.inherited_until_us((id, lacks_from)).is_some_and(|(until_us, _)| last_us - until_us <= TOLERATED_US))
+    }
+
     /// Drops the quarantines that have ended, and adds one for this server if `new` gives its `before_us` and `until_us`.
     fn update_quarantines(&mut self, now: &Observation, now_us: u64, new: Option<(u64, u64)>) {
         self.quarantined.retain(|of| now_us < of.until_us);
@@ -188,6 +225,21 @@ impl History {
         }
     }
 
+    /// What a heartbeat says about the server's invalidations. Call it before [`History::observe`].
+    pub fn verdict(&self, now: &Observation) -> Verdict {
+        let servers = self.servers.lock();
+        let known = servers.known.get(&now.name);
+        let is_in_sync = now.promoted_from().and_then(|from| servers.was_in_sync(from));
+        match known {
+            Some(known) if known.last.sent_us > now.sent_us => Verdict::Intact,
+            Some(known) if now.is_swapped_since(&known.last) => Verdict::Swapped,
+            _ if now.is_covered || now.is_empty() => Verdict::Intact,
+            None if is_in_sync.is_none() => Verdict::Unknown,
+            _ if servers.has_changed(now) && is_in_sync != Some(true) => Verdict::Lost,
+            _ => Verdict::Intact,
+        }
+    }
+
     /// Records a heartbeat, and quarantines the server if necessary. `time_us` is `now_us` by the fastest server clock.
     /// With `verifies`, a server that is new or has changed is not read until [`History::verified`] is called.
     pub fn observe(&self, now: &Observation, (now_us, time_us): (u64, u64), verifies: bool) -> Option<Loss> {
@@ -197,7 +249,7 @@ impl History {
                 return None;
             }
             let (is_new, has_changed) = (known.is_none(), servers.has_changed(now));
-            let is_empty = now.replication.is_some_and(|of| of.started_empty && of.promoted_from.is_none());
+            let is_empty = now.is_empty();
             let is_harmless = now.is_covered || is_empty && (has_changed || is_new);
             let inherited = now.promoted_from().and_then(|from| servers.inherited_until_us(from));
             let is_long = |since_us: u64| now_us.saturating_sub(since_us) > TOLERATED_US;
@@ -265,6 +317,13 @@ impl History {
             || servers.unverified.get(&server).is_some_and(|of| of.has_lost || !of.is_harmless)
     }
 
+    /// How many replicas a server had at its last heartbeat.
+    pub fn replicas_of(&self, server: NodeId) -> u64 {
+        let servers = self.servers.lock();
+        let seen = servers.known.values().map(|known| &known.last).filter(|last| last.server == server);
+        seen.max_by_key(|last| last.sent_us).and_then(|last| last.replication).map_or(0, |of| of.replicas)
+    }
+
     /// The servers that wait for [`History::verified`].
     pub fn unverified(&self) -> Vec<Unverified> {
         self.servers.lock().unverified.values().copied().collect()
@@ -318,8 +377,9 @@ mod tests {
             run,
             link: run,
             sent_us: second * SECOND,
-            replication: Some(Replication { id, offset, promoted_from, started_empty: false }),
+            replication: Some(Replication { id, offset, promoted_from, ..Replication::default() }),
             persistence: None,
+            epoch: None,
             may_be_successor: false,
             is_covered: false,
         }
@@ -346,6 +406,18 @@ mod tests {
     fn failover_replays_from_the_last_heartbeat_that_the_replica_had() {
         assert_eq!(after(&seen(4, 2, (8, 25), Some((7, 26)))), (loss(2, 2), true));
         assert_eq!(after(&seen(4, 1, (9, 25), Some((8, 26)))), (loss(0, 0), true), "there and back, under one run_id");
+    }
+
+    #[test]
+    fn only_a_restart_or_a_lagging_replica_calls_for_a_new_epoch() {
+        let history = History::default();
+        assert_eq!(history.verdict(&seen(1, 1, (7, 10), None)), Verdict::Unknown);
+        for second in 1..=3 {
+            history.observe(&seen(second, 1, (7, 10 * second), None), (second * SECOND, second * SECOND), false);
+        }
+        let promoted = |lacks_from| history.verdict(&seen(4, 2, (8, 0), Some((7, lacks_from))));
+        assert_eq!([31, 21, 11].map(promoted), [Verdict::Intact, Verdict::Intact, Verdict::Lost]);
+        assert_eq!([1, 2].map(|run| history.verdict(&seen(4, run, (7, 0), None))), [Verdict::Intact, Verdict::Lost]);
     }
 
     #[test]

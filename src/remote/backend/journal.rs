@@ -1,26 +1,34 @@
-//! The invalidation journal: the key and timestamp, never the value, of this client's recent writes and removes.
+//! The invalidation journal: this client's recent writes and removes, with the values of small puts.
 //!
 //! ```text
 //!   acknowledged  ->  recent   --- the server may have lost writes --->  pending  ->  repeated  ->  recent
 //!   failed        ---------------------------------------------------->  pending
 //! ```
 //!
-//! `client/recovery.rs` repeats the pending ones. Repeating one only removes what is older, which is always safe.
+//! `client/recovery.rs` repeats the pending ones. Repeating one only replaces or removes what is older, which is always safe.
 //!
-//! Invariant: the journal takes at most [`JOURNAL_BYTES_MAX`]. If an entry that is still needed has to go, the cache is cleared.
+//! Invariant: the journal takes at most [`JOURNAL_BYTES_MAX`]. If an entry that is still needed has to go, an epoch begins.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::model::hybrid_clock::was_of_clock;
 use crate::model::version::{Timestamp, Version};
-use crate::remote::protocol::record::Header;
+use crate::remote::protocol::record::{Header, Record};
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::telemetry::servers::JournalReport;
 
 /// The journal's memory limit: about 60,000 keys of 20 bytes.
 pub const JOURNAL_BYTES_MAX: usize = 8 << 20;
+
+/// The largest value that the journal keeps: enough for a session. For a larger one, a retry removes the older value.
+pub const KEPT_BYTES_MAX: usize = 16 << 10;
+
+/// The record of a put, if the journal keeps it.
+pub type Kept = Option<Arc<Record<'static>>>;
 
 /// What an entry takes besides its key, including the spare capacity of the queue or the tree.
 const ENTRY_BYTES: usize = 120;
@@ -97,6 +105,15 @@ impl Invalidation {
         }
     }
 
+    /// The call's timestamp, or the highest if it has none.
+    fn timestamp(self) -> Timestamp {
+        match self {
+            Self::Put(timestamp, _) | Self::Remove(timestamp) => timestamp,
+            Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. } => timestamp,
+            Self::RemoveOther { .. } => Timestamp::MAX,
+        }
+    }
+
     /// Whether this acknowledged write has replaced whatever a failed call wanted to remove. It has not if it began before that
     /// call, as a slow fill does.
     fn replaces(self, failed: Self) -> bool {
@@ -111,17 +128,34 @@ impl Invalidation {
 }
 
 /// An invalidation that the servers may lack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pending {
     /// What it invalidates.
     pub invalidation: Invalidation,
     /// It was acknowledged once, and is replayed. Otherwise its call failed, and it is retried.
     pub is_replay: bool,
+    /// The record to write again.
+    pub kept: Kept,
+}
+
+impl Pending {
+    /// The record that overwrites `held`, unless the clear `cleared` covers it. Only a value is overwritten: a key without one
+    /// may have been removed since.
+    pub fn overwrite_of(&self, held: Header, cleared: Option<Header>) -> Option<&Record<'static>> {
+        let kept = self.kept.as_deref().filter(|kept| cleared.is_none_or(|cleared| !cleared.clears(&kept.header)))?;
+        (!held.is_remove() && kept.header.version > held.version).then_some(kept)
+    }
+}
+
+/// The memory of an entry.
+fn bytes_of(key: &[u8], kept: &Kept) -> usize {
+    key.len() + ENTRY_BYTES + kept.as_ref().map_or(0, |kept| size_of::<Record<'_>>() + kept.value.len())
 }
 
 struct Recent {
     key: Box<[u8]>,
     invalidation: Invalidation,
+    kept: Kept,
     /// When it was acknowledged, by this process's clock.
     at_us: u64,
 }
@@ -135,50 +169,67 @@ struct Entries {
     bytes: usize,
     /// When the newest entry was acknowledged that was dropped for room.
     dropped_until_us: u64,
-    /// Since when the cache must be cleared.
+    /// The replicas were asked to confirm the entries up to this time.
+    confirmed_us: u64,
+    /// When a clear failed.
     clear_since_us: Option<u64>,
-    /// That clear is not only for an overflow of failed invalidations.
-    is_clear_requested: bool,
+    /// An entry was dropped that the servers lack.
+    has_overflowed: bool,
+    /// Delivery at exit has given up on everything that is pending.
+    is_given_up: bool,
     counts: JournalReport,
 }
 
 impl Entries {
-    fn push_recent(&mut self, key: Box<[u8]>, invalidation: Invalidation, at_us: u64) {
-        self.bytes += key.len() + ENTRY_BYTES;
+    fn push_recent(&mut self, new: Recent) {
+        self.bytes += bytes_of(&new.key, &new.kept);
         self.make_room();
-        self.recent.push_back(Recent { key, invalidation, at_us });
+        self.recent.push_back(new);
     }
 
-    fn push_pending(&mut self, key: Box<[u8]>, new: Pending) {
-        let (bytes, all) = (key.len() + ENTRY_BYTES, self.pending.entry(key).or_default());
-        match all.iter_mut().find(|known| discriminant(&known.invalidation) == discriminant(&new.invalidation)) {
-            Some(known) => known.invalidation = known.invalidation.max(new.invalidation),
-            None => {
-                all.reserve_exact(1);
-                all.push(new);
-                self.bytes += bytes;
-            }
+    fn push_pending(&mut self, key: &[u8], new: Pending) {
+        let is_same_kind = |known: &Pending| discriminant(&known.invalidation) == discriminant(&new.invalidation);
+        self.remove_pending(key, |known| is_same_kind(known) && known.invalidation < new.invalidation);
+        self.is_given_up = false;
+        let all = self.pending.entry(key.into()).or_default();
+        if !all.iter().any(is_same_kind) {
+            self.bytes += bytes_of(key, &new.kept);
+            all.reserve_exact(1);
+            all.push(new);
         }
     }
 
     /// Deletes the pending invalidations of a key that `is_done` selects. Returns whether there were any.
     fn remove_pending(&mut self, key: &[u8], is_done: impl Fn(&Pending) -> bool) -> bool {
         let Some(all) = self.pending.get_mut(key) else { return false };
-        let removed = all.extract_if(.., |pending| is_done(pending)).count();
+        let freed: usize = all.extract_if(.., |pending| is_done(pending)).map(|of| bytes_of(key, &of.kept)).sum();
         if all.is_empty() {
             self.pending.remove(key);
         }
-        self.bytes -= removed * (key.len() + ENTRY_BYTES);
-        removed > 0
+        self.bytes -= freed;
+        freed > 0
     }
 
     fn make_room(&mut self) {
         while self.bytes > JOURNAL_BYTES_MAX
             && let Some(oldest) = self.recent.pop_front()
         {
-            self.bytes -= oldest.key.len() + ENTRY_BYTES;
+            self.bytes -= bytes_of(&oldest.key, &oldest.kept);
             self.dropped_until_us = self.dropped_until_us.max(oldest.at_us);
             self.counts.overflows += 1;
+        }
+    }
+
+    /// Frees at least half of a journal that is full of pending entries. Puts go first: a lost remove can undo a logout.
+    fn shed_pending(&mut self) {
+        let is_put = |of: &Pending| matches!(of.invalidation, Invalidation::Put(..) | Invalidation::PutCurrent { .. });
+        let keys: Vec<_> = self.pending.keys().cloned().collect();
+        for key in &keys {
+            self.counts.overflows += u64::from(self.remove_pending(key, is_put));
+        }
+        for key in &keys {
+            self.counts.overflows +=
+                u64::from(self.bytes > JOURNAL_BYTES_MAX / 2 && self.remove_pending(key, |_| true));
         }
     }
 }
@@ -187,70 +238,88 @@ impl Entries {
 #[derive(Default)]
 pub struct Journal {
     entries: Mutex<Entries>,
-    /// Something is pending, or the cache must be cleared. Lets calls skip the lock.
+    /// An invalidation, a clear or an epoch is pending. Lets calls skip the lock.
     has_work: AtomicBool,
     /// Grows whenever a server may have lost writes.
-    epoch: AtomicU64,
+    losses: AtomicU64,
 }
 
 impl Journal {
     fn change<R>(&self, change: impl FnOnce(&mut Entries) -> R) -> R {
         let mut entries = self.entries.lock();
         let result = change(&mut entries);
-        self.has_work.store(!entries.pending.is_empty() || entries.clear_since_us.is_some(), Ordering::Release);
+        let has_work = !entries.pending.is_empty() || entries.clear_since_us.is_some() || entries.has_overflowed;
+        self.has_work.store(has_work, Ordering::Release);
         result
     }
 
-    /// Whether an invalidation or a clear is pending.
+    /// Whether an invalidation, a clear or an epoch is pending.
     #[inline]
     pub fn has_work(&self) -> bool {
         self.has_work.load(Ordering::Acquire)
     }
 
-    /// Read this before a write is sent, and pass it to [`Journal::acknowledged`].
-    #[inline]
-    pub fn epoch(&self) -> u64 {
-        self.epoch.load(Ordering::Acquire)
+    /// Whether there is work since [`Journal::give_up`]. An ending process comes by several times, and should wait only once.
+    pub fn has_new_work(&self) -> bool {
+        self.has_work() && !self.entries.lock().is_given_up
     }
 
-    /// Records an acknowledged write. If the epoch has changed, the server that acknowledged it may be the one that was replaced.
-    pub fn acknowledged(&self, key: &[u8], invalidation: Invalidation, epoch: u64, now_us: u64) {
+    /// Records that the pending work could not be delivered in time. It stays pending.
+    pub fn give_up(&self) {
+        self.entries.lock().is_given_up = true;
+        self.take_unconfirmed(0);
+    }
+
+    /// Read this before a write is sent, and pass it to [`Journal::acknowledged`].
+    #[inline]
+    pub fn losses(&self) -> u64 {
+        self.losses.load(Ordering::Acquire)
+    }
+
+    /// Records an acknowledged write. After another loss, the server that acknowledged it may be the one that was replaced.
+    pub fn acknowledged(&self, key: &[u8], invalidation: Invalidation, kept: Kept, losses: u64, at_us: u64) {
         self.change(|entries| {
             entries.remove_pending(key, |pending| invalidation.replaces(pending.invalidation));
-            if epoch == self.epoch() {
-                entries.push_recent(key.into(), invalidation, now_us);
+            if losses == self.losses() {
+                entries.push_recent(Recent { key: key.into(), invalidation, kept, at_us });
             } else {
-                entries.push_pending(key.into(), Pending { invalidation, is_replay: true });
+                entries.push_pending(key, Pending { invalidation, is_replay: true, kept });
                 entries.make_room();
             }
         });
     }
 
     /// Records an invalidation that no server has acknowledged. Returns true if that overflowed the journal for the first time.
-    pub fn failed(&self, key: &[u8], invalidation: Invalidation, now_us: u64) -> bool {
+    pub fn failed(&self, key: &[u8], invalidation: Invalidation, kept: Kept) -> bool {
         self.change(|entries| {
-            entries.push_pending(key.into(), Pending { invalidation, is_replay: false });
+            entries.push_pending(key, Pending { invalidation, is_replay: false, kept });
             entries.make_room();
             if entries.bytes <= JOURNAL_BYTES_MAX {
                 return false;
             }
-            entries.counts.overflows += std::mem::take(&mut entries.pending).len() as u64;
-            entries.bytes = 0;
-            entries.clear_since_us.replace(now_us).is_none()
+            entries.shed_pending();
+            !std::mem::replace(&mut entries.has_overflowed, true)
         })
     }
 
     /// Makes every entry pending that was acknowledged from `since_us` on.
     pub fn replay(&self, since_us: u64) {
         self.change(|entries| {
-            self.epoch.fetch_add(1, Ordering::AcqRel);
+            self.losses.fetch_add(1, Ordering::AcqRel);
             while entries.recent.back().is_some_and(|newest| newest.at_us >= since_us)
-                && let Some(Recent { key, invalidation, .. }) = entries.recent.pop_back()
+                && let Some(Recent { key, invalidation, kept, .. }) = entries.recent.pop_back()
             {
-                entries.bytes -= key.len() + ENTRY_BYTES;
-                entries.push_pending(key, Pending { invalidation, is_replay: true });
+                entries.bytes -= bytes_of(&key, &kept);
+                entries.push_pending(&key, Pending { invalidation, is_replay: true, kept });
             }
         });
+    }
+
+    /// Whether a write was acknowledged after `since_us` and after the last call.
+    pub fn take_unconfirmed(&self, since_us: u64) -> bool {
+        let mut entries = self.entries.lock();
+        let newest_us = entries.recent.back().map_or(0, |newest| newest.at_us);
+        newest_us > std::mem::replace(&mut entries.confirmed_us, newest_us).max(since_us)
     }
 
     /// Whether an entry that was acknowledged after `since_us` has been dropped for room.
@@ -258,31 +327,66 @@ impl Journal {
         self.entries.lock().dropped_until_us > since_us
     }
 
-    /// The pending invalidations of one key, or of all keys.
+    /// The pending invalidations of one key.
+    pub fn pending_of(&self, key: &[u8]) -> Vec<Pending> {
+        self.entries.lock().pending.get(key).cloned().unwrap_or_default()
+    }
+
+    /// The pending invalidations of one key, or of all keys, newest first: those are the likeliest to be lost.
     pub fn pending(&self, key: Option<&[u8]>) -> Vec<(Box<[u8]>, Pending)> {
         let entries = self.entries.lock();
         let keys: Vec<_> = match key {
             Some(key) => entries.pending.get_key_value(key).into_iter().collect(),
             None => entries.pending.iter().collect(),
         };
-        keys.into_iter().flat_map(|(key, all)| all.iter().map(|&pending| (key.clone(), pending))).collect()
+        let mut all: Vec<_> =
+            keys.into_iter().flat_map(|(key, all)| all.iter().map(|pending| (key.clone(), pending.clone()))).collect();
+        drop(entries);
+        all.sort_by_key(|(_, pending)| Reverse(pending.invalidation.timestamp()));
+        all
     }
 
     /// Records that the servers have a pending invalidation now. `tombstone` is the remove that it took, if any.
-    pub fn repeated(&self, key: &[u8], pending: Pending, tombstone: Option<Timestamp>, epoch: u64, now_us: u64) {
+    pub fn repeated(&self, key: &[u8], pending: &Pending, tombstone: Option<Timestamp>, losses: u64, at_us: u64) {
         self.change(|entries| {
-            if epoch != self.epoch() || !entries.remove_pending(key, |known| *known == pending) {
+            if losses != self.losses() || !entries.remove_pending(key, |known| known == pending) {
                 return;
             }
             *if pending.is_replay { &mut entries.counts.replays } else { &mut entries.counts.retries } += 1;
             // The next failover may lose it again.
-            entries.push_recent(key.into(), tombstone.map_or(pending.invalidation, Invalidation::Remove), now_us);
+            let invalidation = tombstone.map_or(pending.invalidation, Invalidation::Remove);
+            let kept = pending.kept.clone().filter(|_| tombstone.is_none());
+            entries.push_recent(Recent { key: key.into(), invalidation, kept, at_us });
         });
+    }
+
+    /// Makes a pending put remove the older value, because the servers did not take its own.
+    pub fn drop_value(&self, key: &[u8], pending: &Pending) {
+        self.change(|entries| {
+            if entries.remove_pending(key, |known| known == pending) {
+                entries.push_pending(key, Pending { kept: None, ..*pending });
+            }
+        });
+    }
+
+    /// Records that an entry was dropped which the servers have lost.
+    pub fn note_overflow(&self) {
+        self.change(|entries| entries.has_overflowed = true);
+    }
+
+    /// Whether a dropped entry calls for a new epoch.
+    pub fn has_overflowed(&self) -> bool {
+        self.has_work() && self.entries.lock().has_overflowed
+    }
+
+    /// Records a new epoch, which covers the dropped entries. Call it after the epoch has advanced.
+    pub fn epoch_began(&self) {
+        self.change(|entries| entries.has_overflowed = false);
     }
 
     /// Makes a clear of the whole cache pending.
     pub fn request_clear(&self, now_us: u64) {
-        self.change(|entries| (entries.clear_since_us, entries.is_clear_requested) = (Some(now_us), true));
+        self.change(|entries| (entries.clear_since_us, entries.is_given_up) = (Some(now_us), false));
     }
 
     /// Whether a clear is pending.
@@ -290,17 +394,11 @@ impl Journal {
         self.has_work() && self.entries.lock().clear_since_us.is_some()
     }
 
-    /// Whether the pending clear is from [`Journal::request_clear`].
-    pub fn is_clear_requested(&self) -> bool {
-        self.entries.lock().is_clear_requested
-    }
-
     /// Records a clear that began at `began_us`.
     pub fn cleared(&self, began_us: u64) {
         self.change(|entries| {
             entries.counts.clears +=
                 u64::from(entries.clear_since_us.take_if(|since_us| *since_us <= began_us).is_some());
-            entries.is_clear_requested &= entries.clear_since_us.is_some();
             if entries.dropped_until_us < began_us {
                 entries.dropped_until_us = 0;
             }
@@ -402,10 +500,10 @@ mod tests {
     #[test]
     fn failed_remove_stays_pending_when_an_earlier_fill_is_acknowledged() {
         let journal = Journal::default();
-        journal.failed(b"key", Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 }, 1);
-        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK - 1), 1), 0, 2);
+        journal.failed(b"key", Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 }, None);
+        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK - 1), 1), None, 0, 2);
         assert!(journal.has_work());
-        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK + 1), 1), 0, 3);
+        journal.acknowledged(b"key", Invalidation::Put(at(CLOCK + 1), 1), None, 0, 3);
         assert!(!journal.has_work());
     }
 
@@ -413,7 +511,7 @@ mod tests {
     fn journal_stays_within_its_limit_and_knows_what_it_dropped() {
         let journal = Journal::default();
         for number in 1..=100_000_u64 {
-            journal.acknowledged(&number.to_be_bytes(), Invalidation::Put(at(number), 1), 0, number);
+            journal.acknowledged(&number.to_be_bytes(), Invalidation::Put(at(number), 1), None, 0, number);
         }
         let report = journal.report();
         assert!(report.bytes <= JOURNAL_BYTES_MAX as u64 && report.entries + report.overflows == 100_000);
@@ -423,22 +521,22 @@ mod tests {
     }
 
     #[test]
-    fn too_many_failed_invalidations_become_one_clear() {
+    fn too_many_failed_puts_need_an_epoch_and_keep_the_removes() {
         let journal = Journal::default();
-        let overflows = (0..100_000_u64).filter(|n| journal.failed(&n.to_be_bytes(), Invalidation::Remove(at(1)), 5));
+        journal.failed(b"session", Invalidation::Remove(at(1)), None);
+        let overflows =
+            (0..200_000_u64).filter(|n| journal.failed(&n.to_be_bytes(), Invalidation::Put(at(1), 1), None));
         assert_eq!(overflows.count(), 1);
-        journal.cleared(4);
-        assert!(journal.needs_clear(), "that clear began too early");
-        journal.cleared(5);
-        assert!(!journal.needs_clear() && journal.report().bytes <= JOURNAL_BYTES_MAX as u64);
+        assert!(journal.has_overflowed() && !journal.needs_clear());
+        assert!(journal.pending_of(b"session").len() == 1 && journal.report().bytes <= JOURNAL_BYTES_MAX as u64);
     }
 
     #[test]
     fn write_that_overlaps_a_failover_is_replayed() {
         let journal = Journal::default();
-        let epoch = journal.epoch();
+        let losses = journal.losses();
         journal.replay(0);
-        journal.acknowledged(b"key", Invalidation::Remove(at(1)), epoch, 1);
+        journal.acknowledged(b"key", Invalidation::Remove(at(1)), None, losses, 1);
         assert_eq!(journal.report().pending, 1);
     }
 }

@@ -8,6 +8,7 @@
 mod clock;
 pub mod counts;
 mod echoes;
+pub mod epoch;
 pub mod history;
 pub mod journal;
 pub mod leases;

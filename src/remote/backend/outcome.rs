@@ -97,6 +97,8 @@ pub struct WriteOptions {
     pub extensions: Vec<Extension>,
     /// The writes are removes of whatever their keys hold. Needs the same.
     pub removes_current: bool,
+    /// The write adds to a counter, so it must not be repeated.
+    pub is_increment: bool,
 }
 
 /// The result of a write.

@@ -7,6 +7,7 @@ use std::sync::mpsc::Sender;
 use super::clock::Clock;
 use super::counts::Counts;
 use super::echoes::Echoes;
+use super::epoch::{Epoch, Verdict};
 use super::history::{History, Observation};
 use super::journal::Journal;
 use super::leases::Leases;
@@ -19,7 +20,7 @@ use crate::system::lock::Mutex;
 /// What a client does when a server may have lost writes, by a failover or a restart from a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnDataLoss {
-    /// It replays its own recent invalidations.
+    /// It replays its own recent writes. If that may not be enough, computed results become misses.
     #[default]
     Replay,
     /// It also clears the cache, which covers the invalidations of processes that have ended.
@@ -68,6 +69,8 @@ pub struct Shared {
     pub journal: Journal,
     /// Which servers may hold stale records.
     pub history: History,
+    /// The time before which computed results are misses.
+    pub epoch: Epoch,
     /// The leases of running computations.
     pub leases: Leases,
     pub(in crate::remote) echoes: Arc<Echoes>,
@@ -88,6 +91,7 @@ impl Shared {
             clock: Clock::new(settings.clock.clone()),
             journal: Journal::default(),
             history: History::default(),
+            epoch: Epoch::default(),
             leases: Leases::default(),
             echoes: Arc::default(),
             has_written_without_ttl: AtomicBool::new(false),
@@ -102,22 +106,35 @@ impl Shared {
     pub fn observe(&self, observation: &Observation, now_us: u64) -> bool {
         let verifies = self.settings.on_data_loss == OnDataLoss::Clear && !self.settings.read_only;
         let latest_us = self.clock.time_us(now_us) + self.clock.spread_us();
+        let (stored, verdict) = (observation.epoch.flatten(), self.history.verdict(observation));
+        self.advance_epoch(stored.map_or(0, |stored| stored.began_us));
+        if verdict == Verdict::Swapped {
+            // The server sends no invalidations for a swap.
+            self.flush_near();
+        }
+        // A server that did not show its epoch would be written to with every heartbeat.
+        if observation.epoch.is_some() || verdict == Verdict::Lost {
+            self.epoch.observe(observation.server, observation.as_outdated(), stored, verdict, now_us);
+        }
         let loss = self.history.observe(observation, (now_us, latest_us), verifies);
         if let Some(loss) = loss {
             self.journal.replay(loss.replay_from_us);
             if loss.intact_until_us.is_some_and(|until_us| self.journal.has_dropped_since(until_us)) {
-                log::warn!(
-                    "a server has restarted or failed over, and may have lost more writes than the invalidation journal \
-                     holds; the cache is being cleared, so that no stale value is served"
-                );
-                self.journal.request_clear(now_us);
+                self.journal.note_overflow();
             }
             self.flush_near();
         }
-        if self.journal.has_work() || self.history.has_suspects(now_us) {
+        if self.journal.has_work() || self.epoch.is_undecided() || self.history.has_suspects(now_us) {
             self.request_heartbeat();
         }
         loss.is_some()
+    }
+
+    /// Makes the computed results up to this time misses.
+    pub fn advance_epoch(&self, began_us: u64) {
+        if self.epoch.advance(began_us) {
+            self.flush_near();
+        }
     }
 
     /// Records that this client has stored a value without a TTL.

@@ -144,7 +144,10 @@ impl<B: Backend> Client<B> {
                 done.push(outcome.newest && (outcome.was_live || write.value.is_some()));
             }
         }
-        self.hide_doubtful(keys, &mut reads);
+        if self.has_doubts() {
+            self.hide_doubtful(keys, &mut reads);
+        }
+        self.remove_before_epoch(keys, &mut reads).await;
         let mut all = Vec::with_capacity(keys.len());
         for ((&key, read), is_done) in keys.iter().zip(reads).zip(done) {
             let before = match read {
@@ -178,9 +181,9 @@ impl<B: Backend> Client<B> {
             if self.has_doubts() {
                 break;
             }
-            let (journal, lifetime) = (&backend.shared().journal, self.lifetime_from_now(creates.unwrap_or_default()));
+            let lifetime = self.lifetime_from_now(creates.unwrap_or_default());
             let put = Write::put_expiring(key, backend.stamp(), Value::stored(&bytes, form), lifetime);
-            let (put, epoch, mut edited) = (put.only(Condition::IfAbsent), journal.epoch(), None);
+            let (put, mut edited) = (put.only(Condition::IfAbsent), None);
             let send = async {
                 let result = backend.increment(&put, creates.is_some(), verified, quorum).await;
                 let outcome = result.map(|result| {
@@ -191,7 +194,8 @@ impl<B: Backend> Client<B> {
                 });
                 vec![outcome]
             };
-            let written = single(self.write_through(&[put], &WriteOptions::default(), || send).await);
+            let options = WriteOptions { is_increment: true, ..WriteOptions::default() };
+            let written = single(self.write_through(&[put], &options, || send).await);
             if !written.as_ref().is_ok_and(|written| !written.newest) {
                 self.count_write(&put, written.clone())?;
             }
@@ -202,16 +206,12 @@ impl<B: Backend> Client<B> {
                 // The script did not know of this clear.
                 continue;
             }
-            if !written?.newest {
-                verified = integer_of(codec, key, header, &value).map(|number| (header, number));
-                if verified.is_none() {
-                    break;
-                }
-            } else if journal.epoch() == epoch || !backend.decides_on_server() {
+            if written?.newest {
                 return Ok(counter::number_of(&value).map(Some));
-            } else {
-                // The server has restarted or failed over, and may have added to a counter that was invalidated.
-                self.remove_by_clock(key, None).await?;
+            }
+            verified = integer_of(codec, key, header, &value).map(|number| (header, number));
+            if verified.is_none() {
+                break;
             }
         }
         Ok(None)

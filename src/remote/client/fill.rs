@@ -160,8 +160,11 @@ impl<B: Backend> Client<B> {
     pub async fn end_fills(
         &self,
         codec: &ValueCodec,
-        fills: Vec<(Fill, Option<Computed>)>,
+        mut fills: Vec<(Fill, Option<Computed>)>,
     ) -> Result<Vec<Result<bool, Error>>, Error> {
+        for computed in fills.iter_mut().filter_map(|(_, computed)| computed.as_mut()) {
+            computed.lifetime = computed.lifetime.of_result();
+        }
         let (mut results, mut packed, mut guards, mut indexes) =
             (vec![Ok(false); fills.len()], Vec::new(), Vec::new(), Vec::new());
         for (index, (fill, computed)) in fills.iter().enumerate() {

@@ -8,7 +8,10 @@
 pub mod check;
 pub mod count_keys;
 mod counting;
+mod doubts;
 pub mod edits;
+mod epoch;
+mod exit;
 pub mod fill;
 pub mod get;
 mod operations;
@@ -131,21 +134,6 @@ impl<B: Backend> Client<B> {
         outcomes.into_iter().map(|outcome| outcome.map(|outcome| outcome.lookup)).collect()
     }
 
-    /// Turns hits that may be stale into misses.
-    #[inline]
-    pub(super) fn hide_doubtful(&self, keys: &[Key<'_>], outcomes: &mut [Result<ReadOutcome, Error>]) {
-        if !self.has_doubts() {
-            return;
-        }
-        for (&key, outcome) in keys.iter().zip(outcomes) {
-            if let Ok(ReadOutcome { lookup: Lookup::Hit(record), .. }) = outcome
-                && let Some(why) = self.doubt(key, record.header)
-            {
-                *outcome = Ok(ReadOutcome { lookup: Lookup::Miss(why), is_cacheable: false });
-            }
-        }
-    }
-
     /// Reads one key from the servers and fills the near cache.
     ///
     /// # Errors
@@ -203,7 +191,7 @@ impl<B: Backend> Client<B> {
             Box::pin(self.repeat(shared.journal.pending(Some(write.key.bytes())))).await;
         }
         shared.echoes.note_write();
-        let epoch = shared.journal.epoch();
+        let losses = shared.journal.losses();
         let mut outcomes = send().await;
         for (write, outcome) in writes.iter().zip(&mut outcomes) {
             if write.only.is_condition()
@@ -214,7 +202,7 @@ impl<B: Backend> Client<B> {
                 let replicas = Box::pin(self.backend.inspect(&[write.key])).await.concat();
                 let mut values =
                     replicas.iter().filter_map(|replica| replica.held.flatten().filter(|held| !held.is_remove()));
-                if values.any(|held| self.doubt(write.key, held).is_some()) {
+                if values.any(|held| self.is_hidden(write.key, held)) {
                     *outcome = Err(Error::NoLiveNode);
                 }
             }
@@ -222,7 +210,7 @@ impl<B: Backend> Client<B> {
                 // The next put must be newer than a tombstone that has taken the timestamp of a faster clock.
                 self.backend.follows(outcome.version.timestamp);
             }
-            self.record(write, outcome, options, epoch);
+            self.record(write, outcome, options, losses);
             if write.value.is_some() && !write.version.lifetime.expires() {
                 shared.note_write_without_ttl();
             }

@@ -1,21 +1,33 @@
-//! Keeps invalidations from being lost: records each write in the journal, hides the records that may be stale, and repeats
-//! what the servers may lack. See `backend/journal.rs` and `backend/history.rs`.
+//! Recovery: keeps invalidations from being lost, without deleting what the application did not remove.
+//!
+//! A *computed result* comes from a fill. It must not be stale, and may always be a miss. Any other entry is a *stored value*, such
+//! as a session, a counter or a lock. For that, a false miss is a fault too.
+//!
+//! 1. Every put and remove enters the journal (`backend/journal.rs`). One that failed is retried until it arrives, also at exit (`exit.rs`).
+//! 2. Heartbeats show when a server has restarted or failed over (`backend/history.rs`). Each client then replays its journal.
+//! 3. A retry or replay writes its value over an older value, or removes an older one if it has no value. It leaves a newer
+//!    record alone and creates no key, so the order among clients does not matter. An increment is never repeated.
+//! 4. Until all clients have had time for that, the server is quarantined: older results are misses, and reads of older stored
+//!    values wait (`doubts.rs`).
+//! 5. If a writer may have ended, or a journal has overflowed, replay is not enough. A new epoch then makes all results misses
+//!    with one write (`backend/epoch.rs`). Stored values stay as the server has them.
+
+use std::sync::Arc;
 
 use super::Client;
 use crate::model::error::Error;
-use crate::model::hybrid_clock::was_of_clock;
 use crate::model::key::Key;
 use crate::model::node_set::NodeSet;
+use crate::model::value::Value;
 use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
 use crate::remote::backend::history::Unverified;
-use crate::remote::backend::journal::{Invalidation, Pending};
-use crate::remote::backend::{Backend, Lookup, Other, ReadOutcome, Replica, WriteOptions, WriteOutcome, writes};
+use crate::remote::backend::journal::{Invalidation, KEPT_BYTES_MAX, Kept, Pending};
+use crate::remote::backend::{Backend, Other, Replica, WriteOptions, WriteOutcome, writes};
 use crate::remote::protocol::member::State;
-use crate::remote::protocol::record::Header;
+use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
-use crate::telemetry::counters::Miss;
 
 /// Pending invalidations are repeated in batches of this size.
 const BATCH_KEYS: usize = 1_000;
@@ -24,20 +36,27 @@ const BATCH_KEYS: usize = 1_000;
 const ROUND_US: u64 = 500_000;
 
 impl<B: Backend> Client<B> {
-    /// Records the result of a write in the journal. `epoch` is the journal's from before the write.
+    /// Records the result of a write in the journal. `losses` is the journal's from before the write.
     pub(super) fn record(
         &self,
         write: &Write<'_>,
         result: &Result<WriteOutcome, Error>,
         options: &WriteOptions,
-        epoch: u64,
+        losses: u64,
     ) {
-        // A copy repeats an earlier write. A fill invalidates nothing, unless it replaces a value.
+        // A copy repeats an earlier write. A fill invalidates nothing, unless it replaces a value. A lost increment
+        // leaves its counter.
         let is_fill = !options.guards.is_empty();
-        if options.as_copy || options.since_ms.is_some() || write.only == Condition::Copy {
+        if options.is_increment || options.as_copy || options.since_ms.is_some() || write.only == Condition::Copy {
             return;
         }
-        let timestamp = result.as_ref().map_or(write.version, |outcome| outcome.version).timestamp;
+        let version = result.as_ref().map_or(write.version, |outcome| outcome.version);
+        let timestamp = version.timestamp;
+        let kept = || {
+            let value = write.value.filter(|value| !is_fill && value.bytes().len() <= KEPT_BYTES_MAX)?;
+            let header = Header { version, ..writes::header_of(write, self.written_ms()) };
+            Some(Arc::new(Record { header, value: value.bytes().to_vec().into() }))
+        };
         let digest = write.value.map(|_| write.version.digest);
         let invalidation =
             digest.map_or(Invalidation::Remove(timestamp), |digest| Invalidation::Put(timestamp, digest));
@@ -52,12 +71,20 @@ impl<B: Backend> Client<B> {
                     Some(seen) => Invalidation::Remove(seen),
                     None => self.invalidation_for(timestamp, write.by_clock, digest),
                 };
-                return self.retry_later(write.key, invalidation);
+                // A value with a wrong clock's timestamp is not worth keeping.
+                let kept = kept().filter(|_| !matches!(invalidation, Invalidation::RemoveOther { .. }));
+                return self.retry_later(write.key, invalidation, kept);
             }
             Err(_) => false,
         };
         if is_acknowledged {
-            self.backend.shared().journal.acknowledged(write.key.bytes(), invalidation, epoch, self.backend.now_us());
+            self.backend.shared().journal.acknowledged(
+                write.key.bytes(),
+                invalidation,
+                kept(),
+                losses,
+                self.backend.now_us(),
+            );
         }
     }
 
@@ -80,12 +107,12 @@ impl<B: Backend> Client<B> {
         writes::written_ms(self.backend.now_ms(), self.backend.last_clear(), &WriteOptions::default())
     }
 
-    fn retry_later(&self, key: Key<'_>, invalidation: Invalidation) {
+    fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: Kept) {
         let shared = self.backend.shared();
-        if shared.journal.failed(key.bytes(), invalidation, self.backend.now_us()) {
+        if shared.journal.failed(key.bytes(), invalidation, kept) {
             log::warn!(
-                "more writes have failed than the invalidation journal can hold; the cache will be cleared when the servers \
-                 are back, so that no stale value is served"
+                "more writes have failed than the invalidation journal can hold; all computed results will be misses when \
+                 the servers are back, and stored values may keep their old contents"
             );
         }
         shared.request_heartbeat();
@@ -93,89 +120,30 @@ impl<B: Backend> Client<B> {
 
     /// Removes a key as soon as its server can be reached, unless it has the timestamp `known` or was written after this call.
     pub fn remove_later_unless(&self, key: Key<'_>, known: Option<Timestamp>) {
-        self.retry_later(key, Invalidation::RemoveOther { written_ms: self.written_ms(), known });
+        self.retry_later(key, Invalidation::RemoveOther { written_ms: self.written_ms(), known }, None);
         self.invalidate(key);
     }
 
     /// Treats a put or remove that was not sent like one that failed.
     pub fn invalidate_later(&self, key: Key<'_>, timestamp: Timestamp, by_clock: bool, is_put: bool) {
-        self.retry_later(key, self.invalidation_for(timestamp, by_clock, is_put.then_some(0)));
+        self.retry_later(key, self.invalidation_for(timestamp, by_clock, is_put.then_some(0)), None);
         self.invalidate(key);
-    }
-
-    /// Runs a read of these keys, and turns hits that may be stale into misses.
-    pub(super) async fn read_checked(
-        &self,
-        keys: &[Key<'_>],
-        read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
-    ) -> Vec<Result<ReadOutcome, Error>> {
-        // A retry can overtake the read, and would no longer be pending when the old record arrives.
-        let (journal, mut pending) = (&self.backend.shared().journal, Vec::new());
-        if journal.has_work() {
-            pending.extend(keys.iter().map(|key| journal.pending(Some(key.bytes()))));
-        }
-        let mut outcomes = read.await;
-        for (pending, outcome) in pending.iter().zip(&mut outcomes) {
-            if matches!(outcome, Ok(ReadOutcome { lookup: Lookup::Hit(record), .. }) if self.is_covered(pending, record.header))
-            {
-                *outcome = Ok(ReadOutcome { lookup: Lookup::Miss(Miss::Removed), is_cacheable: false });
-            }
-        }
-        self.hide_doubtful(keys, &mut outcomes);
-        outcomes
-    }
-
-    /// Whether one of a key's pending invalidations covers its record.
-    fn is_covered(&self, pending: &[(Box<[u8]>, Pending)], header: Header) -> bool {
-        let spread_us = self.backend.shared().clock.uncertainty_us();
-        pending.iter().any(|(_, pending)| pending.invalidation.tombstone(Some(header), spread_us).is_some())
-    }
-
-    /// Whether [`Client::doubt`] can find anything.
-    #[inline]
-    pub(in crate::remote) fn has_doubts(&self) -> bool {
-        let shared = self.backend.shared();
-        shared.journal.has_work() || shared.history.has_suspects(self.backend.now_us())
-    }
-
-    /// Why a record must count as a miss, if it may be stale.
-    #[cold]
-    pub(super) fn doubt(&self, key: Key<'_>, header: Header) -> Option<Miss> {
-        let (backend, shared) = (&self.backend, self.backend.shared());
-        let is_cleared = shared.journal.needs_clear() && shared.journal.is_clear_requested() || self.is_clear_due();
-        if is_cleared || self.is_covered(&shared.journal.pending(Some(key.bytes())), header) {
-            return Some(Miss::Removed);
-        }
-        // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.
-        let is_dated = was_of_clock(header.version.timestamp)
-            || backend.last_clear().is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
-        let (partition, header) = (backend.partition_of(key), is_dated.then_some(header));
-        let is_suspect = |&server: &_| shared.history.is_suspect(server, Some(partition), header, backend.now_us());
-        backend.owners_of(partition).iter().any(is_suspect).then_some(Miss::ServerDown)
-    }
-
-    /// A clear for an overflow waits until every key has a reachable server. It would otherwise be repeated throughout an outage.
-    fn is_clear_due(&self) -> bool {
-        let journal = &self.backend.shared().journal;
-        journal.needs_clear() && {
-            let roster = self.backend.roster();
-            let down = roster.servers.iter().filter(|server| server.state <= State::Unheard).count();
-            down < usize::from(roster.replicas) || journal.is_clear_requested() && down < roster.servers.len()
-        }
     }
 
     /// Repeats what the servers may lack. Call it after each heartbeat. It asks for an early heartbeat while work remains.
     pub async fn recover(&self) {
         let shared = self.backend.shared();
+        self.update_epoch().await;
         if !self.has_doubts() || shared.settings.read_only {
             return;
         }
         self.verify_histories().await;
-        if self.is_clear_due() {
+        let roster = self.backend.roster();
+        if shared.journal.needs_clear() && roster.servers.iter().any(|server| server.state > State::Unheard) {
             // If it fails, it stays pending.
             let _ = self.clear().await;
         }
-        if self.backend.roster().up().next().is_some() {
+        if roster.up().next().is_some() {
             self.repeat(shared.journal.pending(None)).await;
         }
         if self.has_doubts() {
@@ -186,34 +154,54 @@ impl<B: Backend> Client<B> {
     /// Applies pending invalidations on the servers.
     pub(super) async fn repeat(&self, pending: Vec<(Box<[u8]>, Pending)>) {
         let (backend, mut failing) = (&self.backend, NodeSet::new());
-        let (journal, until_us) = (&backend.shared().journal, backend.now_us() + ROUND_US);
-        let mut left = pending.iter().filter_map(|(key, pending)| Some((Key::new(key).ok()?, *pending)));
+        let until_us = backend.now_us() + ROUND_US;
+        let mut left = pending.iter().filter_map(|(key, pending)| Some((Key::new(key).ok()?, pending)));
         while backend.now_us() < until_us {
             // One failing server must not hold up the others.
-            let is_worth_trying = |(key, _): &(Key<'_>, Pending)| !failing.contains(backend.first_owner(*key));
+            let is_worth_trying = |(key, _): &(Key<'_>, &Pending)| !failing.contains(backend.first_owner(*key));
             let (keys, batch): (Vec<_>, Vec<_>) = left.by_ref().filter(is_worth_trying).take(BATCH_KEYS).unzip();
             if keys.is_empty() {
                 break;
             }
-            let (epoch, mut removes, mut waiting) = (journal.epoch(), Vec::new(), Vec::new());
-            for ((&key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
-                match tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us()) {
-                    None => drop(failing.insert(backend.first_owner(key))),
-                    Some(None) => journal.repeated(key.bytes(), pending, None, epoch, backend.now_us()),
-                    Some(Some(timestamp)) => {
-                        removes.push(Write::remove(key, timestamp));
-                        waiting.push(pending);
-                    }
+            self.repeat_batch(&keys, &batch, &mut failing).await;
+        }
+    }
+
+    /// Applies each key's invalidation, and adds the servers that did not take theirs to `failing`.
+    async fn repeat_batch(&self, keys: &[Key<'_>], batch: &[&Pending], failing: &mut NodeSet) {
+        let (backend, journal) = (&self.backend, &self.backend.shared().journal);
+        let (losses, mut removes, mut puts, mut since_ms) = (journal.losses(), Vec::new(), Vec::new(), u64::MAX);
+        for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
+            let newest = replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version);
+            let tombstone = tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
+            match (tombstone, newest.and_then(|held| Some((held, pending.overwrite_of(held, backend.last_clear())?)))) {
+                (None, _) => drop(failing.insert(backend.first_owner(key))),
+                (Some(None), _) => journal.repeated(key.bytes(), pending, None, losses, backend.now_us()),
+                (Some(Some(_)), Some((held, Record { header, value }))) => {
+                    // Dated back, so that a clear which this client does not know yet covers it too.
+                    since_ms = since_ms.min(held.written_ms).min(header.written_ms);
+                    puts.push((Write::new(key, header.version, Some(Value::stored(value, header.form))), pending));
                 }
+                (Some(Some(timestamp)), None) => removes.push((Write::remove(key, timestamp), pending)),
             }
-            let results = backend.write_many(&removes, &WriteOptions::default()).await;
-            for ((remove, pending), result) in removes.iter().zip(waiting).zip(results) {
-                self.invalidate(remove.key);
-                if let Ok(_) | Err(Error::Quorum { reached: 1.., .. }) = result {
-                    let tombstone = Some(remove.version.timestamp);
-                    journal.repeated(remove.key.bytes(), pending, tombstone, epoch, backend.now_us());
-                } else {
-                    failing.insert(backend.first_owner(remove.key));
+        }
+        for (all, since_ms) in [(removes, None), (puts, Some(since_ms))] {
+            let (writes, batch): (Vec<_>, Vec<_>) = all.into_iter().unzip();
+            if writes.is_empty() {
+                continue;
+            }
+            let results = backend.write_many(&writes, &WriteOptions { since_ms, ..WriteOptions::default() }).await;
+            for ((write, pending), result) in writes.iter().zip(batch).zip(results) {
+                self.invalidate(write.key);
+                let tombstone = write.value.is_none().then_some(write.version.timestamp);
+                match result {
+                    Ok(WriteOutcome { newest: false, .. }) if tombstone.is_none() => {
+                        journal.drop_value(write.key.bytes(), pending);
+                    }
+                    Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => {
+                        journal.repeated(write.key.bytes(), pending, tombstone, losses, backend.now_us());
+                    }
+                    Err(_) => drop(failing.insert(backend.first_owner(write.key))),
                 }
             }
         }
@@ -249,7 +237,7 @@ impl<B: Backend> Client<B> {
         }
     }
 
-    async fn request(&self, server: u8, request: Request<'static>) -> Option<Response> {
+    pub(super) async fn request(&self, server: u8, request: Request<'static>) -> Option<Response> {
         self.backend
             .transport()
             .execute(vec![ServerBatch::new(server, vec![request])])

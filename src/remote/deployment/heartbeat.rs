@@ -13,7 +13,7 @@ use crate::model::hash::point;
 use crate::model::ids::{NODES_MAX, NodeId};
 use crate::remote::backend::history::Observation;
 use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Problem};
-use crate::remote::protocol::durability::{Persistence, Replication};
+use crate::remote::protocol::durability::{Persistence, Replication, StoredEpoch};
 use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::request::{ClearState, Hello, Memory, Request, Response, SlotReport};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
@@ -30,6 +30,7 @@ pub(super) struct Report {
     link: u64,
     replication: Option<Replication>,
     persistence: Option<Persistence>,
+    epoch: Option<Option<StoredEpoch>>,
     /// `None` if it did not answer.
     hello: Option<Hello>,
     time_us: Option<u64>,
@@ -53,6 +54,7 @@ impl Report {
                 Response::Memory(memory) => report.memory = memory,
                 Response::Replication(replication) => report.replication = replication,
                 Response::Persistence(persistence) => report.persistence = persistence,
+                Response::Epoch(epoch) => report.epoch = Some(epoch),
                 Response::ClearState(state) => report.clear_state = Some(state),
                 // Two lines of settings, then one line per member.
                 Response::Topology(text) => report.listed_members = text.map_or(0, |text| text.lines().skip(2).count()),
@@ -108,6 +110,7 @@ impl<T: Transport> Deployment<T> {
             let mut requests = vec![Request::Hello, Request::Time, Request::Replication];
             requests.extend(wants_persistence.then_some(Request::Persistence));
             requests.extend(primary.metadata.map(Request::ReadClear));
+            requests.extend(primary.metadata.map(Request::ReadEpoch));
             requests.extend((wants_memory || primary.state != State::Live).then_some(Request::Memory));
             requests.extend(before.is_cluster.then_some(Request::Slots));
             requests.extend(self.is_single_server().then_some(Request::Topology));
@@ -158,7 +161,7 @@ impl<T: Transport> Deployment<T> {
             // A seed has turned out to be a cluster node, and is asked again.
             Some(hello) if hello.is_cluster && !is_cluster => {}
             Some(Hello { run, .. }) => {
-                let Report { link, replication, persistence, .. } = *report;
+                let Report { link, replication, persistence, epoch, .. } = *report;
                 let (server, may_be_successor) = (primary.id(), is_cluster);
                 let owned = report.slots.iter().flat_map(|of| &of.ranges).filter(|range| range.2 == primary.address);
                 let seen = Observation {
@@ -170,6 +173,7 @@ impl<T: Transport> Deployment<T> {
                     sent_us,
                     replication,
                     persistence,
+                    epoch,
                     may_be_successor,
                     is_covered: false,
                 };

@@ -49,7 +49,8 @@ impl<T: Transport> Fleet<T> {
     pub(super) async fn heartbeat_members(&self) {
         let (view, sent_us) = (self.view(), self.transport.now_us());
         let member_ids: Arc<[MemberId]> = view.members().iter().map(|member| member.member_id).collect();
-        let mut requests = vec![Request::Heartbeat(Arc::clone(&member_ids)), Request::Replication];
+        let mut requests =
+            vec![Request::Heartbeat(Arc::clone(&member_ids)), Request::Replication, Request::ReadEpoch(0)];
         requests.extend(self.shared.journal.has_dropped_since(0).then_some(Request::Persistence));
         let batches = member_ids.iter().map(|member_id| ServerBatch::new(member_id.id, requests.clone())).collect();
         let batches = self.transport.execute(batches).await;

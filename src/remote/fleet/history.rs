@@ -43,6 +43,7 @@ impl<T: Transport> Fleet<T> {
                 sent_us,
                 replication: None,
                 persistence: None,
+                epoch: None,
                 may_be_successor: false,
                 is_covered: out_of_sync + usize::from(in_sync[at]) < usize::from(view.topology.copies),
             };
@@ -50,6 +51,7 @@ impl<T: Transport> Fleet<T> {
                 match response {
                     Response::Replication(replication) => seen.replication = *replication,
                     Response::Persistence(persistence) => seen.persistence = *persistence,
+                    Response::Epoch(epoch) => seen.epoch = Some(*epoch),
                     _ => {}
                 }
             }

@@ -44,6 +44,8 @@ struct PendingRead<'k> {
     live_with_record: NodeSet,
     /// Other owners that responded.
     others: NodeSet,
+    /// One of those responded on a connection that no heartbeat has used.
+    has_unheard: bool,
     newest: Option<Record<'static>>,
     /// The owners that have `newest`.
     holders: NodeSet,
@@ -61,6 +63,7 @@ impl<'k> PendingRead<'k> {
             live: NodeSet::new(),
             live_with_record: NodeSet::new(),
             others: NodeSet::new(),
+            has_unheard: false,
             newest: None,
             holders: NodeSet::new(),
             foreign: None,
@@ -112,6 +115,7 @@ impl<'k> PendingRead<'k> {
         let is_live = reply.state == State::Live && self.present.contains(reply.from);
         let responders = if is_live { &mut self.live } else { &mut self.others };
         responders.insert(reply.from);
+        self.has_unheard |= reply.state == State::Unheard;
         let Some(record) = record.filter(|record| !record.header.is_placeholder()) else { return };
         if is_live {
             self.live_with_record.insert(reply.from);
@@ -176,6 +180,10 @@ impl<T: Transport> Fleet<T> {
             self.query_owners(keys, (is_head, is_head && keys.len() > 1), quorum.unwrap_or(usize::MAX), &view).await;
         if !is_head {
             self.read_repair(&reads, &view);
+        }
+        if reads.iter().any(|read| read.has_unheard && read.live.is_empty() && read.newest.is_some()) {
+            // The server may have restarted with old data. The client must know before it trusts the record.
+            Box::pin(self.heartbeat()).await;
         }
         self.shared.counts.retried(reads.iter().filter(|read| read.had_failover()).count() as u64);
         let now_ms = self.now_ms();

@@ -8,6 +8,8 @@ pub struct Replication {
     pub id: u64,
     /// `master_repl_offset`.
     pub offset: u64,
+    /// How many replicas are online.
+    pub replicas: u64,
     /// `master_replid2` and `second_repl_offset`: the primary that this server took over from, and the first offset of that
     /// primary that it lacks.
     pub promoted_from: Option<(u64, u64)>,
@@ -22,4 +24,44 @@ pub enum Persistence {
     Snapshot(u64),
     /// Everything but the last seconds.
     AppendOnly,
+}
+
+/// The `epoch` field of a metadata key, as the text `history_id:began_us`. See `backend/epoch.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredEpoch {
+    /// The server's history for which a client has last decided.
+    pub history_id: u64,
+    /// When the epoch began, in microseconds since 1970.
+    pub began_us: u64,
+}
+
+impl StoredEpoch {
+    /// Parses the stored text.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (history_id, began_us) = text.split_once(':')?;
+        Some(Self { history_id: history_id.parse().ok()?, began_us: began_us.parse().ok()? })
+    }
+
+    /// Converts between the id of a history and the id that this database stores for it. They differ, so that `SWAPDB` shows.
+    #[must_use]
+    pub fn in_database(self, database: u32) -> Self {
+        Self { history_id: self.history_id ^ u64::from(database), ..self }
+    }
+
+    /// The stored text.
+    pub fn text(self) -> String {
+        format!("{}:{}", self.history_id, self.began_us)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn epoch_of_format_1_is_read_and_written() {
+        let epoch = StoredEpoch { history_id: u64::MAX, began_us: 1_800_000_000_000_000 };
+        assert_eq!(epoch.text(), "18446744073709551615:1800000000000000");
+        assert_eq!([epoch.text().as_str(), "7", "a:b"].map(StoredEpoch::parse), [Some(epoch), None, None]);
+    }
 }

@@ -115,6 +115,9 @@ impl Keyspace {
             | Request::ReadClear(number)
             | Request::ReadMarker(number)
             | Request::SetSweep(number, _)
+            | Request::Mark(number)
+            | Request::ReadEpoch(number)
+            | Request::SetEpoch(number, _)
             | Request::ReadHistory(number)
             | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => Some(slot_of(&[&self.metadata(*number)])),

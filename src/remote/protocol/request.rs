@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::durability::{Persistence, Replication};
+use super::durability::{Persistence, Replication, StoredEpoch};
 use super::edit::{Change, Edit, Edited};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
@@ -144,6 +144,19 @@ pub enum Request<'a> {
     ReadHistory(MetadataKey),
     /// Stores a history id: [`Response::Done`].
     SetHistory(MetadataKey, u64),
+    /// Reads the epoch: [`Response::Epoch`].
+    ReadEpoch(MetadataKey),
+    /// Stores the epoch: [`Response::Done`].
+    SetEpoch(MetadataKey, StoredEpoch),
+    /// A write without a meaning, because [`Request::Wait`] covers only its connection's last write: [`Response::Done`].
+    Mark(MetadataKey),
+    /// `WAIT`: [`Response::Number`] with the replicas that have every write up to that one.
+    Wait {
+        /// How many replicas to wait for.
+        replicas: u64,
+        /// The longest wait.
+        ms: u64,
+    },
     /// `maxmemory-clients`: [`Response::Number`].
     ClientLimit,
     /// The number of keys without a TTL, of all programs: [`Response::Number`].
@@ -276,6 +289,8 @@ pub enum Response {
     Persistence(Option<Persistence>),
     /// The stored history id, if there is one.
     History(Option<u64>),
+    /// The stored epoch, if there is one.
+    Epoch(Option<StoredEpoch>),
     /// A setting or a count, if the server reports it.
     Number(Option<u64>),
     /// The strings of a reply.
@@ -309,7 +324,7 @@ impl Request<'_> {
         match self {
             Self::Put(put) => !put.only.is_condition() && put.guard.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
-            Self::Guard(..) | Self::SetHistory(..) => true,
+            Self::Guard(..) | Self::SetHistory(..) | Self::SetEpoch(..) => true,
             Self::Edit(_, edit) => !matches!(edit.change, Change::Increment { .. }),
             other => !other.is_write(),
         }
@@ -349,6 +364,7 @@ impl Request<'_> {
                 | Self::Replication
                 | Self::Persistence
                 | Self::ReadHistory(_)
+                | Self::ReadEpoch(_)
                 | Self::ClientLimit
                 | Self::KeysWithoutTtl
                 | Self::ReadClear(_)
@@ -377,6 +393,10 @@ impl Request<'_> {
             Self::Persistence => Request::Persistence,
             Self::ReadHistory(metadata) => Request::ReadHistory(metadata),
             Self::SetHistory(metadata, id) => Request::SetHistory(metadata, id),
+            Self::ReadEpoch(metadata) => Request::ReadEpoch(metadata),
+            Self::SetEpoch(metadata, epoch) => Request::SetEpoch(metadata, epoch),
+            Self::Mark(metadata) => Request::Mark(metadata),
+            Self::Wait { replicas, ms } => Request::Wait { replicas, ms },
             Self::ClientLimit => Request::ClientLimit,
             Self::KeysWithoutTtl => Request::KeysWithoutTtl,
             Self::Forget(key, upto) => Request::Forget(own(key), upto),

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use super::info;
 use super::peers::NOT_LOCAL;
 use super::{RespTransport, run_of};
+use crate::remote::protocol::durability::StoredEpoch;
 use crate::remote::protocol::edit::Edited;
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::{MemberId, Rank};
@@ -150,6 +151,12 @@ impl Decoder<'_> {
                 Response::Number(field(reply, b"maxmemory-clients").and_then(|of| number(&of)))
             }
             (Request::Monitor(_), reply) => Response::Words(words(reply, 2)),
+            (Request::ReadEpoch(_), reply) => {
+                let stored = text(&reply).and_then(StoredEpoch::parse);
+                Response::Epoch(stored.map(|stored| stored.in_database(self.from.endpoint().database())))
+            }
+            (Request::SetEpoch(..) | Request::Mark(_), _) => Response::Done,
+            (Request::Wait { .. }, reply) => Response::Number(number(&reply)),
             (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
             (Request::ReadClear(_) | Request::ReadMarker(_), Reply::List(mut fields)) => {
                 let cleared = fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok());

@@ -44,6 +44,8 @@ pub(super) struct Encoder<'a> {
     pub(super) keyspace: &'a Keyspace,
     /// The scripts' digests.
     pub(super) scripts: &'a [String],
+    /// The connection's database.
+    pub(super) database: u32,
     /// The requests may have been applied before.
     pub(super) is_repeat: bool,
     /// Each put needs a script call of its own.
@@ -260,6 +262,22 @@ impl Encoder<'_> {
             Request::SetHistory(number, id) => {
                 let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number));
                 command.argument(b"history").argument(id.to_string().as_bytes());
+            }
+            Request::ReadEpoch(number) => {
+                self.into.command(b"HGET", 2).argument(&keyspace.metadata(*number)).argument(b"epoch");
+            }
+            Request::SetEpoch(number, epoch) => {
+                let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number));
+                command.argument(b"epoch").argument(epoch.in_database(self.database).text().as_bytes());
+            }
+            Request::Mark(number) => {
+                self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number)).argument(b"mark").argument(b"1");
+            }
+            Request::Wait { replicas, ms } => {
+                self.into
+                    .command(b"WAIT", 2)
+                    .argument(replicas.to_string().as_bytes())
+                    .argument(ms.to_string().as_bytes());
             }
             Request::Replication => _ = self.into.command(b"INFO", 1).argument(b"replication"),
             Request::Persistence => _ = self.into.command(b"INFO", 1).argument(b"persistence"),

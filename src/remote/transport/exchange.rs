@@ -123,6 +123,7 @@ impl Exchange {
         let encoder = Encoder {
             keyspace: &transport.keyspace,
             scripts,
+            database: server.endpoint().database(),
             is_repeat: self.is_repeat,
             is_single_key: transport.is_single_key.load(Ordering::Relaxed),
             is_no_touch: batch.is_background && peer.main.facts().is_some_and(|info| info.has_no_touch),

@@ -24,7 +24,8 @@ pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication
     // `second_repl_offset` is -1 on a server that was never promoted.
     let promoted_from = id("master_replid2").zip(number(info, "second_repl_offset"));
     let offset = number(info, "master_repl_offset").unwrap_or(0);
-    Some(Replication { id: id("master_replid")?, offset, promoted_from, started_empty })
+    let replicas = info.matches("state=online").count() as u64;
+    Some(Replication { id: id("master_replid")?, offset, replicas, promoted_from, started_empty })
 }
 
 pub(super) fn persistence(info: &str) -> Option<Persistence> {

@@ -366,7 +366,7 @@ impl<S: Checked> Process<S> {
         let computed = Computed {
             value: (started.value.clone(), Form::Raw),
             timestamp: fill.start.timestamp,
-            lifetime: self.client.lifetime_from_now(ttl(ttl_ms)),
+            lifetime: self.client.lifetime_from_now(ttl(ttl_ms)).of_result(),
             tags: tags::write(started.marker.iter().map(|(version, _)| (TAG, version.timestamp))),
         };
         let version = Some(computed.pack(key, &self.codec)?.write().version);

@@ -48,7 +48,8 @@ if has_value then
   sum_low = sum_low + base_low
   sum_high, sum_low = sum_high + base_high + math.floor(sum_low / 2^32), sum_low % 2^32
   if sum_high >= 2^31 or sum_high < -2^31 then return '0' .. header_in(held) end
-  lifetime = lifetime_bytes(held)
+  -- A counter is a stored value, also if it began as a computed result.
+  lifetime = stored_lifetime_bytes(held)
   if written_ms(held) > written_ms(new) then written = written_bytes(held) end
 end
 

@@ -225,14 +225,7 @@ impl Oracle {
             Found::Quarantined if (self.recovered_us..self.recovered_us + QUARANTINE_US).contains(&read.began_us) => {
                 None
             }
-            // A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
-            Found::Quarantined
-                if self.failed_over != 0
-                    && (self.clients[read.client].frozen_until_us > 0 || self.disturbed != 0)
-                    && read.began_us < self.recovered_us =>
-            {
-                None
-            }
+            Found::Quarantined if self.may_suspect_planned_failover(read) => None,
             // A bulk call that has waited for another shard has no time left to retry after `TRYAGAIN`.
             Found::Failure
                 if self.range(key).migrated_us.is_some()
@@ -250,6 +243,13 @@ impl Oracle {
             let what = format!("client {} read {} and got {what}", read.client, key.escape_ascii());
             self.violate(invariant, read.ended_us, what);
         }
+    }
+
+    /// A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
+    fn may_suspect_planned_failover(&self, call: Span) -> bool {
+        self.failed_over != 0
+            && (self.clients[call.client].frozen_until_us > 0 || self.disturbed != 0)
+            && call.began_us < self.recovered_us
     }
 
     fn changes_of(&self, key: &[u8]) -> impl DoubleEndedIterator<Item = &Entry> {
@@ -353,6 +353,14 @@ impl Oracle {
         let skew_us = if self.losses.is_any() { self.skew_us } else { 0 };
         let is_superseded = |other: &Entry| match other.change {
             _ if other.may_have_expired(read, client_ms) && !put.supersedes(other, self.skew_us) => false,
+            // A result that has replaced the put is dropped by a new epoch, which a fault on any shard can begin.
+            Change::Fill
+                if other.span.began_us < other.span.ended_us
+                    && other.returned_us > put.span.began_us
+                    && self.has_faults =>
+            {
+                false
+            }
             // A put that fails invalidates its key later. One that is replayed hides the value that it replaces.
             Change::Put if self.has_faults && other.span.ended_us >= read.began_us => false,
             Change::Fill
@@ -400,6 +408,10 @@ impl Oracle {
         // A tagged value is valid only with its marker, which may be on another shard.
         let is_tagged = |key: &&[u8]| self.changes_of(key).any(|entry| entry.ttl_ms == Some(0));
         if call.ended_us - call.began_us < TIMEOUT_US || keys.iter().any(is_tagged) && !self.is_healthy(call, MARKER) {
+            return;
+        }
+        // A read of a stored value waits for the end of a quarantine.
+        if self.may_suspect_planned_failover(call) && call.ended_us - call.began_us < TIMEOUT_US + QUARANTINE_US {
             return;
         }
         // A call follows its primary's clear marker to the node that imports it, or has just done so.

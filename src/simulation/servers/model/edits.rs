@@ -123,7 +123,7 @@ fn sum(
             };
             number = number.checked_add(base).ok_or_else(in_the_way)?;
             (header.version.lifetime, header.written_ms) =
-                (old.version.lifetime, old.written_ms.max(header.written_ms));
+                (old.version.lifetime.of_stored_value(), old.written_ms.max(header.written_ms));
         }
     }
     // The digest is the five lowest bytes of the number.

@@ -20,6 +20,8 @@ impl Server {
             | Request::ReadClear(number)
             | Request::ReadMarker(number)
             | Request::SetSweep(number, _)
+            | Request::ReadEpoch(number)
+            | Request::SetEpoch(number, _)
             | Request::ReadHistory(number)
             | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => memory.metadata(*number).is_some(),

@@ -16,7 +16,7 @@ use crate::embedded::runtime::simulated::Chance;
 use crate::model::hash::KeyHash;
 use crate::model::version::Version;
 use crate::remote::fleet::topology::Topology;
-use crate::remote::protocol::durability::{Persistence, Replication};
+use crate::remote::protocol::durability::{Persistence, Replication, StoredEpoch};
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{
@@ -38,6 +38,7 @@ struct Metadata {
     cleared: Option<Header>,
     sweep: Option<Sweep>,
     history: Option<u64>,
+    epoch: Option<StoredEpoch>,
     /// The promotion that the last heartbeat found.
     promoted_from: Option<(u64, u64)>,
     caught_up: BTreeMap<MemberId, u64>,
@@ -247,6 +248,8 @@ impl Server {
             Request::ReadHistory(number) => {
                 return Response::History(self.memory.metadata(number).and_then(|of| of.history));
             }
+            Request::ReadEpoch(number) => return Response::Epoch(self.memory.metadata(number).and_then(|of| of.epoch)),
+            Request::SetEpoch(number, epoch) => self.memory.metadata_mut(number).epoch = Some(epoch),
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
             Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),

@@ -29,7 +29,8 @@ impl Server {
         self.changed.1.extend(old.keys().chain(new.keys()).filter(|&key| old.get(key) != new.get(key)).cloned());
         self.memory = memory;
         let promoted_from = Some((replication.id, replication.offset + 1));
-        self.replication = Some(Replication { id, offset: replication.offset, promoted_from, started_empty: false });
+        self.replication =
+            Some(Replication { id, offset: replication.offset, promoted_from, ..Replication::default() });
     }
 
     /// Starts a new run that does not report where its data came from.

@@ -59,6 +59,12 @@ local function lifetime_bytes(header) return header:sub($LIFETIME_FIRST, $LIFETI
 
 local function lifetime_words(header) return struct.unpack('>I4I4', header, $LIFETIME_FIRST) end
 
+-- The lifetime without the mark of a computed result, which is its top bit.
+local function stored_lifetime_bytes(header)
+  local high, low = lifetime_words(header)
+  return struct.pack('>I4I4', high % 2^31, low)
+end
+
 local function times_shortened(header) return math.floor(lifetime_words(header) / $SHORTENED_UNIT) end
 
 -- NEVER_MS if the value has no TTL.

@@ -1,0 +1,169 @@
+//! Checks each record that was read against what may have invalidated it. The rules are in `recovery.rs`.
+
+use super::Client;
+use crate::model::error::Error;
+use crate::model::hybrid_clock::was_of_clock;
+use crate::model::key::Key;
+use crate::remote::backend::journal::Pending;
+use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions};
+use crate::remote::protocol::record::{Header, Record};
+use crate::remote::protocol::transport::Transport;
+use crate::store::tags::{is_tag_marker, stale_value_removal};
+use crate::telemetry::counters::Miss;
+
+/// The longest wait for a quarantine: enough for two in a row.
+const WAIT_MAX_US: u64 = 3_000_000;
+
+/// How often a waiting read looks whether the quarantine has ended.
+const WAIT_STEP_MS: u64 = 20;
+
+type Outcomes = [Result<ReadOutcome, Error>];
+
+fn uncached(lookup: Lookup) -> Result<ReadOutcome, Error> {
+    Ok(ReadOutcome { lookup, is_cacheable: false })
+}
+
+fn header_of(outcome: &Result<ReadOutcome, Error>) -> Option<Header> {
+    if let Ok(ReadOutcome { lookup: Lookup::Hit(record), .. }) = outcome { Some(record.header) } else { None }
+}
+
+/// Whether a miss of this record only costs a computation.
+fn is_expendable(key: Key<'_>, header: Header) -> bool {
+    header.version.lifetime.is_of_result() || header.has_tags || is_tag_marker(key.bytes())
+}
+
+impl<B: Backend> Client<B> {
+    /// Runs a read of these keys, and corrects the hits that may be stale.
+    pub(super) async fn read_checked(
+        &self,
+        keys: &[Key<'_>],
+        read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
+    ) -> Vec<Result<ReadOutcome, Error>> {
+        let pending = self.pending_of(keys);
+        let mut outcomes = read.await;
+        self.apply_pending(&pending, &mut outcomes);
+        if self.has_doubts() {
+            Box::pin(self.wait_out_quarantine(keys, &mut outcomes)).await;
+            self.hide_doubtful(keys, &mut outcomes);
+        }
+        if outcomes.iter().filter_map(header_of).any(|header| self.is_before_epoch(header)) {
+            Box::pin(self.remove_before_epoch(keys, &mut outcomes)).await;
+        }
+        outcomes
+    }
+
+    /// Each key's pending invalidations, or none if no key has any. Get them before a read: a retry can overtake it, and would
+    /// no longer be pending when the old record arrives.
+    fn pending_of(&self, keys: &[Key<'_>]) -> Vec<Vec<Pending>> {
+        let journal = &self.backend.shared().journal;
+        if journal.has_work() { keys.iter().map(|key| journal.pending_of(key.bytes())).collect() } else { Vec::new() }
+    }
+
+    /// Replaces each hit that a pending invalidation covers with what the servers will hold after it.
+    fn apply_pending(&self, pending: &[Vec<Pending>], outcomes: &mut Outcomes) {
+        for (pending, outcome) in pending.iter().zip(outcomes) {
+            let Some(held) = header_of(outcome).filter(|&held| self.is_covered(pending, held)) else { continue };
+            let is_current = |record: &&Record<'_>| {
+                !record.header.is_over(self.backend.now_ms()) && !self.is_covered(pending, record.header)
+            };
+            let kept = pending
+                .iter()
+                .filter_map(|pending| pending.overwrite_of(held, self.backend.last_clear()))
+                .find(is_current);
+            *outcome = uncached(kept.map_or(Lookup::Miss(Miss::Removed), |record| Lookup::Hit(record.clone())));
+        }
+    }
+
+    fn is_covered(&self, pending: &[Pending], header: Header) -> bool {
+        let uncertainty_us = self.backend.shared().clock.uncertainty_us();
+        pending.iter().any(|pending| pending.invalidation.tombstone(Some(header), uncertainty_us).is_some())
+    }
+
+    /// Reads stored values again after their quarantine, by when other clients have repeated their writes.
+    async fn wait_out_quarantine(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
+        let (backend, until_us) = (&self.backend, self.backend.now_us() + WAIT_MAX_US);
+        let waits = |at: &usize| {
+            header_of(&outcomes[*at])
+                .is_some_and(|of| !is_expendable(keys[*at], of) && self.is_quarantined(keys[*at], of))
+        };
+        let waiting: Vec<usize> = (0..outcomes.len()).filter(waits).collect();
+        if waiting.is_empty() {
+            return;
+        }
+        while waiting.iter().any(waits) && backend.now_us() < until_us && !backend.shared().is_closed() {
+            backend.transport().sleep(WAIT_STEP_MS).await;
+        }
+        let keys: Vec<_> = waiting.iter().map(|&at| keys[at]).collect();
+        let pending = self.pending_of(&keys);
+        let mut again = backend.read_many(&keys, Fetch::Value, None).await;
+        self.apply_pending(&pending, &mut again);
+        waiting.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
+    }
+
+    /// Turns hits that may be stale into misses, without waiting.
+    pub(super) fn hide_doubtful(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
+        self.apply_pending(&self.pending_of(keys), outcomes);
+        for (&key, outcome) in keys.iter().zip(outcomes) {
+            if let Some(why) = header_of(outcome).and_then(|header| self.doubt(key, header)) {
+                *outcome = uncached(Lookup::Miss(why));
+            }
+        }
+    }
+
+    fn is_before_epoch(&self, header: Header) -> bool {
+        // A result's timestamp is from before its computation.
+        header.version.lifetime.is_of_result()
+            && header.version.timestamp.get() <= self.backend.shared().epoch.began_us()
+    }
+
+    /// Turns results of an earlier epoch into misses. It also removes them, so that scripts and older releases agree.
+    pub(super) async fn remove_before_epoch(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
+        let mut removes = Vec::new();
+        for (&key, outcome) in keys.iter().zip(outcomes) {
+            if let Some(header) = header_of(outcome).filter(|&header| self.is_before_epoch(header)) {
+                removes.push(stale_value_removal(key, header.version.timestamp));
+                *outcome = uncached(Lookup::Miss(Miss::Removed));
+            }
+        }
+        if !removes.is_empty() && !self.backend.shared().settings.read_only {
+            self.backend.write_many(&removes, &WriteOptions::default()).await;
+        }
+    }
+
+    /// Whether a record may be stale although the servers hold it.
+    #[inline]
+    pub(in crate::remote) fn has_doubts(&self) -> bool {
+        let shared = self.backend.shared();
+        shared.journal.has_work() || shared.epoch.is_undecided() || shared.history.has_suspects(self.backend.now_us())
+    }
+
+    /// Whether reads report this record as a miss until recovery has ended.
+    #[cold]
+    pub(super) fn is_hidden(&self, key: Key<'_>, header: Header) -> bool {
+        let shared = self.backend.shared();
+        shared.journal.needs_clear()
+            || self.is_covered(&shared.journal.pending_of(key.bytes()), header)
+            || is_expendable(key, header) && self.doubt(key, header).is_some()
+    }
+
+    /// Why a record must count as a miss, if it may be stale.
+    fn doubt(&self, key: Key<'_>, header: Header) -> Option<Miss> {
+        let shared = self.backend.shared();
+        if shared.journal.needs_clear() {
+            return Some(Miss::Removed);
+        }
+        let may_be_outdated = || shared.epoch.is_undecided() || shared.journal.has_overflowed();
+        let is_in_doubt = header.version.lifetime.is_of_result() && may_be_outdated();
+        (is_in_doubt || self.is_quarantined(key, header)).then_some(Miss::ServerDown)
+    }
+
+    fn is_quarantined(&self, key: Key<'_>, header: Header) -> bool {
+        let (backend, history) = (&self.backend, &self.backend.shared().history);
+        // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.
+        let is_dated = was_of_clock(header.version.timestamp)
+            || backend.last_clear().is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
+        let (partition, header) = (backend.partition_of(key), is_dated.then_some(header));
+        let is_suspect = |&server: &_| history.is_suspect(server, Some(partition), header, backend.now_us());
+        backend.owners_of(partition).iter().any(is_suspect)
+    }
+}
