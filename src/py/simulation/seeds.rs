@@ -111,7 +111,7 @@ pub(crate) fn simulate_deployment(
 ) -> PyResult<SimulationReport> {
     let first = first_seed.map_or(Ok(0), |given| seed("first_seed", given))?;
     let seeds = seeds.map_or(Ok(1000), |given| convert::whole("seeds", given, 0..=1 << 32, "from 0 to 2**32"))?;
-    run_seeds(py, first..first + seeds, progress, |seed, _| deployment::run(seed, deployment::workload_of(seed)))
+    run_seeds(py, first..first + seeds, progress, |seed, _| deployment::run(seed, Workload::Full))
 }
 
 /// Runs these seeds on all cores, and sums them up.

@@ -24,15 +24,6 @@ use crate::simulation::{Counts, Violation};
 use oracle::Oracle;
 use plan::Plan;
 
-/// Seeds that violate D4 with the full workload: an `add` fails because it meets a quarantined value. Its client was frozen
-/// during a planned failover, and so took that for an outage. They stay here until stored values are no longer quarantined.
-const KNOWN_FAILURES: [u64; 2] = [6_492, 13_708];
-
-/// The workload that `dccache simulate` runs a seed with: the full one, unless that is known to fail.
-pub fn workload_of(seed: u64) -> Workload {
-    if KNOWN_FAILURES.contains(&seed) { Workload::Basic } else { Workload::Full }
-}
-
 /// Runs one seed.
 ///
 /// # Errors
