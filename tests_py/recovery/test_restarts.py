@@ -118,7 +118,8 @@ def test_restart_with_an_append_only_file_keeps_counters_and_results(start, size
 
 def test_stored_value_is_no_miss_during_the_quarantine(start, style):
     site = start(1)
-    cache = site.connect(near=None)
+    # The wait is not a request's, so it must end long before this timeout, which is beyond the hang guard.
+    cache = site.connect(near=None, timeout=600)
     cache.put("session", "kept")
     site.ask("SAVE")
     restart(site)

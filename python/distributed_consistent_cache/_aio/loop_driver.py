@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import math
 import weakref
 from asyncio import AbstractEventLoop, Future, get_running_loop
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -24,6 +25,9 @@ if sys.platform == "win32":
 
 _Result = TypeVar("_Result")
 
+# Each turn reports the same deadline a little differently. That must not set another timer.
+_TIMER_SLACK_SECONDS = 0.002
+
 
 class LoopDriver:
     """The requests of one event loop to the servers of one cache. The loop keeps it alive until it closes."""
@@ -34,7 +38,9 @@ class LoopDriver:
         self.loop = weakref.ref(loop)
         # The futures of the waiting tasks, by request number.
         self._waiting: dict[int, Future[None]] = {}
-        self._is_poll_scheduled = self._is_timer_set = self._is_detaching = False
+        self._is_poll_scheduled = self._is_detaching = False
+        # When the earliest timer fires, by the loop's clock.
+        self._timer_at = math.inf
         loop.add_reader(self.native.fileno(), self._poll)
 
     async def call(self, method: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> _Result:
@@ -72,14 +78,17 @@ class LoopDriver:
             future = self._waiting.pop(number, None)
             if future is not None and not future.done():
                 future.set_result(None)
-        if due is not None and not self._is_timer_set:
-            self._is_timer_set = True
-            get_running_loop().call_later(due, self._poll_on_timer)
+        loop = get_running_loop()
+        # A short pause must not wait for the timer of a request's timeout.
+        if due is not None and (at := loop.time() + due) < self._timer_at - _TIMER_SLACK_SECONDS:
+            self._timer_at = at
+            loop.call_later(due, self._poll_on_timer, at)
         if self._is_detaching:
             self.detach()
 
-    def _poll_on_timer(self) -> None:
-        self._is_timer_set = False
+    def _poll_on_timer(self, at: float) -> None:
+        if at == self._timer_at:
+            self._timer_at = math.inf
         self._poll()
 
     def detach(self) -> None:
