@@ -120,6 +120,11 @@ fn has(client: &TestClient, name: &str) -> bool {
     matches!(block_on(client.read(key(name))), Ok(Lookup::Hit(_)))
 }
 
+fn has_after_a_quarantine(client: &TestClient, name: &str) -> bool {
+    let began_us = client.backend.now_us();
+    has(client, name) && client.backend.now_us() >= began_us + 1_500_000
+}
+
 /// Lets a call's first request reach the server.
 fn begin(call: Pin<&mut impl Future>) {
     assert!(call.poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -232,9 +237,7 @@ fn rejected_put_is_tried_again_if_no_server_can_tell_what_it_lost_to() {
 fn quarantine_covers_a_value_that_a_faster_clock_dated_ahead() {
     let (servers, client) = with_value_dated_ahead();
     servers.restart(0, |_| {});
-    assert!(!has(&client, "key"));
-    block_on(servers.sleep(1_500));
-    assert!(has(&client, "key"));
+    assert!(has_after_a_quarantine(&client, "key"));
 }
 
 #[test]
@@ -246,5 +249,5 @@ fn quarantine_covers_a_version_number_that_was_written_just_after_a_clear() {
     block_on(connect(&servers).write(write, &WriteOptions::default())).expect("stored");
     assert!(has(&client, "key"));
     servers.restart(0, |_| {});
-    assert!(!has(&client, "key"));
+    assert!(has_after_a_quarantine(&client, "key"));
 }

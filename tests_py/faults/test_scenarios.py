@@ -1,7 +1,5 @@
 """Short runs of the scenarios. A test that depends on a time bound is marked `timing`, so that it runs alone."""
 
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
 
 import outside
@@ -18,10 +16,9 @@ def check(name, seed=1):
 
 
 @pytest.mark.timing
-def test_no_old_row_is_read_on_a_full_server_under_any_eviction_policy():
-    # These runs mostly wait, and none depends on a replay within the bound, so they share the machine.
-    with ThreadPoolExecutor(len(invalidation.POLICIES)) as pool:
-        list(pool.map(check, [f"full-{policy}" for policy in invalidation.POLICIES]))
+@pytest.mark.parametrize("policy", invalidation.POLICIES)
+def test_no_old_row_is_read_on_a_full_server_under_any_eviction_policy(policy):
+    check(f"full-{policy}")
 
 
 @pytest.mark.timing

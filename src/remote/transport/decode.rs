@@ -127,9 +127,8 @@ impl Decoder<'_> {
                 Request::Sweep(_) | Request::Forget(..) | Request::Brought(..) | Request::Begin(..) | Request::End(..),
                 _,
             )
-            | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_) | Request::SetHistory(..), _) => {
-                Response::Done
-            }
+            | (Request::Purge(..) | Request::SetSweep(..) | Request::ProbeWrite(_) | Request::SetHistory(..), _)
+            | (Request::SetEpoch(..) | Request::Mark(_), _) => Response::Done,
             (Request::Heartbeat(member_ids), Reply::List(fields)) => {
                 Response::Heartbeat(Box::new(heartbeat(member_ids, fields, self.info)?))
             }
@@ -151,11 +150,7 @@ impl Decoder<'_> {
                 Response::Number(field(reply, b"maxmemory-clients").and_then(|of| number(&of)))
             }
             (Request::Monitor(_), reply) => Response::Words(words(reply, 2)),
-            (Request::ReadEpoch(_), reply) => {
-                let stored = text(&reply).and_then(StoredEpoch::parse);
-                Response::Epoch(stored.map(|stored| stored.in_database(self.from.endpoint().database())))
-            }
-            (Request::SetEpoch(..) | Request::Mark(_), _) => Response::Done,
+            (Request::ReadEpoch(_), reply) => Response::Epoch(self.epoch(&reply)),
             (Request::Wait { .. }, reply) => Response::Number(number(&reply)),
             (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
             (Request::ReadClear(_) | Request::ReadMarker(_), Reply::List(mut fields)) => {
@@ -173,6 +168,10 @@ impl Decoder<'_> {
             (Request::PrimaryAddress(_), reply) => Response::PrimaryAddress(Some(self.node(reply)?)),
             _ => return None,
         })
+    }
+
+    fn epoch(&self, reply: &Reply<'_>) -> Option<StoredEpoch> {
+        Some(StoredEpoch::parse(text(reply)?)?.in_database(self.from.endpoint().database()))
     }
 
     fn hello(&self, reply: Reply<'_>) -> Hello {
