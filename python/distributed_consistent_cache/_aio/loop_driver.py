@@ -9,8 +9,8 @@ Each loop has its own connections. They close with the loop or with the cache.
 from __future__ import annotations
 
 import contextlib
-import sys
 import math
+import sys
 import weakref
 from asyncio import AbstractEventLoop, Future, get_running_loop
 from typing import TYPE_CHECKING, Any, TypeVar, cast
