@@ -111,7 +111,29 @@ fn overtaken_heartbeat_still_shows_the_servers_clock() {
 
 #[test]
 fn clear_tag_changes_the_markers_timestamp_after_a_clock_went_back() {
-    assert_eq!(deployment::run(8_294, Full).err(), None);
+    passes_in_full(&[8_294]);
+}
+
+/// Runs seeds that once failed with the full workload.
+fn passes_in_full(seeds: &[u64]) {
+    for &seed in seeds {
+        assert_eq!(deployment::run(seed, Full).err(), None, "seed {seed}");
+    }
+}
+
+#[test]
+fn add_does_not_fail_on_a_value_in_doubt() {
+    passes_in_full(&[6_492, 13_708, 10_783, 15_593]);
+}
+
+#[test]
+fn undecided_epoch_is_no_failure_of_a_healthy_shard() {
+    passes_in_full(&[5_810, 19_995]);
+}
+
+#[test]
+fn migrating_metadata_key_starts_no_quarantine() {
+    passes_in_full(&[6_752, 14_205]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! A new epoch begins when invalidations may be lost for good, because their process may have ended or its journal overflowed.
 //! Each server stores the epoch next to the id of its history, which changes with every restart and failover. Heartbeats read
 //! both. A client that saw the old history decides whether the change needs a new epoch, and stores the new id. A client that
-//! has just started cannot decide, so it hides computed results until another has, or begins an epoch after a short wait.
+//! has just started cannot decide, so it drops the results that it reads until another has, or begins an epoch after a short wait.
 //!
 //! Invariant: the epoch only grows, and a client knows a server's epoch before it reads from that server.
 

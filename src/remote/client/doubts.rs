@@ -110,10 +110,13 @@ impl<B: Backend> Client<B> {
         }
     }
 
+    /// Whether this is a result of an earlier epoch, or of one that may be about to end.
     fn is_before_epoch(&self, header: Header) -> bool {
-        // A result's timestamp is from before its computation.
+        let epoch = &self.backend.shared().epoch;
+        // A decision advances the epoch before it is settled, so look in this order. A result's timestamp is from before its
+        // computation.
         header.version.lifetime.is_of_result()
-            && header.version.timestamp.get() <= self.backend.shared().epoch.began_us()
+            && (epoch.is_undecided() || self.is_overflow_due() || header.version.timestamp.get() <= epoch.began_us())
     }
 
     /// Turns results of an earlier epoch into misses. It also removes them, so that scripts and older releases agree.
@@ -148,13 +151,10 @@ impl<B: Backend> Client<B> {
 
     /// Why a record must count as a miss, if it may be stale.
     fn doubt(&self, key: Key<'_>, header: Header) -> Option<Miss> {
-        let shared = self.backend.shared();
-        if shared.journal.needs_clear() {
+        if self.backend.shared().journal.needs_clear() {
             return Some(Miss::Removed);
         }
-        let may_be_outdated = || shared.epoch.is_undecided() || shared.journal.has_overflowed();
-        let is_in_doubt = header.version.lifetime.is_of_result() && may_be_outdated();
-        (is_in_doubt || self.is_quarantined(key, header)).then_some(Miss::ServerDown)
+        self.is_quarantined(key, header).then_some(Miss::ServerDown)
     }
 
     fn is_quarantined(&self, key: Key<'_>, header: Header) -> bool {

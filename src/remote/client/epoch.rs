@@ -13,8 +13,7 @@ impl<B: Backend> Client<B> {
         let (backend, shared) = (&self.backend, self.backend.shared());
         let mut due = shared.epoch.outdated();
         due.retain(|_, of| of.decide_at_us.is_none_or(|at_us| at_us <= backend.now_us()));
-        // During an outage, each overflow would otherwise begin another epoch on the shards that are up.
-        let mut is_lost = shared.journal.has_overflowed() && self.reaches_every_key();
+        let mut is_lost = self.is_overflow_due();
         for (&server, of) in due.iter().filter(|(_, of)| of.decide_at_us.is_some()) {
             let persistence = if of.may_have_log { self.request(server, Request::Persistence).await } else { None };
             is_lost |= !matches!(persistence, Some(Response::Persistence(Some(Persistence::AppendOnly))));
@@ -39,8 +38,12 @@ impl<B: Backend> Client<B> {
         due.iter().for_each(|(&server, of)| shared.epoch.settled(server, of.history_id));
     }
 
-    fn reaches_every_key(&self) -> bool {
-        let roster = self.backend.roster();
-        roster.servers.iter().filter(|server| server.state <= State::Unheard).count() < usize::from(roster.replicas)
+    /// The epoch for a journal overflow waits until every key has a reachable server. During an outage, each overflow would
+    /// otherwise begin another on the shards that are up.
+    pub(super) fn is_overflow_due(&self) -> bool {
+        self.backend.shared().journal.has_overflowed() && {
+            let roster = self.backend.roster();
+            roster.servers.iter().filter(|server| server.state <= State::Unheard).count() < usize::from(roster.replicas)
+        }
     }
 }

@@ -60,6 +60,8 @@ impl Report {
                 Response::Topology(text) => report.listed_members = text.map_or(0, |text| text.lines().skip(2).count()),
                 Response::Slots(slots) if slots.ranges.is_empty() => report.unavailable = Some(Problem::NoSlots),
                 Response::Slots(slots) => report.slots = Some(slots),
+                // The slot of its metadata key is migrating, which is no outage.
+                Response::Retry(error) if error.said.starts_with("TRYAGAIN") => {}
                 Response::Retry(error) => report.unavailable = Some(Problem::Unavailable(error)),
                 _ => {}
             }

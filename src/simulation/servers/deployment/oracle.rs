@@ -324,7 +324,11 @@ impl Oracle {
         if let Some(Entry { change, span, .. }) = self.changes_of(key).find(is_during) {
             return Some(("D7", format!("the fill of {:?}, which was late for {change:?} {span:?}", put.span)));
         }
-        let newer = self.due(read, key).find(|newer| newer.supersedes(put, newer.unseen_us))?;
+        // A change cannot outrank a value from a faster clock that its server had lost, and that a later failover brings back.
+        let lost_us = self.losses.lost_us(put.span, self.range(key).shards);
+        let is_unseen = |newer: &Entry| lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
+        let margin_us = |newer: &Entry| if is_unseen(newer) { self.skew_us } else { newer.unseen_us };
+        let newer = self.due(read, key).find(|newer| newer.supersedes(put, margin_us(newer)))?;
         Some(("D2", format!("the value of {:?}, after {:?} {:?}", put.span, newer.change, newer.span)))
     }
 
