@@ -10,6 +10,7 @@ pub mod counts;
 mod echoes;
 pub mod epoch;
 pub mod history;
+pub mod invalidation;
 pub mod journal;
 pub mod leases;
 mod outcome;

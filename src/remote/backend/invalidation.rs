@@ -1,0 +1,174 @@
+//! Which records a put or a remove has made stale. The journal keeps this for each call, so that the call can be repeated later.
+
+use crate::model::hybrid_clock::was_of_clock;
+use crate::model::version::{Timestamp, Version};
+use crate::remote::protocol::record::Header;
+
+/// Which records of a key a call has made stale.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Invalidation {
+    /// A put with this digest: those with an older timestamp, or with the same one and a value that loses the tie.
+    Put(Timestamp, u64),
+    /// A failed put with the clock's timestamp: those with an older timestamp, and earlier ones from a faster clock.
+    PutCurrent {
+        /// The put's timestamp.
+        timestamp: Timestamp,
+        /// Tells its value from another with the same timestamp.
+        digest: u64,
+    },
+    /// A remove: those up to this timestamp.
+    Remove(Timestamp),
+    /// A remove without a timestamp that could not read the key: those written so far, whatever unit their timestamps have.
+    RemoveCurrent {
+        /// The clock's timestamp at the call.
+        timestamp: Timestamp,
+        /// The write time at the call.
+        written_ms: u64,
+    },
+    /// Those written so far, except the one with the `known` timestamp.
+    RemoveOther {
+        /// The write time at the call.
+        written_ms: u64,
+        /// The timestamp of the record that may stay.
+        known: Option<Timestamp>,
+    },
+}
+
+impl Invalidation {
+    /// The timestamp of the tombstone that applies it to a key with the record `held`. `None` if there is nothing to do.
+    /// A record from before the call can be dated up to `spread_us` after it.
+    pub fn tombstone(self, held: Option<Header>, spread_us: u64) -> Option<Timestamp> {
+        // The same tombstone is written again, which cancels the fills that began before.
+        let up_to = |timestamp| held.is_none_or(|held| held.version <= Version::remove(timestamp)).then_some(timestamp);
+        let record = held.filter(|held| !held.is_placeholder());
+        let written_by = |ms: u64| {
+            record
+                .filter(|held| held.written_ms <= ms.saturating_add(spread_us / 1000))
+                .map(|held| held.version.timestamp)
+        };
+        let is_ahead =
+            |own: Timestamp, of: Timestamp| own.get().checked_sub(of.get()).is_some_and(|us| us <= spread_us);
+        match self {
+            Self::Put(timestamp, digest)
+                if held.is_some_and(|held| held.version.timestamp == timestamp && held.version.digest < digest) =>
+            {
+                Some(timestamp)
+            }
+            Self::Put(timestamp, _) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
+            Self::PutCurrent { timestamp, digest } => match record.map(|held| held.version) {
+                Some(own)
+                    if is_ahead(own.timestamp, timestamp) && (own.timestamp, own.digest) != (timestamp, digest) =>
+                {
+                    Some(own.timestamp)
+                }
+                _ => Self::Put(timestamp, digest).tombstone(held, spread_us),
+            },
+            Self::Remove(timestamp) => up_to(timestamp),
+            Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
+                Some(own) if is_ahead(own, timestamp) => up_to(own),
+                // The tombstone takes the record's own timestamp, so that the user's next version is not rejected.
+                Some(own) if own > timestamp || !was_of_clock(own) => written_by(written_ms),
+                _ => up_to(timestamp),
+            },
+            // The lowest tombstone cancels a running fill, and rejects no write.
+            Self::RemoveOther { .. } if record.is_none() => held.map(|placeholder| placeholder.version.timestamp),
+            Self::RemoveOther { written_ms, known } => written_by(written_ms).filter(|&own| Some(own) != known),
+        }
+    }
+
+    /// The call's timestamp, or the highest if it has none.
+    pub(super) fn timestamp(self) -> Timestamp {
+        match self {
+            Self::Put(timestamp, _) | Self::Remove(timestamp) => timestamp,
+            Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. } => timestamp,
+            Self::RemoveOther { .. } => Timestamp::MAX,
+        }
+    }
+
+    /// Whether this acknowledged write has replaced whatever a failed call wanted to remove. It has not if it began before that
+    /// call, as a slow fill does.
+    pub(super) fn replaces(self, failed: Self) -> bool {
+        match (self, failed) {
+            (
+                Self::Put(own, _) | Self::Remove(own),
+                Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. },
+            ) => own >= timestamp || !was_of_clock(own),
+            _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::value::Form;
+
+    const CLOCK: u64 = 1_800_000_000_000_000;
+
+    fn at(timestamp: u64) -> Timestamp {
+        Timestamp::new(timestamp).expect("in range")
+    }
+
+    fn value(timestamp: u64, written_ms: u64) -> Option<Header> {
+        Some(Header::new(Version::put(at(timestamp), 1), written_ms, Form::Raw))
+    }
+
+    #[test]
+    fn repeated_put_removes_only_older_records_and_cancels_a_fill() {
+        let put = Invalidation::Put(at(8), 1);
+        assert_eq!(
+            [value(7, 0), value(8, 0), value(9, 0), None].map(|held| put.tombstone(held, 0)),
+            [Some(at(7)), None, None, None]
+        );
+        assert_eq!(put.tombstone(Some(Header::placeholder(5, 0)), 0), Some(at(7)));
+        assert_eq!(Invalidation::Put(at(8), 2).tombstone(value(8, 0), 0), Some(at(8)), "it had won the tie");
+    }
+
+    #[test]
+    fn retried_remove_keeps_a_users_version_numbers_usable() {
+        let remove = Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 };
+        assert_eq!(remove.tombstone(value(7, 100), 0), Some(at(7)));
+        assert_eq!(remove.tombstone(value(8, 101), 0), None, "written after the remove");
+        assert_eq!(remove.tombstone(value(CLOCK - 1, 999), 0), Some(at(CLOCK)));
+        assert_eq!(remove.tombstone(value(CLOCK + 1, 101), 0), None);
+        assert_eq!(remove.tombstone(Some(Header::placeholder(5, 0)), 0), Some(at(CLOCK)));
+    }
+
+    #[test]
+    fn retry_removes_a_record_from_a_faster_clock() {
+        let (put, remove) = (
+            Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 },
+            Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 },
+        );
+        for failed in [put, remove] {
+            assert_eq!(failed.tombstone(value(CLOCK + 2_000, 102), 2_000), Some(at(CLOCK + 2_000)));
+            assert_eq!(failed.tombstone(value(CLOCK + 3_000, 103), 2_000), None, "written after the call");
+        }
+        assert_eq!(put.tombstone(value(CLOCK, 100), 2_000), None, "the put itself");
+        let other = Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 2 };
+        assert_eq!(other.tombstone(value(CLOCK, 100), 0), Some(at(CLOCK)));
+        assert_eq!(
+            remove.tombstone(value(CLOCK + 2_000, 5_100), 2_000),
+            Some(at(CLOCK + 2_000)),
+            "dated after a clear"
+        );
+    }
+
+    #[test]
+    fn retry_repeats_an_earlier_tombstone_to_cancel_a_fill() {
+        let held = Some(Header::new(Version::remove(at(CLOCK + 1_000)), 100, Form::Raw));
+        for failed in [
+            Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 },
+            Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 },
+            Invalidation::Remove(at(CLOCK + 1_000)),
+        ] {
+            assert_eq!(failed.tombstone(held, 2_000), Some(at(CLOCK + 1_000)));
+        }
+    }
+
+    #[test]
+    fn retry_without_a_timestamp_cancels_a_fill() {
+        let remove = Invalidation::RemoveOther { written_ms: u64::MAX, known: None };
+        assert_eq!([Some(Header::placeholder(5, 0)), None].map(|held| remove.tombstone(held, 0)), [Some(at(0)), None]);
+    }
+}
