@@ -64,3 +64,9 @@ def test_overlapping_batches_of_several_clients_compute_each_key_once(site, run_
     results = run_threads(4, lambda number: clients[number].get_or_compute_many(keys[:: (-1) ** number], load, ttl=60))
     assert results == [dict.fromkeys(keys, 1)] * 4
     assert sorted(asked) == sorted(keys)
+
+
+def test_lease_of_a_missing_key_is_granted_to_one_client(site):
+    first, second = site.connect(), site.connect()
+    fills = first._begin_fills(["row"]) + second._begin_fills(["row"])
+    assert [fill.is_granted for fill in fills] == [True, False]
