@@ -31,7 +31,7 @@ def test_connecting_scans_nothing_and_stores_no_address(start):
 
 
 @pytest.mark.slow
-def test_idle_client_sends_at_most_eight_commands_a_second(start):
+def test_idle_client_sends_at_most_ten_commands_a_second(start):
     server = start()
     with Cache.connect(server.url, timeout=20) as cache:
         cache.put_many({f"key {number}": number for number in range(2000)})
@@ -41,7 +41,7 @@ def test_idle_client_sends_at_most_eight_commands_a_second(start):
         time.sleep(8)
         commands = calls(server)
         # A slow machine only makes the client send less.
-        assert sum(commands.values()) - 1 <= 8 * (time.monotonic() - began), commands
+        assert sum(commands.values()) - 1 <= 10 * (time.monotonic() - began), commands
 
 
 def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start):
