@@ -182,9 +182,10 @@ impl Servers {
         was_cut_off
     }
 
-    /// Retries pending invalidations for a few seconds at most, before the process ends or the cache is closed.
-    pub fn deliver_pending(&self) {
-        block_on(self.client.deliver_pending());
+    /// Retries pending invalidations for a few seconds at most, before the process ends or the cache is closed. Those
+    /// count from `began_us`, a time from [`Servers::now_us`].
+    pub fn deliver_pending(&self, began_us: u64) {
+        block_on(self.client.deliver_pending(began_us));
     }
 
     /// Calls `each` with every lock, so that `fork` can hold them all.

@@ -177,7 +177,7 @@ impl Store for Servers {
     }
 
     fn close(&self) {
-        self.deliver_pending();
+        self.deliver_pending(self.now_us());
         self.publish_last();
         self.backend().shared().close();
         self.events.close();

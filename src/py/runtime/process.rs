@@ -117,9 +117,10 @@ pub(in crate::py) fn watch(py: Python<'_>) -> PyResult<()> {
 pub(in crate::py) fn deliver_pending(py: Python<'_>) {
     let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
     py.detach(|| {
+        let mut began_us = None;
         for one in background.iter().filter(|one| !one.is_lost()) {
             if let Engine::Servers(servers) = &one.engine {
-                servers.deliver_pending();
+                servers.deliver_pending(*began_us.get_or_insert_with(|| servers.now_us()));
             }
         }
     });

@@ -16,19 +16,20 @@ const STEP_MS: u64 = 50;
 
 impl<B: Backend> Client<B> {
     /// Delivers the pending invalidations, and lets replicas confirm the recent ones. Logs an error if time runs out.
-    pub async fn deliver_pending(&self) {
+    ///
+    /// The time counts from `began_us`, so that the caches of one process share it.
+    pub async fn deliver_pending(&self, began_us: u64) {
         let shared = self.backend.shared();
         if shared.is_closed() {
             return;
         }
-        let since_us = self.backend.now_us().saturating_sub(CONFIRMATION_US);
         if shared.journal.has_new_work() {
-            self.retry_until(self.backend.now_us() + DELIVERY_US).await;
+            self.retry_until(began_us + DELIVERY_US).await;
         }
         // A process may end before its first background tick.
         self.update_epoch().await;
-        if shared.journal.take_unconfirmed(since_us) {
-            self.wait_for_replicas(self.backend.now_us() + CONFIRMATION_US).await;
+        if shared.journal.take_unconfirmed(began_us.saturating_sub(CONFIRMATION_US)) {
+            self.wait_for_replicas(self.backend.now_us().min(began_us + DELIVERY_US) + CONFIRMATION_US).await;
         }
     }
 
