@@ -74,6 +74,7 @@ __all__ = [
     "_Scope",
     "__version__",
     "_break_down",
+    "_deliver_pending",
     "_seconds",
     "check_servers",
     "key_hash",
