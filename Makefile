@@ -50,7 +50,8 @@ export IDLE := $(shell setsid chrt --idle 0 true 2>/dev/null && echo tools/idle)
 # The timing tests mostly wait, and the simulators use that time.
 test-full: | tools ## the remaining tests, on the release wheel: timing, fault injection, browser, foreign suites, 3.14t
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) dist/.built lint-rust build-rust-tests target/free-threaded/installed $(VENV)/uwsgi
+	@$(MAKE) $(IN_PARALLEL) dist/.built lint-rust build-rust-tests target/free-threaded/installed $(VENV)/uwsgi \
+	  target/released/c1dfd77/installed
 	@$(MAKE) --no-print-directory $(VENV)/installed
 	@$(MAKE) $(if $(IDLE),$(IN_PARALLEL) --output-sync=target,--no-print-directory) test-simulators test-timing
 	@tools/run-tests slow free-threaded
@@ -145,3 +146,6 @@ target/quick-package/installed: $(VENV)/build-tools $(SOURCES)
 	@tools/build quick
 target/free-threaded/installed: $(VENV)/build-tools $(SOURCES)
 	@tools/build free-threaded
+# A commit never changes, so this is built once.
+target/released/%/installed: | $(VENV)/build-tools
+	@tools/build released $*

@@ -22,6 +22,9 @@ CHROMIUM = "/usr/bin/chromium"
 # The oldest supported server. `.ci/run` installs it.
 REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 
+# The package of the previous release. `make test-full` builds it from the git history.
+PREVIOUS_RELEASE = Path(__file__).parent.parent / "target/released/c1dfd77/site"
+
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
 )  # fmt: skip
@@ -63,6 +66,9 @@ def _why_missing(what: str) -> str | None:
         case "redis 6.2":
             if not _works(REDIS_6_2):
                 return "DCC_REDIS_6_2 does not name a Redis 6.2 server (conda-forge: redis-server=6.2)"
+        case "previous release":
+            if not PREVIOUS_RELEASE.with_name("installed").exists():
+                return "the previous release is not built (make test-full builds it if the clone has commit c1dfd77)"
         case package if package in PACKAGES and importlib.util.find_spec(package) is None:
             return f"{package} is not installed (pip install {package.replace('_', '-')})"
     return None

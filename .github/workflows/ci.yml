@@ -23,6 +23,9 @@ jobs:
       CARGO_INCREMENTAL: "0"
     steps:
       - uses: actions/checkout@v7
+        with:
+          # `make test-full` builds the previous release from the history.
+          fetch-depth: 0
       - uses: actions/setup-python@v7
         with:
           # The last one is `python`.

@@ -275,9 +275,19 @@ def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[An
     return CacheMapping(self, ttl)
 
 
+def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
+    """Let a test replace a method. Refuse other names, such as options."""
+    kind = type(self)
+    if not hasattr(kind, name) and kind.__module__ == Cache.__module__:
+        raise AttributeError(f"a Cache has no attribute {name!r}; nothing was changed. Pass options when you open it")
+    super(Cache, self).__setattr__(name, value)
+
+
+_set_attribute.__name__ = "__setattr__"
+
 _METHODS: tuple[Callable[..., Any], ...] = (
     *(set, get_value, delete, _compute, get_or_compute_many, memoize, mapping, clear_tag),
-    *(add, replace, incr, pop, get_and_touch),
+    *(add, replace, incr, pop, get_and_touch, _set_attribute),
 )
 for _method in _METHODS:
     setattr(Cache, _method.__name__, _method)

@@ -74,7 +74,8 @@ _TTL_POSITIONS: Final[dict[str, int | None]] = {
 class _NamespaceBase(_Scope):
     """The part of a namespace that is the same for threads and tasks."""
 
-    __slots__ = ("__weakref__", "_driver", "_names", "_root", "cache", "name")
+    # `__dict__` lets a test patch a method of one instance.
+    __slots__ = ("__dict__", "__weakref__", "_driver", "_names", "_root", "cache", "name")
 
     # Added at the end of this file, like the other forwarded methods.
     remove_many: Callable[..., Any]
@@ -145,6 +146,14 @@ class _NamespaceBase(_Scope):
         return f"<{self.name!r} of {self.cache!r}>"
 
 
+def _refuse_pattern(timestamp: object) -> None:
+    if isinstance(timestamp, str | bytes):
+        raise TypeError(
+            f"timestamp must be int or None, not {type(timestamp).__name__}; nothing was done. clear() takes no "
+            "pattern. To delete a group of keys, store them in a nested namespace and clear that"
+        )
+
+
 def _given(**arguments: Any) -> dict[str, Any]:
     # The `get` of a subclass may not know them all.
     return {name: value for name, value in arguments.items() if value is not None}
@@ -195,6 +204,7 @@ class _SyncNamespace(_NamespaceBase):
     def clear(self, timestamp: Any = None) -> int | None:
         """Invalidate all its entries with one write. See `Cache.clear`."""
         if timestamp is not None:
+            _refuse_pattern(timestamp)
             return int(self.remove_many(iter(self), timestamp))
         return run_sync(generations.clear(self._driver, self._names))
 
@@ -273,6 +283,7 @@ class _AsyncNamespace(_NamespaceBase):
     async def clear(self, timestamp: Any = None) -> int | None:
         """See `Namespace.clear`."""
         if timestamp is not None:
+            _refuse_pattern(timestamp)
             return int(await self.remove_many([key async for key in self], timestamp))
         await generations.clear(self._driver, self._names)
         return None

@@ -62,6 +62,18 @@ pub(super) fn timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
     unusual_timestamp(given)
 }
 
+/// The argument of `clear`, which is often mistaken for a pattern or a prefix.
+pub(super) fn timestamp_of_clear(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
+    if index(given)?.is_some() {
+        return timestamp(given);
+    }
+    Err(PyTypeError::new_err(format!(
+        "{}. clear() takes no pattern. To delete a group of keys, store them in cache.namespace(name) and clear that, or \
+         use remove_many(key for key in cache if key.startswith(..))",
+        wrong_type("timestamp", "int or None", given).value(given.py())
+    )))
+}
+
 /// An expected timestamp: the one that `get` returned, or -1 for a miss.
 pub(super) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
     let Some(number) = index(given)? else { return Err(wrong_type("expected", "int", given)) };

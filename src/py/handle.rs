@@ -105,7 +105,8 @@ use crate::values::lent::Entry;
 /// True
 /// >>> cache.get("user:1")
 /// ({'name': 'Ada'}, 1)
-#[pyclass(frozen, subclass, weakref, generic, module = "distributed_consistent_cache")]
+// `dict` lets a test patch a method of one instance.
+#[pyclass(frozen, subclass, weakref, dict, generic, module = "distributed_consistent_cache")]
 pub(super) struct Cache {
     pub(super) engine: Option<Engine>,
     pub(super) format: Format,

@@ -1,6 +1,5 @@
 //! The class `ManualClock`, and the handling of rejected writes: a retry after clock skew, and a one-time warning when
-//! a write is lost for a reason that is hard to see, such as timestamps in two units. Only rejected writes get here, so
-//! none of it is on the hot path.
+//! a write is lost for a reason that is hard to see, or when timestamps in two units meet.
 
 use std::ffi::CString;
 use std::future::ready;
@@ -137,6 +136,28 @@ pub(super) fn retry_put<E>(
 #[inline]
 pub(super) fn tell_written(py: Python<'_>, store: &dyn Store, key: Key<'_>, (tried, reason): &Written) -> PyResult<()> {
     reason.map_or(Ok(()), |reason| tell(py, store, key, tried.timestamp, tried.by_clock, reason))
+}
+
+/// Warns once if a put with a clock's timestamp has replaced a value with a small one. Fails if warnings are errors.
+#[inline]
+pub(super) fn tell_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, put: Attempt) -> PyResult<()> {
+    let Outcome { newest, was_live, was_numbered, .. } = put.outcome;
+    let is_mixed = was_numbered && was_live && newest && hybrid_clock::was_of_clock(put.timestamp);
+    if is_mixed { warn_replaced(py, store, key, put.timestamp) } else { Ok(()) }
+}
+
+#[cold]
+fn warn_replaced(py: Python<'_>, store: &dyn Store, key: Key<'_>, timestamp: Timestamp) -> PyResult<()> {
+    if !store.told().is_first_overwrite() {
+        return Ok(());
+    }
+    let what = format!(
+        "a clock's timestamp has replaced a small one: {} was stored with {timestamp}, and later puts with small \
+         timestamps will be refused. Give every write of a key a timestamp, or none. The third argument of put is a \
+         timestamp: for a TTL, use set(key, value, ttl)",
+        Quoted(&String::from_utf8_lossy(key.bytes()))
+    );
+    warn(py, &what)
 }
 
 /// Warns about a rejected write, once per reason, if the reason deserves it. Fails if warnings are errors.

@@ -27,6 +27,8 @@ const GUARD_US: u64 = 15_000_000;
 #[cfg_attr(feature = "monitor", derive(serde::Serialize))]
 struct Summary {
     format: u8,
+    version: &'static str,
+    pid: u32,
     time_ms: u64,
     /// The time of the latest clear, or 0.
     cleared_ms: u64,
@@ -74,6 +76,8 @@ impl Servers {
         let (settings, home, time_ms) = (self.publisher.settings?, self.home_of(period)?, backend.time_us() / 1000);
         let summary = Summary {
             format: 1,
+            version: env!("CARGO_PKG_VERSION"),
+            pid: std::process::id(),
             time_ms,
             cleared_ms: backend.last_clear().map_or(0, |cleared| cleared.version.timestamp.get() / 1000),
             pending: backend.shared().journal.report().pending,

@@ -200,6 +200,8 @@ pub struct Outcome {
     pub newest: bool,
     /// Whether it replaced or removed a value.
     pub was_live: bool,
+    /// With `was_live`: whether that value's timestamp was below every clock's, as a user's version number is.
+    pub was_numbered: bool,
     /// The number of owners that hold it.
     pub reached: u8,
 }
@@ -263,6 +265,12 @@ impl WarnOnce {
     pub fn is_first(&self, refused: RejectReason) -> bool {
         let bit = Self::bit(refused);
         bit != 0 && self.0.fetch_or(bit, Ordering::Relaxed) & bit == 0
+    }
+
+    /// Whether no clock write has been reported yet for replacing a version number. Marks it as reported.
+    pub fn is_first_overwrite(&self) -> bool {
+        const BIT: u8 = 32;
+        self.0.fetch_or(BIT, Ordering::Relaxed) & BIT == 0
     }
 
     /// Whether this reason has been reported.

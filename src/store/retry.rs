@@ -73,7 +73,7 @@ mod tests {
         let attempt = |number: u32| Attempt {
             timestamp: Timestamp::default(),
             by_clock,
-            outcome: Outcome { newest: number >= rejections, was_live: true, reached: 0 },
+            outcome: Outcome { newest: number >= rejections, was_live: true, was_numbered: false, reached: 0 },
         };
         let mut retries = 0;
         let again = || {

@@ -24,8 +24,8 @@ def assert_no_breaks(release, found):
     assert not lines, f"Programs written for {release} would break. Restore these; do not edit the fixture:{lines}"
 
 
-def test_both_first_releases_are_recorded():
-    assert RELEASES.keys() >= {"2b6655f", "939ab09"}
+def test_every_release_is_recorded():
+    assert RELEASES.keys() >= {"2b6655f", "939ab09", "c1dfd77"}
 
 
 @pytest.mark.parametrize(

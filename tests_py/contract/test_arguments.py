@@ -156,8 +156,11 @@ def test_a_timestamp_above_2_to_63_is_an_overflow_error(timestamp: int, cache: C
 @pytest.mark.parametrize("timestamp", [True, 1.0, "1", Fraction(1), Like()], ids=lambda given: type(given).__name__)
 def test_a_timestamp_of_another_type_is_a_type_error(timestamp: Any, cache: Cache, state: State) -> None:
     kind = type(timestamp).__name__
-    message = rf"^timestamp must be int or None, not {kind}; nothing was done\. For an expiry time, pass ttl=$"
-    check_refused(cache, state, WITH_A_TIMESTAMP, timestamp, TypeError, message)
+    message = rf"^timestamp must be int or None, not {kind}; nothing was done\. "
+    others = dict(WITH_A_TIMESTAMP)
+    clear = {"clear": others.pop("clear")}
+    check_refused(cache, state, others, timestamp, TypeError, message + "For an expiry time, pass ttl=$")
+    check_refused(cache, state, clear, timestamp, TypeError, message + r"clear\(\) takes no pattern")
 
 
 @pytest.mark.parametrize("quorum", [0, 3, 256, 2**70, -1])

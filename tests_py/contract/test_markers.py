@@ -98,6 +98,18 @@ def test_invalidate_all_hides_a_result_that_was_put_under_its_key(cache, style):
     assert style.run(memoized(2)) == "put later"
 
 
+@pytest.mark.parametrize("cached", ["short", ["long"] * 2000], ids=["short", "long"])
+def test_invalidate_all_hides_a_tagged_result_that_lacks_its_functions_tag(cache, style, cached):
+    memoized = style.of(cache).memoize(ttl=60, tags=["rows"])(style.function(lambda number: "computed"))
+    # As release 939ab09 stores it. Repeated reads make it a hot value.
+    key = memoized.key_for(1)
+    cache.get_or_compute(key, lambda: cached, ttl=60, tags=["rows"])
+    for _ in range(50):
+        assert style.run(memoized(1)) == cache.get_value(key) == cached
+    style.run(memoized.invalidate_all())
+    assert style.run(memoized(1)) == "computed"
+
+
 def test_invalidate_all_spares_other_functions_and_namespaces(cache):
     calls = []
 

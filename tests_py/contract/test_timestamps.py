@@ -76,6 +76,24 @@ def test_timestamps_of_two_units_give_one_warning(cache: Cache, make_cache: Make
         assert other.put("never there", "v6", timestamp=6) is False
 
 
+@pytest.mark.parametrize("call", ["put", "set", "put with now"])
+def test_a_clocks_timestamp_that_replaces_a_small_one_gives_one_warning(call: str, cache: Cache) -> None:
+    write = {"put": cache.put, "set": cache.set, "put with now": lambda key, value: cache.put(key, value, cache.now())}
+    cache.put_many(dict.fromkeys(["first", "second", "numbered", "removed"], "old"), 60)
+    cache.remove("removed")
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert cache.put("numbered", "new", 61)
+        for key in ("removed", "absent", "absent"):
+            assert write[call](key, "new")
+    with pytest.warns(TimestampWarning, match=r'has replaced a small one: "first" was stored.*set\(key, value, ttl\)'):
+        assert write[call]("first", "new")
+    assert cache.get_value("first") == "new"
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert write[call]("second", "new")
+
+
 @pytest.mark.parametrize("verb", ["remove", "remove_many", "clear"])
 @pytest.mark.parametrize("of_clock", [True, False])
 def test_a_remove_in_another_timestamp_unit_gives_one_warning(verb: str, of_clock: bool, cache: Cache) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import topologies
-from distributed_consistent_cache import Cache
+from distributed_consistent_cache import Cache, __version__
 from distributed_consistent_cache._report import metrics
 from topologies import poll
 
@@ -207,6 +207,8 @@ def test_malformed_summaries_are_skipped_and_counted(server, connect, report, dc
         for change in [
             (b'"format":1', b'"format":2'),
             (b'"pending":0', b'"pending":-1'),
+            (b'"version":"', b'"version":"<b>'),
+            (b'"pid":', b'"pid":-'),
             (b'"pending":0', b'"pending":' + b"9" * 400),
             (b'"max":0.0', b'"max":NaN'),
             (b'"max":0.0', b'"max":' + b"9" * 400),
@@ -220,6 +222,24 @@ def test_malformed_summaries_are_skipped_and_counted(server, connect, report, dc
     found = report(server.url)
     assert (found["malformed_summaries"], found["processes"], found["calls"]) == (len(bad), 1, 1)
     assert f"Malformed summaries were skipped: {len(bad)}" in dccache("report", "--server", server.url)
+
+
+def test_each_worker_is_listed_with_its_version_and_mixed_releases_are_a_finding(server, connect, report, dccache):
+    cache = connect(server.url, report_interval=120)
+    cache.get("key:1")
+    close(server, cache)
+    found = report(server.url)
+    assert [(worker["version"], worker["pid"]) for worker in found["workers"]] == [(__version__, os.getpid())]
+    assert "mixed_releases" not in [finding["kind"] for finding in found["findings"]]
+    (summary,), (name,) = stored(server), server.ask("KEYS", "*~report:*")
+    later = summary.replace(f'"version":"{__version__}"'.encode(), b'"version":"99.0.0"')
+    server.ask("HSET", name, "other", later, *(word for number in range(40) for word in (number, summary)))
+    found = report(server.url)
+    assert [(one["version"], one["processes"]) for one in found["releases"]] == [(__version__, 41), ("99.0.0", 1)]
+    assert found["findings"][0]["kind"] == "mixed_releases"
+    assert re.search(
+        rf"Workers \(32 of 42\)\n.*\n.*\n99\.0\.0 +{os.getpid()} ", dccache("report", "--server", server.url)
+    )
 
 
 def test_report_on_200_processes_scans_no_keys(server, connect, report):

@@ -18,6 +18,8 @@ from .summary import Group, GroupName, Summary, parse
 Report: TypeAlias = dict[str, Any]
 
 _ROWS_MAX: Final = 200
+_WORKERS_MAX: Final = 2000
+_RELEASES_MAX: Final = 10
 _TOP_KEYS: Final = 10
 _DIGEST: Final = re.compile(r"~[0-9a-f]{16}")
 # The group of the keys of `CacheMiddleware`.
@@ -56,6 +58,7 @@ def read_report(cache: Cache[Any]) -> Report:
         "window_seconds": (survey["time_ms"] - survey["since_ms"]) / 1000,
         "malformed_summaries": malformed,
         **_of_processes(summaries),
+        **_of_releases(summaries),
         **_of_groups(summaries, has_evicted=has_evicted),
         **_top_keys(summaries),
         "client_replicas": cache.replicas,
@@ -96,6 +99,23 @@ def _of_processes(summaries: list[Summary]) -> dict[str, Any]:
             "stale": sum(summary.stale for summary in latest),
             "max_seconds": max((summary.stale_max_seconds for summary in latest), default=0.0),
         },
+    }
+
+
+def _of_releases(summaries: list[Summary]) -> dict[str, Any]:
+    latest = {summary.process: summary for summary in summaries}.values()
+    counts = Counter(summary.version for summary in latest)
+    times = {summary.version: summary.time_ms / 1000 for summary in summaries}
+    # The rarest release comes first, so that a forgotten worker is listed however many others there are.
+    workers = sorted(latest, key=lambda summary: (counts[summary.version], summary.version, -summary.time_ms))
+    return {
+        "releases": [
+            {"version": version, "processes": count, "time": times[version]}
+            for version, count in counts.most_common(_RELEASES_MAX)
+        ],
+        "workers": [
+            {"pid": one.pid, "version": one.version, "time": one.time_ms / 1000} for one in workers[:_WORKERS_MAX]
+        ],
     }
 
 

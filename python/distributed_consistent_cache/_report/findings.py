@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from .._text import percent, size
-from .tables import duration
+from .tables import ago, duration
 
 _FINDINGS_MAX: Final = 20
 
@@ -174,6 +174,17 @@ def _of_processes(report: Mapping[str, Any]) -> Iterator[_Finding]:
         text = f"{pending:,} invalidations have not reached a server, so other processes may read outdated values."
         action = "Keep the processes running until their servers are reachable: they retry."
         yield _Finding(_WRONG_DATA, 0, "pending_invalidations", text, action)
+    if len(report["releases"]) > 1:
+        each = ", ".join(
+            f"{one['processes']:,} of {one['version']} (last seen {ago(report, one['time'])})"
+            for one in report["releases"]
+        )
+        text = f"Workers of different releases share this cache: {each}."
+        action = (
+            "Finish the upgrade or rollback. Until then, a memoized function whose keys differ between the releases is "
+            "invalidated in only one of them: see the changelog. A stopped worker leaves the report within 4 minutes."
+        )
+        yield _Finding(_WRONG_DATA, 0, "mixed_releases", text, action)
     if not report["processes"]:
         text = f"No process has published a summary in the last {duration(report['window_seconds'])}."
         action = "Use the cache and wait 10 seconds. Check that the application does not set report_interval=None."

@@ -6,12 +6,16 @@ token in a key.
 
 import json
 import math
+import re
 from collections import Counter
 from typing import Any, Final, NamedTuple
 
 from .._core import mask_tokens
 
 _FORMAT: Final = 1
+# The only release that publishes summaries without its version.
+_UNVERSIONED: Final = "0.1.0"
+_VERSION: Final = re.compile(r"[0-9A-Za-z.+-]{1,32}")
 _BYTES_MAX: Final = 512 * 1024
 _TEXT_CHARS_MAX: Final = 200
 _ITEMS_MAX: Final = 200
@@ -69,6 +73,8 @@ class Summary(NamedTuple):
     """What one process has counted in one period."""
 
     process: bytes
+    version: str
+    pid: int | None
     time_ms: int
     cleared_ms: int
     pending: int
@@ -91,6 +97,8 @@ def parse(process: bytes, data: bytes) -> Summary | None:
         time_ms, staleness, keys = _whole(found["time_ms"]), found["staleness"], found["keys"]
         return Summary(
             process,
+            _version(found.get("version", _UNVERSIONED)),
+            _whole(found["pid"]) if "pid" in found else None,
             time_ms,
             _whole(found["cleared_ms"]),
             _whole(found["pending"]),
@@ -139,6 +147,12 @@ def _text(value: object) -> str:
     if type(value) is not str:
         raise TypeError
     return value[:_TEXT_CHARS_MAX]
+
+
+def _version(value: Any) -> str:
+    if not _VERSION.fullmatch(value):
+        raise ValueError
+    return _text(value)
 
 
 def _key(value: object) -> str:

@@ -17,6 +17,9 @@ CAUSES: Final[Mapping[str, str]] = {
     "unknown": "unknown",
 }
 
+# The JSON lists the others.
+_WORKER_ROWS_MAX: Final = 32
+
 
 class Table(NamedTuple):
     """A table whose first column is text from users or servers."""
@@ -32,6 +35,11 @@ def duration(seconds: float) -> str:
     if not 2 <= minutes < 48 * 60:
         return _text.duration(seconds)
     return f"{minutes:g} min" if minutes < 60 else f"{round(minutes / 60, 1):g} h"
+
+
+def ago(report: Mapping[str, Any], time: float) -> str:
+    """Say how long before a report something happened."""
+    return f"{duration(max(0.0, report['time'] - time))} ago"
 
 
 def headline(report: Mapping[str, Any]) -> str:
@@ -76,6 +84,7 @@ def tables(report: Mapping[str, Any]) -> Iterator[Table]:
         Table("Hottest keys", ["key", "reads"], [[one["key"], f"{one['reads']:,}"] for one in hot]),
         Table("Largest keys", ["key", "size"], [[one["key"], size(one["bytes"])] for one in report["largest_keys"]]),
         _servers(report),
+        _workers(report),
     ]
     return (table for table in every if table.rows)
 
@@ -111,6 +120,15 @@ def _servers(report: Mapping[str, Any]) -> Table:
     copies = report["client_replicas"]
     title = f"Servers (clients write each entry to {copies})" if copies > 1 else "Servers"
     return Table(title, ["server", "state", "used", "limit", "evictions", "policy", "replicas"], rows)
+
+
+def _workers(report: Mapping[str, Any]) -> Table:
+    rows = [
+        [one["version"], _or_dash(one["pid"], str), ago(report, one["time"])]
+        for one in report["workers"][:_WORKER_ROWS_MAX]
+    ]
+    title = "Workers" if len(rows) == report["processes"] else f"Workers ({len(rows)} of {report['processes']:,})"
+    return Table(title, ["version", "pid", "last seen"], rows)
 
 
 def _or_dash(value: int | None, text: Callable[[int], str]) -> str:

@@ -21,6 +21,7 @@ use crate::embedded::protocol::{Peer, Reply, Request, Written};
 use crate::embedded::runtime::Unreached;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
+use crate::model::hybrid_clock::was_of_clock;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::known::Known;
 use crate::model::node_set::NodeSet;
@@ -112,7 +113,7 @@ impl<'a> Put<'a> {
             newer: None,
             before: Known::Nothing,
             silent: false,
-            outcome: Outcome { newest: false, was_live: false, reached: 0 },
+            outcome: Outcome { newest: false, was_live: false, was_numbered: false, reached: 0 },
         }
     }
 
@@ -287,6 +288,7 @@ impl<'a> Put<'a> {
             self.before = before;
         }
         self.outcome.was_live = self.before.is_live();
+        self.outcome.was_numbered = matches!(self.before, Known::Live(version) if !was_of_clock(version.timestamp));
     }
 
     /// Handles a newer version that an owner returned, and that the other owners need.

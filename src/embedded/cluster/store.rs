@@ -33,10 +33,10 @@ impl<R: Runtime> Store for Cluster<R> {
         // The coordinator may have evicted a value that other owners still have.
         let has_value = |key| Store::read(self, key, false, Some(Quorum::One), &mut |_, _| {});
         if write.only == Condition::IfAbsent && has_value(write.key)?.is_some() {
-            return Ok(Outcome { newest: false, was_live: true, reached: 0 });
+            return Ok(Outcome { newest: false, was_live: true, was_numbered: false, reached: 0 });
         }
         if write.only.may_be_cleared(self.last_clear()) && has_value(write.key)? != write.only.seen() {
-            return Ok(Outcome { newest: false, was_live: false, reached: 0 });
+            return Ok(Outcome { newest: false, was_live: false, was_numbered: false, reached: 0 });
         }
         self.write(write, quorum, None)
     }

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::types::{PyDict, PyList, PyString, PyTuple};
 
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
@@ -19,6 +20,15 @@ use crate::py::pickle::format::Format;
 use crate::py::timestamps::{self};
 use crate::system::shortage;
 use crate::values::ValueCodec;
+
+/// Whether an argument is a URL or a list of them. Its text stays out of the error, because it may hold a password.
+fn may_be_urls(given: &Bound<'_, PyAny>) -> bool {
+    let is_url = |one: &Bound<'_, PyAny>| {
+        one.cast::<PyString>().is_ok_and(|text| text.to_string_lossy().trim().parse::<f64>().is_err())
+    };
+    let is_list = given.is_exact_instance_of::<PyList>() || given.is_exact_instance_of::<PyTuple>();
+    is_url(given) || is_list && given.get_item(0).is_ok_and(|first| is_url(&first))
+}
 
 #[pymethods]
 impl Cache {
@@ -44,6 +54,12 @@ impl Cache {
         clock: Option<&Bound<'_, PyAny>>,
         copy: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
+        if nodes.is_some_and(may_be_urls) {
+            return Err(PyTypeError::new_err(
+                "nodes must be int: Cache(nodes) is a cache in this process; no cache was opened. For a URL, use \
+                 Cache.from_url(url), and for a list of URLs Cache.connect(urls)",
+            ));
+        }
         let nodes = nodes.map_or(Ok(3), |nodes| convert::count("nodes", nodes, "from 1 to 100"))?;
         let replicas =
             replicas.map(|replicas| convert::count("replicas", replicas, &format!("from 1 to {nodes}"))).transpose()?;

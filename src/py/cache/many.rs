@@ -106,7 +106,7 @@ impl Cache {
     /// Raises as `remove` does.
     #[pyo3(signature = (timestamp=None))]
     fn clear(&self, py: Python<'_>, timestamp: Option<&Bound<'_, PyAny>>) -> PyResult<Option<u64>> {
-        let (timestamp, engine) = (timestamp.map(convert::timestamp).transpose()?, self.engine()?);
+        let (timestamp, engine) = (timestamp.map(convert::timestamp_of_clear).transpose()?, self.engine()?);
         self.drop_hot();
         match (timestamp, engine) {
             (Some(timestamp), _) => keys::clear_older(py, engine.store(), timestamp).map(|count| Some(count as u64)),

@@ -55,15 +55,15 @@ pub(in crate::py) fn put(
     let lifetime = cache.store().lifetime(ttl);
     let put = |timestamp| put_at(py, cache, by, (key, value), (timestamp, by_clock, lifetime));
     let outcome = put(timestamp)?;
+    let first = Attempt { timestamp, by_clock, outcome };
     if outcome.newest {
-        return Ok(true);
+        return timestamps::tell_replaced(py, cache.store(), key, first).map(|()| true);
     }
     let warned = |warning: PyResult<()>, reason| match reason {
         // The other warnings already say that nothing changed.
         RejectReason::ByClockAhead(_) => warning.map_err(|error| saying(py, error, "nothing was written")),
         _ => warning,
     };
-    let first = Attempt { timestamp, by_clock, outcome };
     timestamps::retry_put((py, cache.store()), key, first, warned, put).map(|outcome| outcome.newest)
 }
 

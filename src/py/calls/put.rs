@@ -71,6 +71,7 @@ impl<'a, 'py> Put<'a, 'py> {
         let finish = move |py: Python<'_>, store: &dyn Store, key: Key<'_>, written: Written| {
             if warns {
                 timestamps::tell_written(py, store, key, &written)?;
+                timestamps::tell_replaced(py, store, key, written.0)?;
             }
             written.0.outcome.newest.into_py_any(py)
         };

@@ -29,7 +29,7 @@ enum Stored {
 
 impl<'py> Reader<'_, 'py> {
     /// Looks a call up, and passes the result on. It is [`Lookup::Unknown`] if its key cannot be written. `options` must
-    /// have no quorum, and the same `needs_tags` for all calls of a function.
+    /// have no quorum, and the same `needs_function_tag` for all calls of a function.
     #[inline(always)]
     pub(in crate::py) fn get_call<R>(
         &self,

@@ -26,7 +26,7 @@ use crate::model::version::Timestamp;
 use crate::near::Here;
 use crate::store::Store;
 use crate::store::Visit;
-use crate::store::tags::{all_markers_match, stale_value_removal};
+use crate::store::tags::{all_markers_match, is_function_marker, stale_value_removal};
 use crate::system::block_on::block_on;
 use crate::telemetry::counters::{self, Counters};
 use crate::values::lent::BorrowedValue;
@@ -42,8 +42,8 @@ pub(super) struct Options {
     pub(super) quorum: Option<Quorum>,
     /// `copy=False`: a mutable value may be shared with other callers.
     pub(super) shares: bool,
-    /// A value without tags is [`Lookup::Unknown`].
-    pub(super) needs_tags: bool,
+    /// A value without the tag of a memoized function is [`Lookup::Unknown`].
+    pub(super) needs_function_tag: bool,
     /// What this process does not have is read from the servers, instead of being [`Lookup::Unknown`].
     pub(super) asks_servers: bool,
 }
@@ -60,7 +60,7 @@ impl Cache {
         Ok(Options {
             quorum: self.quorum("read_quorum", read_quorum)?,
             shares: !copies,
-            needs_tags: false,
+            needs_function_tag: false,
             asks_servers: false,
         })
     }
@@ -165,7 +165,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         let found = match (answer, source, fetched, hot) {
             (Answer::Hit(timestamp), Source::Atom, FetchedValue::Object(object), _)
             | (Answer::Hit(timestamp), Source::Hot, _, Some((FetchedValue::Object(object), None)))
-                if !options.needs_tags =>
+                if !options.needs_function_tag =>
             {
                 return then(Ok(Lookup::Hit(object.into_bound(self.py), timestamp, lifetime)));
             }
@@ -227,12 +227,12 @@ impl<'c, 'py> Reader<'c, 'py> {
         (hot, markers): (FetchedValue, Markers),
         options: Options,
     ) -> PyResult<Lookup<'py>> {
-        match &markers {
-            Some(markers) if !markers.iter().all(|marker| self.is_current(marker)) => {
-                return Ok(self.discard(key, timestamp));
-            }
-            None if options.needs_tags => return Ok(Lookup::Unknown),
-            _ => {}
+        let markers = markers.as_deref().unwrap_or_default();
+        if !markers.iter().all(|marker| self.is_current(marker)) {
+            return Ok(self.discard(key, timestamp));
+        }
+        if options.needs_function_tag && !markers.iter().any(|marker| is_function_marker(marker.key().bytes())) {
+            return Ok(Lookup::Unknown);
         }
         let value = match hot {
             FetchedValue::Object(object) => object.into_bound(self.py),
@@ -250,12 +250,16 @@ impl<'c, 'py> Reader<'c, 'py> {
         is_warm: bool,
         options: Options,
     ) -> PyResult<Lookup<'py>> {
-        match fetched.tagged() {
-            Some(value) if !all_markers_match(value, |marker| self.timestamp_of(Key::new(marker).ok()?)) => {
-                return Ok(self.discard(key, timestamp));
-            }
-            None if options.needs_tags => return Ok(Lookup::Unknown),
-            _ => {}
+        let mut has_function_tag = false;
+        let timestamp_of = |marker: &[u8]| {
+            has_function_tag |= is_function_marker(marker);
+            self.timestamp_of(Key::new(marker).ok()?)
+        };
+        if fetched.tagged().is_some_and(|value| !all_markers_match(value, timestamp_of)) {
+            return Ok(self.discard(key, timestamp));
+        }
+        if options.needs_function_tag && !has_function_tag {
+            return Ok(Lookup::Unknown);
         }
         if !is_warm {
             return Ok(Lookup::Hit(self.decode(key, fetched)?, timestamp, lifetime));

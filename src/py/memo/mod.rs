@@ -125,12 +125,12 @@ impl Memo {
     ) -> PyResult<Self> {
         let [_, stale, refresh_ahead, copy] = policy.each_ref().map(|given| (!given.is_none()).then_some(given));
         // On servers, a result without its function's tag needs another check, in Python.
-        let needs_tags = matches!(cache.get().engine, Some(Engine::Servers(_)));
+        let needs_function_tag = matches!(cache.get().engine, Some(Engine::Servers(_)));
         Ok(Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             levels: Levels::new(&names),
             freshness: Freshness::of(&policy[0], stale, refresh_ahead),
-            options: Options { needs_tags, ..cache.get().read_options(None, copy)? },
+            options: Options { needs_function_tag, ..cache.get().read_options(None, copy)? },
             cache: cache.unbind(),
             awaiting,
             bound_class,

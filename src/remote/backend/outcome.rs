@@ -110,13 +110,15 @@ pub struct WriteOutcome {
     pub newest: bool,
     /// The key had a value.
     pub was_live: bool,
+    /// See [`Outcome::was_numbered`].
+    pub was_numbered: bool,
     /// How many servers hold the write.
     pub reached: u8,
 }
 
 impl From<WriteOutcome> for Outcome {
-    fn from(WriteOutcome { newest, was_live, reached, .. }: WriteOutcome) -> Self {
-        Self { newest, was_live, reached }
+    fn from(WriteOutcome { newest, was_live, was_numbered, reached, .. }: WriteOutcome) -> Self {
+        Self { newest, was_live, was_numbered, reached }
     }
 }
 

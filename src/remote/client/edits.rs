@@ -190,7 +190,7 @@ impl<B: Backend> Client<B> {
                     edited = result;
                     let sum = edited.as_ref().and_then(|of| of.record.as_ref().filter(|_| of.is_done));
                     let version = sum.map_or(put.version, |sum| sum.header.version);
-                    WriteOutcome { version, newest: sum.is_some(), was_live: true, reached: 1 }
+                    WriteOutcome { version, newest: sum.is_some(), was_live: true, was_numbered: false, reached: 1 }
                 });
                 vec![outcome]
             };

@@ -114,7 +114,7 @@ impl<B: Backend> Client<B> {
         {
             // The caller's next read must find that value, not a cached miss.
             self.invalidate(write.key);
-            return Ok(Outcome { newest: false, was_live: true, reached: 0 });
+            return Ok(Outcome { newest: false, was_live: true, was_numbered: false, reached: 0 });
         }
         // Refresh first, so that the check below sees a clear that the write itself would only learn of afterwards.
         self.backend.ready().await?;
@@ -122,7 +122,7 @@ impl<B: Backend> Client<B> {
             && self.header(write.key).await?.map(|header| header.version.timestamp) != write.only.seen()
         {
             self.invalidate(write.key);
-            return Ok(Outcome { newest: false, was_live: false, reached: 0 });
+            return Ok(Outcome { newest: false, was_live: false, was_numbered: false, reached: 0 });
         }
         let written = self.write_many(&[write], &WriteOptions { quorum, ..WriteOptions::default() }).await;
         self.count_write(&write, written.and_then(single))

@@ -44,7 +44,7 @@ struct Writing<'a> {
 
 impl Writing<'_> {
     const fn rejected(&self, was_live: bool) -> WriteOutcome {
-        WriteOutcome { version: self.write.version, newest: false, was_live, reached: 0 }
+        WriteOutcome { version: self.write.version, newest: false, was_live, was_numbered: false, reached: 0 }
     }
 
     /// The write's result, or `None` if it must be sent again.
@@ -89,7 +89,8 @@ impl Writing<'_> {
             return Some(Ok(self.rejected(true)));
         }
         let was_live = stored.is_some_and(|stored| stored.version < version && !stored.is_over(now_ms));
-        Some(Ok(WriteOutcome { version, newest: true, was_live, reached: 1 }))
+        let was_numbered = stored.is_some_and(|stored| stored.has_version_number());
+        Some(Ok(WriteOutcome { version, newest: true, was_live, was_numbered, reached: 1 }))
     }
 }
 

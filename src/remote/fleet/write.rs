@@ -248,12 +248,25 @@ impl<'a> PendingWrite<'a> {
     }
 
     fn refuse(&mut self, was_live: bool) {
-        self.result = Some(Ok(WriteOutcome { version: self.write.version, newest: false, was_live, reached: 0 }));
+        self.result = Some(Ok(WriteOutcome {
+            version: self.write.version,
+            newest: false,
+            was_live,
+            was_numbered: false,
+            reached: 0,
+        }));
     }
 
     fn acknowledged(&self) -> WriteOutcome {
         let was_live = self.before.is_some_and(|before| !before.is_over(self.now_ms));
-        WriteOutcome { version: self.write.version, newest: true, was_live, reached: self.accepted.len() as u8 }
+        let was_numbered = self.before.is_some_and(|before| before.has_version_number());
+        WriteOutcome {
+            version: self.write.version,
+            newest: true,
+            was_live,
+            was_numbered,
+            reached: self.accepted.len() as u8,
+        }
     }
 
     /// Raises the write's version above `newer` if the write was decided later and only sorts lower. Returns whether it

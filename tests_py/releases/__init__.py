@@ -1,0 +1,1 @@
+"""The previous release and the current build, as separate processes on the same servers."""
