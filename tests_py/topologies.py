@@ -132,7 +132,7 @@ class _Topology(contextlib.AbstractContextManager):
 class Cluster(_Topology):
     """Three primaries with a third of the slots each. With `has_replica`, the first one has a replica.
 
-    ports: the primaries' ports.
+    ports: the primaries' ports, or None for a free one. There may be more or fewer than three.
     """
 
     DATABASE = 0
@@ -145,7 +145,7 @@ class Cluster(_Topology):
         self.primaries = [self._start_node(port) for port in ports]
         self.replica = self._start_node() if has_replica else None
         for number, node in enumerate(self.primaries):
-            node.ask("CLUSTER", "ADDSLOTSRANGE", number * SLOTS // 3, (number + 1) * SLOTS // 3 - 1)
+            node.ask("CLUSTER", "ADDSLOTSRANGE", number * SLOTS // len(ports), (number + 1) * SLOTS // len(ports) - 1)
         for epoch, node in enumerate(self.nodes, 1):
             node.ask("CLUSTER", "SET-CONFIG-EPOCH", epoch)
         self._meet()

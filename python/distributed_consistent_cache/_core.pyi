@@ -1036,6 +1036,9 @@ class Cache(Generic[_Value]):
     def _is_fleet(self) -> bool:
         """Whether the cache is on a fleet of independent servers."""
     @property
+    def _has_slots(self) -> bool:
+        """Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots."""
+    @property
     def _default_ttl(self) -> float | None:
         """The default TTL in seconds, or None."""
     def _lease_fill(self, key: str, holder: int, ms: int) -> tuple[bool, float | None]:

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from ._green import on_new_hub
+from ._hub_calls import HubCalls
 from ._threads import log_raised, start_thread
 
 if TYPE_CHECKING:
@@ -12,7 +14,7 @@ if TYPE_CHECKING:
 REFRESH_SECONDS: Final = 60.0
 # The pause after a fetch that raised.
 _RETRY_SECONDS: Final = 5.0
-# The shortest pause between fetches, while a server keeps rejecting the credentials.
+# The pause between fetches when a server rejects the credentials. It doubles with each rejection in a row.
 _PAUSE_SECONDS: Final = 0.25
 
 
@@ -35,17 +37,26 @@ def restart(provider: Callable[[], object], slot: "_CredentialSlot") -> None:
 
 
 def _start_thread(provider: Callable[[], object], slot: "_CredentialSlot", pause: float | None) -> None:
-    start_thread("cache-credentials", _refresh, provider, slot, pause)
+    calls = HubCalls()
+    calls.attach()
+    # The program may be patched later, as a worker of gunicorn is.
+    on_new_hub.add(calls)
+    start_thread("cache-credentials", _refresh, provider, slot, pause, calls)
 
 
-def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: float | None) -> None:
-    while pause is None or slot.wait(_PAUSE_SECONDS, pause):
+def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: float | None, calls: HubCalls) -> None:
+    def fetch() -> None:
+        nonlocal pause
         pause = REFRESH_SECONDS
         try:
             slot.store(*_parse(provider()))
         except BaseException:  # noqa: BLE001 - there is no caller to raise it to
             log_raised("the credentials callable raised; the cache keeps the last credentials and tries again")
             pause = min(pause, _RETRY_SECONDS)
+
+    while pause is None or slot.wait(_PAUSE_SECONDS, pause):
+        calls.run(fetch)
+    calls.close()
 
 
 def _parse(result: object) -> tuple[str | None, str]:

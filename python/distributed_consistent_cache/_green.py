@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import sys
+import weakref
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from ._core import _Conversations
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 # The longest sleep of the pump, and the pause between two tries for a lock that is not cooperative.
 _PUMP_SECONDS: Final = 1.0
 _LOCK_POLL_SECONDS: Final = 0.005
+
+# Objects whose `attach` method is called on a hub's thread, when a greenlet first calls a server there.
+on_new_hub: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 
 class Gate(Protocol):
@@ -124,6 +128,8 @@ def current_driver() -> HubDriver | None:
             driver: HubDriver | None = getattr(hub, "_dcc_driver", None)
             if driver is None or not driver.native.are_here:
                 driver = hub._dcc_driver = HubDriver(library())
+                for waiting in list(on_new_hub):
+                    waiting.attach()
             return driver
     return None
 

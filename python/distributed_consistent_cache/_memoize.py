@@ -153,7 +153,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             # The first call completes the keys of a closure.
             self._is_unplanned = False
             self._plan_keys()
-        return text
+        return self._key_builder.stored(text)
 
     def _plan_keys(self) -> bool:
         plan = self._key_builder.plan()
@@ -190,7 +190,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     async def _invalidate(self, driver: Driver, text: str) -> bool:
         path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
-        keys = [path.prefix + one for one in (text, *self._key_builder.other_texts(text))]
+        keys = [path.prefix + one for one in self._key_builder.forms(text)]
         was_cached = await driver.remove(keys[0], None) if len(keys) == 1 else await driver.remove_many(keys) > 0
         self._results.add_to_count(-was_cached)
         return was_cached
@@ -202,11 +202,12 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         except CacheError:
             # The namespace will be cleared instead.
             path = await find_path(driver, self._namespace, Purpose.FILL)
-        if others := self._key_builder.other_texts(text):
+        stored = self._key_builder.stored(text)
+        if others := [other for other in self._key_builder.forms(text) if other != stored]:
             # A failed remove is repeated when the servers return.
             with contextlib.suppress(CacheError):
                 await driver.remove_many([path.prefix + other for other in others])
-        return await recompute(driver, path.prefix + text, factory, self._policy_of(path, factory))
+        return await recompute(driver, path.prefix + stored, factory, self._policy_of(path, factory))
 
     async def _invalidate_all(self, driver: Driver) -> int:
         path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
@@ -219,7 +220,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
         """Return the cache key of a call. It is the same in every process."""
         text = self._key_builder.text(args, kwargs)
-        return self._sync_path(Purpose.FILL).prefix + text
+        return self._sync_path(Purpose.FILL).prefix + self._key_builder.stored(text)
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
         """Invalidate the result of a call, including one being computed. Returns whether a result was cached.

@@ -4,7 +4,7 @@
 //! Invariant: no call runs the callable. There is no lock, so a fork at any moment is safe.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,9 @@ const MODULE: &str = "distributed_consistent_cache._credentials";
 /// How often a rejected connection looks whether the fetch has finished.
 const POLL: Duration = Duration::from_millis(2);
 
+/// The pause between fetches doubles up to this while servers reject the credentials. A secret store may limit and bill requests.
+const REJECTED_PAUSE_MAX: Duration = Duration::from_secs(10);
+
 /// The latest credentials, shared by the connections and the refresh thread.
 struct Latest {
     credentials: ArcSwap<Credentials>,
@@ -29,6 +32,8 @@ struct Latest {
     fetches: AtomicU64,
     /// A server has rejected the credentials.
     is_wanted: AtomicBool,
+    /// Counts the fetches after a rejection, since a server last accepted a login.
+    futile_fetches: AtomicU32,
     is_stopped: AtomicBool,
     thread: ArcSwapOption<Thread>,
 }
@@ -57,6 +62,10 @@ impl CredentialProvider for Latest {
             std::thread::sleep(POLL);
         }
     }
+
+    fn accepted(&self) {
+        self.futile_fetches.store(0, Ordering::Relaxed);
+    }
 }
 
 /// Owns the refresh thread of one cache. Dropping it stops the thread.
@@ -79,6 +88,7 @@ impl Refresher {
             version: AtomicU64::new(0),
             fetches: AtomicU64::new(0),
             is_wanted: AtomicBool::new(false),
+            futile_fetches: AtomicU32::new(0),
             is_stopped: AtomicBool::new(false),
             thread: ArcSwapOption::empty(),
         });
@@ -133,7 +143,7 @@ impl CredentialSlot {
 
     /// Mark a fetch as finished, and wait until the next one is due: after
     /// `most` seconds, or after `least` if a server rejects the credentials.
-    /// Returns False when the cache is closed.
+    /// `least` doubles with each rejection in a row. Returns False when the cache is closed.
     fn wait(&self, py: Python<'_>, least: f64, most: f64) -> bool {
         let latest = &*self.0;
         let [least, most] = [least, most].map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
@@ -142,8 +152,11 @@ impl CredentialSlot {
             latest.thread.store(Some(Arc::new(std::thread::current())));
             latest.fetches.fetch_add(1, Ordering::AcqRel);
             while !latest.is_stopped.load(Ordering::SeqCst) {
-                let due = if latest.is_wanted.load(Ordering::SeqCst) { least.min(most) } else { most };
+                let backoff = least.saturating_mul(2_u32.saturating_pow(latest.futile_fetches.load(Ordering::Relaxed)));
+                let is_wanted = latest.is_wanted.load(Ordering::SeqCst);
+                let due = if is_wanted { backoff.min(REJECTED_PAUSE_MAX).min(most) } else { most };
                 let Some(left) = due.checked_sub(began.elapsed()) else {
+                    latest.futile_fetches.fetch_add(is_wanted.into(), Ordering::Relaxed);
                     latest.is_wanted.store(false, Ordering::SeqCst);
                     return true;
                 };

@@ -205,6 +205,13 @@ impl Cache {
         Ok(matches!(self.engine()?, Engine::Servers(servers) if servers.is_fleet()))
     }
 
+    /// Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots.
+    #[getter]
+    #[inline]
+    pub(super) fn _has_slots(&self) -> bool {
+        matches!(&self.engine, Some(Engine::Servers(servers)) if servers.has_slots())
+    }
+
     /// The time by which TTLs are measured, in milliseconds since 1970.
     fn _ttl_clock_ms(&self) -> PyResult<u64> {
         Ok(self.engine()?.store().lifetime(Ttl::For(Duration::from_millis(1))).expires_at_ms() - 1)

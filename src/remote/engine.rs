@@ -73,6 +73,12 @@ impl Servers {
         &self.client.backend
     }
 
+    /// Whether the servers place keys by hash slot: a Cluster, or a proxy that enforces slots. False until one has answered.
+    #[inline]
+    pub fn has_slots(&self) -> bool {
+        self.backend().transport().enforces_slots()
+    }
+
     /// The near cache, if it is enabled.
     pub fn near(&self) -> Option<&Near> {
         self.client.near().map(|near| &**near)

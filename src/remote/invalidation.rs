@@ -31,8 +31,9 @@ use crate::wire::{ConnectionError, Server, ServerError, ServerInfo, Trouble};
 /// The wait before reconnecting a listener.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The wait after a server refused tracking. That rarely changes, and each try may be logged on the server.
+/// The first and the longest wait after a server refused tracking. That rarely changes, and each try may be logged on the server.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Called whenever a listener advances or fails. Returns false once the cache is closed.
 type OnProgress = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -119,6 +120,7 @@ struct Listener {
 
 impl Listener {
     fn run(&self) {
+        let mut refused_pause = REFUSED_PAUSE;
         while !self.tracker.is_stopped.load(Ordering::Relaxed) {
             let ended = self.enable_tracking().and_then(|connection| self.listen(&connection));
             self.tracker.tracked_us.store(0, Ordering::Release);
@@ -139,7 +141,14 @@ impl Listener {
                 "{server}: CLIENT TRACKING is unavailable, so near-cache entries expire after {} s: {error}",
                 expiry.as_secs_f64()
             ));
-            std::thread::sleep(REFUSED_PAUSE);
+            // In steps, so that the thread ends soon after its cache.
+            for _ in 0..refused_pause.as_secs() / REFUSED_PAUSE.as_secs() {
+                std::thread::sleep(REFUSED_PAUSE);
+                if self.tracker.is_stopped.load(Ordering::Relaxed) || !(self.on_progress)() {
+                    return;
+                }
+            }
+            refused_pause = REFUSED_PAUSE_MAX.min(2 * refused_pause);
         }
     }
 

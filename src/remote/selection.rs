@@ -130,6 +130,7 @@ impl Selection {
             return;
         }
         if hellos.iter().all(|hello| matches!(hello, Response::Hello(hello) if hello.is_cluster)) {
+            self.deployment.transport().copy_failures(self.fleet.transport());
             self.deployment.heartbeat().await;
             self.is_fleet.store(false, Ordering::Release);
             self.fleet.transport().disconnect();
@@ -209,7 +210,8 @@ impl Backend for Selection {
         let roster = self.roster();
         let all: Vec<_> = roster.servers.iter().map(|server| self.status(&roster, server)).collect();
         if all.iter().any(|server| server.state > State::Unheard) || !all.iter().any(ServerStatus::is_misconfigured) {
-            return error;
+            let refused = all.iter().find_map(ServerStatus::refused_login);
+            return refused.map_or(error, |why| Error::Unreachable { why: format!("{why}; nothing was written") });
         }
         let causes: Vec<_> = all.iter().map(|server| format!("{}: {}", server.address, server.trouble())).collect();
         Error::Unreachable { why: format!("{}; nothing was written", causes.join("; ")) }

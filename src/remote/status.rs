@@ -57,6 +57,11 @@ impl ServerStatus {
         down.into_iter().chain(health.and_then(|health| health.refused.as_ref())).map(|error| &**error)
     }
 
+    /// Its address and its error, if it has recently refused a login.
+    pub(super) fn refused_login(&self) -> Option<String> {
+        self.errors().find(|error| error.kind.is_authentication()).map(|error| format!("{}: {error}", self.address))
+    }
+
     /// Whether it answers but cannot be used until an operator acts.
     pub(super) fn is_misconfigured(&self) -> bool {
         self.problem.as_ref().is_some_and(Problem::is_permanent)

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -18,9 +19,14 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 
 use super::endpoint::{TlsOptions, Verification};
 use super::server_error::{ServerError, ServerErrorKind};
+use super::system_cas::{Trusted, system_cas};
+
+/// How old the system's certificates may be in the first check of a server, and in the second if that fails. A CA that was
+/// removed is trusted for a day at most, and one that was added is found at once.
+const SYSTEM_CA_AGES: [Duration; 2] = [Duration::from_secs(86_400), Duration::from_secs(1)];
 
 /// Builds the configuration for a server whose certificate must match one of `names`, and returns the name to send as SNI.
-/// The files are read each time, because certificates are renewed while a process runs.
+/// The files that the URL names are read each time, because certificates are renewed while a process runs.
 pub(super) fn configure(
     options: &TlsOptions,
     names: &[&str],
@@ -33,19 +39,16 @@ pub(super) fn configure(
     let names = names.iter().map(|&name| ServerName::try_from(name.to_owned()));
     let names = names.collect::<Result<Vec<_>, _>>().map_err(failed)?;
     let sni = names.first().cloned().ok_or_else(|| failed("TLS needs a host name"))?;
-    let mut verifier = Verifier {
-        verification: options.verification,
-        names,
-        roots: RootCertStore::empty(),
-        trusted: Vec::new(),
-        has_private_ca: options.ca_file.is_some() || options.ca_folder.is_some(),
-        algorithms: provider.signature_verification_algorithms,
-    };
     if options.verification == Verification::Off {
         warn_once(options);
-    } else {
-        verifier.load(options)?;
     }
+    let verifier = Verifier {
+        verification: options.verification,
+        names,
+        private_cas: private_cas(options)?,
+        trusts_system: !options.replaces_system_cas,
+        algorithms: provider.signature_verification_algorithms,
+    };
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(failed)?;
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
@@ -99,31 +102,30 @@ fn warn_once(options: &TlsOptions) {
 struct Verifier {
     verification: Verification,
     names: Vec<ServerName<'static>>,
-    roots: RootCertStore,
-    /// The certificates that `roots` was built from.
-    trusted: Vec<CertificateDer<'static>>,
-    has_private_ca: bool,
+    /// The certificates that the URL names.
+    private_cas: Trusted,
+    trusts_system: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Verifier {
-    fn load(&mut self, options: &TlsOptions) -> Result<(), ServerError> {
-        if let Some(path) = &options.ca_file {
-            self.trusted = read_certificates(path)?;
-        }
-        if let Some(folder) = &options.ca_folder {
-            self.trusted.extend(rustls_native_certs::load_certs_from_paths(None, Some(folder)).certs);
-        }
-        if !options.replaces_system_cas {
-            self.trusted.extend(rustls_native_certs::load_native_certs().certs);
-        }
-        self.roots.add_parsable_certificates(self.trusted.iter().cloned());
-        if self.roots.is_empty() {
-            return Err(failed("no usable CA certificates were found: name a file with ssl_ca_certs= or cacert="));
-        }
-        Ok(())
+/// Reads the certificates that the URL names. Fails if the connection would trust none at all.
+fn private_cas(options: &TlsOptions) -> Result<Trusted, ServerError> {
+    if options.verification == Verification::Off {
+        return Ok(Trusted::new(Vec::new()));
     }
+    let mut certificates = options.ca_file.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
+    if let Some(folder) = &options.ca_folder {
+        certificates.extend(rustls_native_certs::load_certs_from_paths(None, Some(folder)).certs);
+    }
+    let trusted = Trusted::new(certificates);
+    let system_has_none = || SYSTEM_CA_AGES.iter().all(|&age_max| system_cas(age_max).roots.is_empty());
+    if trusted.roots.is_empty() && (options.replaces_system_cas || system_has_none()) {
+        return Err(failed("no usable CA certificates were found: name a file with ssl_ca_certs= or cacert="));
+    }
+    Ok(trusted)
+}
 
+impl Verifier {
     fn verify_name(&self, parsed: &ParsedCertificate<'_>, common_name: Option<&[u8]>) -> Result<(), Error> {
         let verify = |name: &ServerName<'_>| match (verify_server_name(parsed, name), name) {
             (
@@ -154,18 +156,29 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         }
         let parsed = ParsedCertificate::try_from(certificate)?;
-        let is_pinned = self.trusted.iter().any(|trusted| trusted.as_ref() == certificate.as_ref());
-        // The validity period is checked before either of the two errors that a pinned certificate may have.
-        match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all) {
-            Err(Error::InvalidCertificate(why)) if why == CertificateError::UnknownIssuer || is_ca(&why) => {
-                if !is_pinned {
-                    return Err(CertificateError::UnknownIssuer.into());
+        // Returns whether the certificate itself is trusted.
+        let verify = |trusted: &Trusted| {
+            let is_pinned = trusted.certificates.iter().any(|trusted| trusted.as_ref() == certificate.as_ref());
+            let algorithms = self.algorithms.all;
+            // The validity period is checked before either of the two errors that a pinned certificate may have.
+            match verify_server_cert_signed_by_trust_anchor(&parsed, &trusted.roots, intermediates, now, algorithms) {
+                Err(Error::InvalidCertificate(why)) if why == CertificateError::UnknownIssuer || is_ca(&why) => {
+                    is_pinned.then_some(true).ok_or(Error::from(CertificateError::UnknownIssuer))
                 }
+                result => result.map(|()| is_pinned),
             }
-            result => result?,
+        };
+        let mut result = verify(&self.private_cas);
+        for &age_max in SYSTEM_CA_AGES.iter().filter(|_| self.trusts_system) {
+            result = result.or_else(|why| match (why, verify(&system_cas(age_max))) {
+                // Any other error says more.
+                (why, Err(Error::InvalidCertificate(CertificateError::UnknownIssuer))) => Err(why),
+                (_, result) => result,
+            });
         }
+        let is_private = result? || !self.private_cas.certificates.is_empty();
         if self.verification == Verification::Full {
-            let common_name = if is_pinned || self.has_private_ca { common_name(certificate) } else { None };
+            let common_name = if is_private { common_name(certificate) } else { None };
             self.verify_name(&parsed, common_name.as_deref())?;
         }
         Ok(ServerCertVerified::assertion())

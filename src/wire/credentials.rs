@@ -38,6 +38,9 @@ pub trait CredentialProvider: Send + Sync {
 
     /// Called when a server has rejected the credentials. Starts a fetch, and waits for it until `deadline` at most.
     fn refresh(&self, deadline: Instant);
+
+    /// Called when a new connection has logged in. A provider that backs off after rejections starts again from its shortest pause.
+    fn accepted(&self) {}
 }
 
 /// A provider that is compared by identity.

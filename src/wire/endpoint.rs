@@ -95,6 +95,8 @@ pub(super) struct TlsOptions {
     pub(super) verification: Verification,
     /// The host and port in the user's URL. [`Endpoint::at`] keeps them.
     pub(super) origin: Option<(String, u16)>,
+    /// All hosts that the user listed for this deployment.
+    pub(super) listed_hosts: Vec<String>,
 }
 
 /// How much of a server's certificate is checked.
@@ -152,10 +154,20 @@ impl Endpoint {
     }
 
     /// Another node of the same deployment: same credentials, TLS options and database. If `host` is an IP address, its
-    /// certificate may match either that address or the host name in the user's URL.
+    /// certificate may match either that address or a host name in the user's URLs.
     #[must_use]
     pub fn at(&self, host: &str, port: u16) -> Self {
         Self { address: Address::Tcp { host: host.to_owned(), port }, ..self.clone() }
+    }
+
+    /// This endpoint as a node of the deployment that the user listed as `listed`. Where it, or a node made by [`Endpoint::at`],
+    /// is reached by IP address, the certificate may match any host name in that list.
+    #[must_use]
+    pub fn among(mut self, listed: &[Self]) -> Self {
+        if let Some(tls) = &mut self.tls {
+            tls.listed_hosts = listed.iter().filter_map(Self::host).map(str::to_owned).collect();
+        }
+        self
     }
 
     /// This address and database with the credentials and TLS options of `other`: for a fleet member that the user did not
@@ -164,16 +176,16 @@ impl Endpoint {
     pub fn let_in_as(&self, other: &Self) -> Self {
         let tls = other.tls.as_ref().or(self.tls.as_ref()).filter(|_| !self.is_local());
         // Fleet members are independent servers, so one's certificate is not valid for another.
-        let tls = tls.map(|tls| TlsOptions { origin: None, ..tls.clone() });
+        let tls = tls.map(|tls| TlsOptions { origin: None, listed_hosts: Vec::new(), ..tls.clone() });
         Self { address: self.address.clone(), database: self.database, tls, ..other.clone() }
     }
 
     /// The names that the server's certificate may have. The first is sent as SNI.
     pub(super) fn certificate_names(&self) -> Vec<&str> {
         let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
-        let origin = self.tls.as_ref().and_then(|tls| tls.origin.as_ref()).map(|(host, _)| host.as_str());
-        let origin = origin.filter(|origin| !is_ip(origin) && self.host().is_some_and(is_ip));
-        origin.into_iter().chain(self.host()).collect()
+        let tls = self.tls.iter().filter(|_| self.host().is_some_and(is_ip));
+        let listed = tls.flat_map(|tls| tls.origin.iter().map(|(host, _)| host).chain(&tls.listed_hosts));
+        listed.map(String::as_str).filter(|host| !is_ip(host)).chain(self.host()).collect()
     }
 
     /// The version of [`Endpoint::credentials`]. Read it first, so that a change in between is not missed.

@@ -1,7 +1,8 @@
 //! The first round trip of a connection. It authenticates, selects the database, loads the scripts and learns what the server
 //! is. A server that cannot hold a cache is refused here, with advice.
 //!
-//! `CLIENT`, `INFO` and `CONFIG GET` may fail: managed services and ACL rules often forbid them.
+//! `CLIENT`, `INFO` and `CONFIG GET` may fail: managed services and ACL rules often forbid them. So a user who logs in first
+//! checks the permission for `CONFIG GET`, which costs the first connection a second round trip if it is granted.
 
 use std::io::ErrorKind;
 use std::time::Instant;
@@ -10,6 +11,7 @@ use super::certificates::explain;
 use super::connection_error::ConnectionError;
 use super::credentials::Credentials;
 use super::inbox::Inbox;
+use super::permissions::{CONFIG_CHECK, ConfigAccess, Permissions};
 use super::server_error::{ServerError, ServerErrorKind, Trouble};
 use super::settings::{Accepts, Mode, ServerInfo, Settings};
 use super::stream::Stream;
@@ -24,19 +26,20 @@ const SIZE_LIMITS: [&[u8]; 2] = [b"proto-max-bulk-len", b"client-query-buffer-li
 const SILENT: &str = "it accepted the connection but does not reply: it hangs, or is another service";
 
 /// A proxy also does this while its server is away.
-const CLOSED: &str =
-    "it accepted the connection and closed it: it is restarting, or speaks TLS (valkeys://), or is another service";
+const CLOSED: &str = "it accepted the connection and closed it: it is restarting, or speaks TLS (valkeys://), or is a proxy \
+                      without RESP3, or is another service";
 
 /// How much of another service's reply an error shows.
 const SHOWN_CHARS_MAX: usize = 60;
 
 /// What a command of the handshake is for.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Hello,
     Name,
     Select,
     Info,
+    ConfigCheck,
     SizeLimit,
     NoTouch,
     Persistence,
@@ -44,22 +47,141 @@ enum Step {
     Ping,
 }
 
-pub(super) fn handshake(
-    stream: &Stream,
-    inbox: &mut Inbox,
-    login: Option<&Credentials>,
-    database: u32,
-    settings: &Settings,
-    deadline: Instant,
-) -> Result<ServerInfo, ConnectionError> {
-    let (commands, steps) = pipeline(login, database, settings);
-    stream.write(commands.bytes(), deadline).map_err(|cut| ConnectionError::of(&cut.error).before_sending())?;
-    let mut info = ServerInfo::default();
-    for step in steps {
-        let reply = next(stream, inbox, login, deadline)?;
-        read(step, reply, settings.accepts, &mut info).map_err(|error| for_login(error, login))?;
+/// Commands, and what each is for.
+#[derive(Default)]
+struct Pipeline {
+    commands: Commands,
+    steps: Vec<Step>,
+}
+
+impl Pipeline {
+    fn add(&mut self, step: Step, name: &[u8], arguments: &[&[u8]]) {
+        self.steps.push(step);
+        self.commands.command(name, arguments.len());
+        for argument in arguments {
+            self.commands.argument(argument);
+        }
     }
-    Ok(info)
+
+    fn add_size_limits(&mut self) {
+        for name in SIZE_LIMITS {
+            self.add(Step::SizeLimit, b"CONFIG", &[b"GET", name]);
+        }
+    }
+}
+
+/// The handshake of one connection.
+pub(super) struct Handshake<'a> {
+    pub(super) login: Option<&'a Credentials>,
+    pub(super) database: u32,
+    pub(super) settings: &'a Settings,
+    pub(super) permissions: &'a Permissions,
+}
+
+impl Handshake<'_> {
+    pub(super) fn run(
+        &self,
+        stream: &Stream,
+        inbox: &mut Inbox,
+        deadline: Instant,
+    ) -> Result<ServerInfo, ConnectionError> {
+        let mut info = ServerInfo::default();
+        let mut exchange = |Pipeline { commands, steps }, deadline| {
+            stream.write(commands.bytes(), deadline).map_err(|cut| ConnectionError::of(&cut.error).before_sending())?;
+            for step in steps {
+                let reply = next(stream, inbox, self.login, deadline)?;
+                self.note_permission(step, reply);
+                read(step, reply, self.settings.accepts, &mut info).map_err(|error| self.with_login(error))?;
+            }
+            Ok::<(), ConnectionError>(())
+        };
+        let first = self.first_pipeline();
+        let checks_config = first.steps.contains(&Step::ConfigCheck);
+        exchange(first, deadline)?;
+        if checks_config && self.permissions.config() == ConfigAccess::Allowed {
+            let mut second = Pipeline::default();
+            second.add_size_limits();
+            // A distant server may have needed nearly all the time for the first round trip.
+            exchange(second, deadline.max(Instant::now() + self.settings.connect_timeout / 2))?;
+        }
+        Ok(info)
+    }
+
+    fn first_pipeline(&self) -> Pipeline {
+        let (mut pipeline, name) = (Pipeline::default(), self.settings.name.as_bytes());
+        let mut hello: Vec<&[u8]> = vec![b"3"];
+        if let Some(login) = self.login {
+            hello.extend([b"AUTH", login.username().as_bytes(), login.password.as_bytes()]);
+        }
+        if self.settings.accepts == Accepts::Sentinel {
+            // The advised rule for a Sentinel's user has neither CLIENT nor INFO.
+            hello.extend([b"SETNAME", name]);
+            pipeline.add(Step::Hello, b"HELLO", &hello);
+            if !self.is_named_user() {
+                pipeline.add(Step::Info, b"INFO", &[b"server"]);
+            }
+        } else {
+            pipeline.add(Step::Hello, b"HELLO", &hello);
+            pipeline.add(Step::Name, b"CLIENT", &[b"SETNAME", name]);
+            self.add_for_data_node(&mut pipeline);
+        }
+        // A server that is loading its dataset answers all of the above.
+        pipeline.add(Step::Ping, b"PING", &[]);
+        pipeline
+    }
+
+    fn add_for_data_node(&self, pipeline: &mut Pipeline) {
+        // The connection that loads the scripts always asks, because a fleet needs its `run_id` once INFO is allowed.
+        let asks_info = !self.settings.scripts.is_empty() || !self.permissions.was_info_denied();
+        if asks_info {
+            pipeline.add(Step::Info, b"INFO", &[b"server"]);
+        }
+        if self.database != 0 {
+            pipeline.add(Step::Select, b"SELECT", &[self.database.to_string().as_bytes()]);
+        }
+        match self.permissions.config() {
+            ConfigAccess::Denied => {}
+            ConfigAccess::Unknown if self.login.is_some() => {
+                pipeline.add(Step::ConfigCheck, b"EVAL", &[CONFIG_CHECK, b"0"])
+            }
+            ConfigAccess::Unknown | ConfigAccess::Allowed => pipeline.add_size_limits(),
+        }
+        pipeline.add(Step::NoTouch, b"CLIENT", &[b"NO-TOUCH", b"OFF"]);
+        if asks_info {
+            pipeline.add(Step::Persistence, b"INFO", &[b"persistence"]);
+        }
+        for script in &self.settings.scripts {
+            pipeline.add(Step::Script, b"SCRIPT", &[b"LOAD", script.as_bytes()]);
+        }
+    }
+
+    fn is_named_user(&self) -> bool {
+        self.login.is_some_and(|login| login.username() != "default")
+    }
+
+    fn note_permission(&self, step: Step, reply: Reply<'_>) {
+        let error = if let Reply::Error(error) = reply { Some(ServerError::of(error).kind) } else { None };
+        let is_allowed = match (step, error) {
+            (Step::Info, Some(ServerErrorKind::NoPermission)) => return self.permissions.deny_info(),
+            (Step::SizeLimit, Some(ServerErrorKind::NoPermission)) => false,
+            (Step::ConfigCheck, None) => reply == Reply::Number(1),
+            // The server cannot check. The default user is rarely restricted.
+            (Step::ConfigCheck, Some(kind)) if kind.trouble() != Trouble::Passing => !self.is_named_user(),
+            _ => return,
+        };
+        self.permissions.set_config(if is_allowed { ConfigAccess::Allowed } else { ConfigAccess::Denied });
+    }
+
+    /// The error as it is explained to a user who gave this login.
+    fn with_login(&self, error: ServerError) -> ServerError {
+        let kind = match self.login.map(|login| login.password.is_empty()) {
+            Some(true) if error.kind.is_authentication() => ServerErrorKind::NoPassword,
+            // HELLO carried the password. A proxy that asks for it all the same does not know HELLO.
+            Some(false) if error.kind == ServerErrorKind::NoPassword => ServerErrorKind::TooOld,
+            _ => error.kind,
+        };
+        ServerError { kind, said: without_password(&error.said, self.login) }
+    }
 }
 
 /// The `AUTH` command for an open connection. If it fails, the connection stays authenticated as before.
@@ -69,39 +191,12 @@ pub(super) fn auth(login: &Credentials) -> Commands {
     commands
 }
 
-fn pipeline(login: Option<&Credentials>, database: u32, settings: &Settings) -> (Commands, Vec<Step>) {
-    let (mut commands, mut steps) = (Commands::default(), Vec::new());
-    let mut add = |step, name: &[u8], arguments: &[&[u8]]| {
-        steps.push(step);
-        commands.command(name, arguments.len());
-        for argument in arguments {
-            commands.argument(argument);
-        }
-    };
-    match login {
-        Some(login) => {
-            add(Step::Hello, b"HELLO", &[b"3", b"AUTH", login.username().as_bytes(), login.password.as_bytes()])
-        }
-        None => add(Step::Hello, b"HELLO", &[b"3"]),
-    }
-    add(Step::Name, b"CLIENT", &[b"SETNAME", settings.name.as_bytes()]);
-    add(Step::Info, b"INFO", &[b"server"]);
-    if settings.accepts != Accepts::Sentinel {
-        if database != 0 {
-            add(Step::Select, b"SELECT", &[database.to_string().as_bytes()]);
-        }
-        for name in SIZE_LIMITS {
-            add(Step::SizeLimit, b"CONFIG", &[b"GET", name]);
-        }
-        add(Step::NoTouch, b"CLIENT", &[b"NO-TOUCH", b"OFF"]);
-        add(Step::Persistence, b"INFO", &[b"persistence"]);
-        for script in &settings.scripts {
-            add(Step::Script, b"SCRIPT", &[b"LOAD", script.as_bytes()]);
-        }
-    }
-    // A server that is loading its dataset answers all of the above.
-    add(Step::Ping, b"PING", &[]);
-    (commands, steps)
+/// Whether an unclassified reply to `HELLO` rejects the command itself. Each proxy has its own words for that.
+fn rejects_hello(error: &ServerError) -> bool {
+    let said = error.said.to_ascii_lowercase();
+    ["hello", "proto", "resp3", "resp2", "command", "support", "syntax", "invalid request"]
+        .iter()
+        .any(|word| said.contains(word))
 }
 
 fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
@@ -109,6 +204,7 @@ fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -
         let error = ServerError::of(error);
         let kind = match (step, error.kind) {
             (Step::Hello, ServerErrorKind::UnknownCommand) => ServerErrorKind::TooOld,
+            (Step::Hello, ServerErrorKind::Other) if rejects_hello(&error) => ServerErrorKind::TooOld,
             (Step::Hello, kind) if kind.is_authentication() && accepts == Accepts::Sentinel => {
                 ServerErrorKind::SentinelLogin
             }
@@ -131,7 +227,7 @@ fn read(step: Step, reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -
             info.started_empty = empty.iter().all(|field| text.lines().any(|line| line == *field));
         }
         Step::Script => info.scripts.push(text(reply)),
-        Step::Name | Step::Select | Step::Ping => {}
+        Step::Name | Step::ConfigCheck | Step::Select | Step::Ping => {}
     }
     Ok(())
 }
@@ -170,8 +266,10 @@ fn next<'a>(
 }
 
 fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<(), ServerError> {
-    let Reply::Map(fields) = reply else {
-        return Err(ServerError::found(ServerErrorKind::Foreign, "its reply to HELLO is not a map"));
+    let fields = match reply {
+        Reply::Map(fields) => fields,
+        Reply::List(_) => return Err(ServerError::found(ServerErrorKind::TooOld, "it answered HELLO 3 in RESP2")),
+        _ => return Err(ServerError::found(ServerErrorKind::Foreign, "its reply to HELLO is not a RESP3 map")),
     };
     let (mut mode, mut role) = (String::new(), String::new());
     for (key, value) in fields.pairs() {
@@ -226,12 +324,6 @@ fn shown(reply: &[u8], login: Option<&Credentials>) -> String {
     let auth = reply.windows(4).position(|word| word.eq_ignore_ascii_case(b"AUTH")).filter(|_| login.is_some());
     let reply = String::from_utf8_lossy(&reply[..auth.unwrap_or(reply.len())]);
     without_password(&reply, login).chars().take(SHOWN_CHARS_MAX).collect()
-}
-
-fn for_login(error: ServerError, login: Option<&Credentials>) -> ServerError {
-    let has_no_password = login.is_some_and(|login| login.password.is_empty());
-    let kind = if has_no_password && error.kind.is_authentication() { ServerErrorKind::NoPassword } else { error.kind };
-    ServerError { kind, said: without_password(&error.said, login) }
 }
 
 /// Some servers echo the arguments of a command that they reject.

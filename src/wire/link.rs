@@ -17,12 +17,14 @@ use super::connection::Connection;
 use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
 use super::opening::open;
+use super::permissions::Permissions;
 use super::probe::Probe;
 use super::server_error::Trouble;
 use super::settings::{ServerInfo, Settings};
 use super::size_limit::SizeLimit;
 use super::suspension;
 use crate::system::lock::{Condvar, Mutex};
+use crate::system::signals::begin;
 
 /// The longest pause between probes of a server that may recover by itself. All clients must be back at about the same
 /// time, because each waits only briefly for the others to replay their invalidations.
@@ -31,10 +33,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The longest pause between probes of a misconfigured server, where each one may add a line to its log.
 const PAUSE_MAX_MISCONFIGURED: Duration = Duration::from_secs(10);
 
+/// The longest pause between logins that are refused while a provider may have valid credentials at any moment.
+const PAUSE_MAX_REJECTED: Duration = Duration::from_secs(1);
+
 /// What a forked child shares with its parent.
 pub(super) struct About {
     pub(super) endpoint: Endpoint,
     pub(super) settings: Settings,
+    pub(super) permissions: Arc<Permissions>,
     /// See [`super::Server::epoch`].
     pub(super) epoch: AtomicU64,
 }
@@ -105,10 +111,32 @@ impl Link {
         }
         let replaced = self.enter(&mut state, Phase::Connecting);
         drop((state, replaced));
+        self.connect(timeout).map(|connection| (connection, true))
+    }
+
+    /// Starts to connect in a thread, if the next call would have to connect. That call then waits for the thread.
+    pub(super) fn start_connecting(self: &Arc<Self>) {
+        let last_resume = suspension::last_resume();
+        let mut state = self.state.lock();
+        match &state.phase {
+            Phase::Idle => {}
+            Phase::Live(connection) if connection.last_resume < last_resume => {}
+            _ => return,
+        }
+        let link = Arc::clone(self);
+        // The lock is held, so the thread cannot finish before the phase is set. Without a thread, the next call connects.
+        if begin("cache-connect", move || drop(link.connect(link.about.settings.connect_timeout))).is_ok() {
+            let replaced = self.enter(&mut state, Phase::Connecting);
+            drop((state, replaced));
+        }
+    }
+
+    /// Opens the shared connection, and ends the phase [`Phase::Connecting`].
+    fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, ConnectionError> {
         match self.open(timeout) {
             Ok(connection) => {
                 self.go_live(&connection);
-                Ok((connection, true))
+                Ok(connection)
             }
             Err(why) => {
                 self.warn(&why);
@@ -121,8 +149,8 @@ impl Link {
 
     /// Opens a connection without making it the shared one.
     pub(super) fn open(&self, timeout: Duration) -> Result<Arc<Connection>, ConnectionError> {
-        let About { endpoint, settings, .. } = &*self.about;
-        let opened = open(endpoint, settings, timeout)?;
+        let About { endpoint, settings, permissions, .. } = &*self.about;
+        let opened = open(endpoint, settings, permissions, timeout)?;
         Ok(Arc::new(Connection::new(opened, settings.on_push.clone())))
     }
 
@@ -228,11 +256,11 @@ impl Link {
             }
             Err(error) => error,
         };
-        let is_misconfigured = match &error {
-            // A provider may have valid credentials at any moment.
-            ConnectionError::Refused(why) if why.kind.is_authentication() => self.about.endpoint.provider.is_none(),
-            ConnectionError::Refused(why) => why.kind.trouble() != Trouble::Passing,
-            _ => false,
+        let has_provider = self.about.endpoint.provider.is_some();
+        let pause_max = match &error {
+            ConnectionError::Refused(why) if why.kind.is_authentication() && has_provider => PAUSE_MAX_REJECTED,
+            ConnectionError::Refused(why) if why.kind.trouble() != Trouble::Passing => PAUSE_MAX_MISCONFIGURED,
+            _ => PAUSE_MAX,
         };
         let before = match &mut self.state.lock().phase {
             Phase::Down { why, .. } => Some(std::mem::replace(why, error.clone())),
@@ -241,11 +269,15 @@ impl Link {
         if before.is_some_and(|before| before != error) {
             self.warn(&error);
         }
-        Some(if is_misconfigured { PAUSE_MAX_MISCONFIGURED } else { PAUSE_MAX })
+        Some(pause_max)
     }
 
     pub(super) fn is_down(&self) -> bool {
         self.is_down.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        matches!(self.state.lock().phase, Phase::Live(_))
     }
 
     pub(super) fn known(&self) -> Known {

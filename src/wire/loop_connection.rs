@@ -92,7 +92,7 @@ impl LoopConnection {
         let (began, timeout) = (Instant::now(), about.settings.connect_timeout);
         // The shared connection loads the scripts.
         let settings = Settings { scripts: Vec::new(), ..about.settings.clone() };
-        let opened = open(&about.endpoint, &settings, timeout).and_then(|opened| {
+        let opened = open(&about.endpoint, &settings, &about.permissions, timeout).and_then(|opened| {
             opened.stream.socket.begin_not_to_wait().map_err(|error| ConnectionError::of(&error))?;
             Ok(opened)
         });

@@ -5,8 +5,8 @@
 //!             \ | /                    (connection.rs, reading.rs, pending.rs)
 //!            Server            one shared connection per process, a circuit breaker, a probe thread
 //!               |                      (link.rs, probe.rs, suspension.rs, size_limit.rs)
-//!        TCP or a Unix socket, TLS, the handshake       (opening.rs, socket.rs, tls.rs, certificates.rs, handshake.rs)
-//!               |
+//!        TCP or a Unix socket, TLS, the handshake       (opening.rs, addresses.rs, socket.rs, tls.rs, certificates.rs,
+//!               |                                        system_cas.rs, handshake.rs, permissions.rs)
 //!        EventLoop             a non-blocking connection of its own    (event_loop.rs, loop_connection.rs, timers.rs)
 //!             / | \
 //!   tasks    A  B  C ..        their commands are written together in the loop's next turn
@@ -15,6 +15,7 @@
 //! Invariants: every wait ends by its deadline, or soon after a long transfer has stalled. A reply reaches only the caller that
 //! asked for it, also after a timeout and in a forked child. An uncontended call costs one write and one read on its own thread.
 
+mod addresses;
 mod certificates;
 mod connection;
 mod connection_error;
@@ -28,6 +29,7 @@ mod link;
 mod loop_connection;
 mod opening;
 mod pending;
+mod permissions;
 mod probe;
 mod reading;
 mod server;
@@ -37,6 +39,7 @@ mod size_limit;
 mod socket;
 mod stream;
 mod suspension;
+mod system_cas;
 mod timers;
 mod tls;
 mod url;

@@ -1,13 +1,18 @@
 //! Opens a connection: socket, TLS handshake, protocol handshake. Retries what a second attempt can fix.
 
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use socket2::SockAddr;
+
+use super::addresses::{first_usable, resolve, unreachable};
 use super::certificates::{configure, explain};
 use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
-use super::handshake::handshake;
+use super::handshake::Handshake;
 use super::inbox::Inbox;
+use super::permissions::Permissions;
 use super::settings::{ServerInfo, Settings};
 use super::socket::Socket;
 use super::stream::Stream;
@@ -27,9 +32,15 @@ pub(super) struct Opened {
 }
 
 /// Connects within `timeout`.
-pub(super) fn open(endpoint: &Endpoint, settings: &Settings, timeout: Duration) -> Result<Opened, ConnectionError> {
+pub(super) fn open(
+    endpoint: &Endpoint,
+    settings: &Settings,
+    permissions: &Arc<Permissions>,
+    timeout: Duration,
+) -> Result<Opened, ConnectionError> {
     let (deadline, version) = (Instant::now() + timeout, endpoint.credentials_version());
-    match (attempt(endpoint, settings, deadline), &endpoint.provider) {
+    let attempt = |deadline| open_any_address(endpoint, settings, permissions, deadline);
+    let opened = match (attempt(deadline), &endpoint.provider) {
         (Err(ConnectionError::Refused(why)), Some(provider)) if why.kind.is_authentication() => {
             if provider.0.version() == version {
                 provider.0.refresh(deadline);
@@ -37,25 +48,46 @@ pub(super) fn open(endpoint: &Endpoint, settings: &Settings, timeout: Duration) 
             if provider.0.version() == version {
                 return Err(ConnectionError::Refused(why));
             }
-            attempt(endpoint, settings, Instant::now() + timeout)
+            attempt(Instant::now() + timeout)
         }
-        (Err(ConnectionError::Down(_)), _) if suspension::overslept(deadline) => {
-            attempt(endpoint, settings, Instant::now() + timeout)
-        }
+        (Err(ConnectionError::Down(_)), _) if suspension::overslept(deadline) => attempt(Instant::now() + timeout),
         (result, _) => result,
-    }
+    }?;
+    endpoint.provider.iter().for_each(|provider| provider.0.accepted());
+    Ok(opened)
 }
 
-fn attempt(endpoint: &Endpoint, settings: &Settings, deadline: Instant) -> Result<Opened, ConnectionError> {
-    let stream = open_stream(endpoint, deadline)?;
+fn open_any_address(
+    endpoint: &Endpoint,
+    settings: &Settings,
+    permissions: &Arc<Permissions>,
+    deadline: Instant,
+) -> Result<Opened, ConnectionError> {
+    let addresses = resolve(&endpoint.address, deadline).map_err(|error| unreachable(&error))?;
+    if let [only] = &addresses[..] {
+        return open_at(only, endpoint, settings, permissions, deadline);
+    }
+    let (endpoint, settings, permissions) = (endpoint.clone(), settings.clone(), Arc::clone(permissions));
+    first_usable(addresses, deadline, move |address| open_at(address, &endpoint, &settings, &permissions, deadline))
+}
+
+fn open_at(
+    address: &SockAddr,
+    endpoint: &Endpoint,
+    settings: &Settings,
+    permissions: &Permissions,
+    deadline: Instant,
+) -> Result<Opened, ConnectionError> {
+    let stream = open_stream(address, endpoint, deadline)?;
     let mut inbox = Inbox::new(settings.reply_bytes_max);
     let (credentials_version, login) = (endpoint.credentials_version(), endpoint.credentials());
-    let info = handshake(&stream, &mut inbox, login.as_ref(), endpoint.database, settings, deadline)?;
+    let handshake = Handshake { login: login.as_ref(), database: endpoint.database, settings, permissions };
+    let info = handshake.run(&stream, &mut inbox, deadline)?;
     Ok(Opened { stream, inbox, info, credentials_version })
 }
 
-fn open_stream(endpoint: &Endpoint, deadline: Instant) -> Result<Stream, ConnectionError> {
-    let connect = || Socket::open(&endpoint.address, deadline).map_err(|error| unreachable(&error));
+fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: Instant) -> Result<Stream, ConnectionError> {
+    let connect = || Socket::open(address, deadline).map_err(|error| unreachable(&error));
     let Some(options) = &endpoint.tls else { return Ok(Stream { socket: connect()?, session: None }) };
     let (config, name) = configure(options, &endpoint.certificate_names())?;
     let mut pauses = TLS_RETRY_PAUSES.into_iter();
@@ -79,12 +111,4 @@ fn open_stream(endpoint: &Endpoint, deadline: Instant) -> Result<Stream, Connect
         };
         return Err(ConnectionError::Down(why.into()));
     }
-}
-
-fn unreachable(error: &io::Error) -> ConnectionError {
-    ConnectionError::Down(match error.kind() {
-        ErrorKind::TimedOut => "connecting timed out".into(),
-        ErrorKind::ConnectionRefused => "connection refused, nothing listens there".into(),
-        _ => error.to_string().into(),
-    })
 }

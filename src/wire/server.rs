@@ -86,7 +86,7 @@ impl Here {
 impl Server {
     /// A server that is not connected yet. Does no I/O.
     pub fn new(endpoint: Endpoint, settings: Settings) -> Self {
-        let about = Arc::new(About { endpoint, settings, epoch: AtomicU64::new(0) });
+        let about = Arc::new(About { endpoint, settings, permissions: Arc::default(), epoch: AtomicU64::new(0) });
         Self { here: ArcSwap::new(Here::new(&about)), about }
     }
 
@@ -102,6 +102,17 @@ impl Server {
     pub fn connect(&self, deadline: Instant) -> Result<Arc<ServerInfo>, ConnectionError> {
         let timeout = deadline.saturating_duration_since(Instant::now()).min(self.about.settings.connect_timeout);
         self.here().link.connection(timeout).map(|(connection, _)| Arc::clone(connection.info()))
+    }
+
+    /// Starts to connect in a thread, unless it is connected or the breaker is open. Does not block. A caller that needs several
+    /// servers calls this for each first, so that their connections open in parallel.
+    pub fn start_connecting(&self) {
+        self.here().link.start_connecting();
+    }
+
+    /// Opens the breaker of a server that is not connected, because another connection has just failed to reach it.
+    pub fn presume_down(&self, why: &ConnectionError) {
+        self.here().link.trip(why, false);
     }
 
     /// Sends commands without waiting for their replies.
@@ -232,7 +243,7 @@ impl Server {
     }
 
     /// Keeps an error for [`Health::refused`].
-    fn remember(&self, refusal: Arc<ServerError>) {
+    pub fn remember(&self, refusal: Arc<ServerError>) {
         self.here().refused.store(Some(Arc::new((Instant::now(), refusal))));
     }
 
@@ -250,6 +261,11 @@ impl Server {
     /// A number that changes whenever the shared connection is lost or replaced, and in a forked child. Takes no lock.
     pub fn epoch(&self) -> u64 {
         self.about.epoch.load(Ordering::Acquire).wrapping_add(u64::from(generation()) << 48)
+    }
+
+    /// Whether the shared connection is open.
+    pub fn is_connected(&self) -> bool {
+        self.here().link.is_live()
     }
 
     /// Whether the breaker is open, so that calls fail at once. Takes no lock.

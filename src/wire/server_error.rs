@@ -45,7 +45,7 @@ pub enum ServerErrorKind {
     Sentinel,
     /// It runs in protected mode.
     Protected,
-    /// Its version is too old.
+    /// Its version is too old, or it is a proxy without RESP3.
     TooOld,
     /// It does not know the command.
     UnknownCommand,
@@ -136,7 +136,10 @@ impl ServerErrorKind {
                  many as its `databases` setting"
             }
             Self::Protected => "it runs in protected mode: set a password on the server, and put it in the URL",
-            Self::TooOld => "it is too old or lacks RESP3: use Valkey, or Redis 6.0 or newer (6.2 for a fleet)",
+            Self::TooOld => {
+                "it is too old or lacks RESP3: use Valkey, or Redis 6.0 or newer (6.2 for a fleet), and no proxy that speaks \
+                 only RESP2"
+            }
             Self::TooLarge => {
                 "the value is too large for the server: store less, or raise proto-max-bulk-len and \
                  client-query-buffer-limit"
@@ -166,6 +169,8 @@ impl ServerErrorKind {
             "READONLY" => Self::Replica,
             "DENIED" => Self::Protected,
             "NOPROTO" => Self::TooOld,
+            // Proxies.
+            _ if has("invalid password") || has("invalid username-password") => Self::WrongPassword,
             // Dragonfly and Upstash.
             _ if error.contains("Out of memory") || has("capacity quota exceeded") => Self::OutOfMemory,
             _ if rest.starts_with("max number of clients") => Self::TooManyClients,

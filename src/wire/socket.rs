@@ -6,21 +6,17 @@
 //! On Windows each is two: a call that times out there may lose bytes, so a poll does the waiting.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 #[cfg(unix)]
 use std::os::fd::{AsRawFd, RawFd};
 #[cfg(unix)]
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use socket2::{SockAddr, Socket as Raw, TcpKeepalive, Type};
 #[cfg(windows)]
 use windows_sys::Win32::Networking::WinSock::{POLLRDNORM, POLLWRNORM, SOCKET, WSAPOLLFD, WSAPoll};
 
-use super::endpoint::Address;
 use super::inherited::Entry;
-use crate::system::signals::begin;
 
 /// TCP keepalive starts after this idle time. Some firewalls drop idle connections after a minute.
 const KEEPALIVE: Duration = Duration::from_secs(30);
@@ -57,16 +53,13 @@ pub(super) struct Cut {
 }
 
 impl Socket {
-    pub(super) fn open(address: &Address, deadline: Instant) -> io::Result<Self> {
-        let raw = match address {
-            Address::Unix(path) => connect(&SockAddr::unix(path)?, deadline)?,
-            Address::Tcp { host, port } => {
-                let raw = connect_first(&resolve(host, *port, deadline)?, deadline)?;
-                raw.set_tcp_nodelay(true)?;
-                raw.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE_INTERVAL))?;
-                raw
-            }
-        };
+    pub(super) fn open(address: &SockAddr, deadline: Instant) -> io::Result<Self> {
+        let raw = Raw::new(address.domain(), Type::STREAM, None)?;
+        raw.connect_timeout(address, deadline.saturating_duration_since(Instant::now()).max(WAIT_MIN))?;
+        if !address.is_unix() {
+            raw.set_tcp_nodelay(true)?;
+            raw.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE_INTERVAL))?;
+        }
         #[cfg(windows)]
         raw.set_nonblocking(true)?;
         Ok(Self {
@@ -187,40 +180,4 @@ fn is_early(error: &io::Error) -> bool {
 
 pub(super) fn in_time(deadline: Instant) -> io::Result<()> {
     if Instant::now() < deadline { Ok(()) } else { Err(ErrorKind::TimedOut.into()) }
-}
-
-fn connect(address: &SockAddr, deadline: Instant) -> io::Result<Raw> {
-    let raw = Raw::new(address.domain(), Type::STREAM, None)?;
-    raw.connect_timeout(address, deadline.saturating_duration_since(Instant::now()))?;
-    Ok(raw)
-}
-
-/// Connects to the first address that answers. Each gets an equal share of the time left.
-fn connect_first(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Raw> {
-    let mut last = io::Error::new(ErrorKind::NotFound, "the host has no address");
-    for (tried, address) in addresses.iter().enumerate() {
-        let now = Instant::now();
-        let part = deadline.saturating_duration_since(now) / u32::try_from(addresses.len() - tried).unwrap_or(1);
-        match connect(&SockAddr::from(*address), now + part) {
-            Ok(raw) => return Ok(raw),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
-
-/// Resolves a host name. The system's resolver has no timeout, so it runs on a thread of its own.
-fn resolve(host: &str, port: u16, deadline: Instant) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(address) = host.parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(address, port)]);
-    }
-    let (tell, told) = channel();
-    let name = host.to_owned();
-    let ask = move || {
-        // The caller may have given up.
-        let _ = tell.send((name.as_str(), port).to_socket_addrs().map(Vec::from_iter));
-    };
-    begin("cache-resolve", ask)?;
-    let left = deadline.saturating_duration_since(Instant::now());
-    told.recv_timeout(left).map_err(|_| io::Error::new(ErrorKind::TimedOut, "its name was not resolved in time"))?
 }

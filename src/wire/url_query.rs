@@ -172,6 +172,7 @@ impl Query {
                 identity,
                 verification,
                 origin: Some((host.clone(), *port)),
+                listed_hosts: Vec::new(),
             })),
             _ if has_files || [self.ssl, self.verifies, self.checks_hostname].contains(&Some(true)) => {
                 Err("it has TLS options but does not use TLS: write valkeys:// or rediss://".to_owned())

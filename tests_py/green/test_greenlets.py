@@ -26,8 +26,8 @@ def server():
     server.kill()
 
 
-def run(*arguments, **environment):
-    command = [sys.executable, "-W", "ignore", CASES, *arguments]
+def run(*arguments, program=CASES, **environment):
+    command = [sys.executable, "-W", "ignore", program, *arguments]
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=120, env=os.environ | environment, check=False
     )
@@ -39,6 +39,13 @@ def run(*arguments, **environment):
 @pytest.mark.parametrize("when", ["before", "after", "never"])
 def test_calls_let_other_greenlets_run(server, library, when):
     run(library, when, "everything", server.url)
+
+
+@libraries
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_credentials_function_may_share_a_socket_with_the_application(server, library, when):
+    server.ask("ACL", "SETUSER", "app", "on", ">0", "~*", "+@all")
+    run(library, when, server.socket, program=CASES.with_name("rotation.py"))
 
 
 def test_calls_to_a_fleet_let_other_greenlets_run(server):

@@ -10,11 +10,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from .._core import Cache, _Conversations
 from .._text import quoted
 from .closures import Captured, distinct_name
 from .key_function import MEMOIZE_ADVICE, check_keys
 from .names import identities, identity_of, other_names_of, unique_name_of
-from .text import UnkeyableError, bounded, signature_of
+from .text import UnkeyableError, bounded, signature_of, without_hash_tag
 from .values import text_of, text_of_immutable, text_of_self
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ class KeyBuilder:
 
     def __init__(
         self,
-        cache: object,
+        cache: Cache[Any],
         function: Callable[..., Any],
         version: object,
         key: Callable[..., object] | None,
@@ -217,9 +218,19 @@ class KeyBuilder:
             self._late_text = self._find_late_text()
         return f"{self.prefix}{self._late_text}{bounded(self._arguments(args, kwargs))})"
 
-    def other_texts(self, text: str) -> list[str]:
-        """Return the keys that the call with the key `text` has under `other_prefixes`."""
-        return [prefix + text.removeprefix(self.prefix) for prefix in self.other_prefixes]
+    def stored(self, text: str) -> str:
+        """Return the form of a key under which this process stores the result."""
+        return without_hash_tag(text) if "{" in text and self._cache._has_slots else text
+
+    def forms(self, text: str) -> list[str]:
+        """Return every key under which a process may have stored the result of the call with the key `text`.
+
+        Earlier releases never escape braces, and this process may not know yet whether the servers have slots.
+        """
+        texts = [text, *(prefix + text.removeprefix(self.prefix) for prefix in self.other_prefixes)]
+        if "{" in text and _Conversations.are_for(self._cache):
+            texts += [without_hash_tag(one) for one in texts]
+        return texts
 
     def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         if self._key is not None:

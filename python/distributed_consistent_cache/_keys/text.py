@@ -29,6 +29,14 @@ def bounded(text: str) -> str:
     return text if len(text) <= CHARS_MAX else f"#{digest(text)}"
 
 
+def without_hash_tag(text: str) -> str:
+    """Escape the braces of a key, because a Cluster would place it by the text between them alone.
+
+    Different keys stay different: in a `repr`, a backslash is never followed by a parenthesis, unless it is doubled.
+    """
+    return text.replace("{", r"\(").replace("}", r"\)") if "{" in text else text
+
+
 def signature_of(function: Any, *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return a signature, even if its lazy annotations use names that are not defined yet."""
     if sys.version_info >= (3, 14):

@@ -10,6 +10,7 @@ import hashlib
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from .._keys.text import without_hash_tag
 from ._http_date import parse_date
 
 if TYPE_CHECKING:
@@ -156,7 +157,7 @@ class Request:
         query = scope.get("query_string", b"").decode("latin-1")
         # Change the "page2:" prefix when the fields of `Page` change: workers of two versions may share a cache. The
         # parts are quoted because the client chooses them: a host such as "shop/products" must not name another page.
-        self.key = f"page2:{(scope.get('scheme', 'http'), host, path, query)!r}"
+        self.key = without_hash_tag(f"page2:{(scope.get('scheme', 'http'), host, path, query)!r}")
 
     @property
     def is_unsafe(self) -> bool:

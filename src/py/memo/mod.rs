@@ -50,6 +50,11 @@ pub(super) struct Memo {
 
 impl Memo {
     #[inline(always)]
+    fn has_slots(&self) -> bool {
+        self.cache.get()._has_slots()
+    }
+
+    #[inline(always)]
     fn read_through(&self) -> ReadThrough<'_> {
         let levels = Some(&self.levels).filter(|levels| !levels.is_empty());
         ReadThrough { levels, freshness: self.freshness, options: self.options, hits: Some(&self.hits) }
@@ -62,7 +67,8 @@ impl Memo {
         if let (Some(plan), None, None) = (memo.plan.get(), &memo.awaiting, arguments.instance)
             && atoms.add_all(arguments.args, arguments.kwargs).is_some()
         {
-            let (cache, write_key) = (memo.cache.bind(slf.py()), |text: &mut KeyText| plan.write(arguments, text));
+            let (cache, write_key) =
+                (memo.cache.bind(slf.py()), |text: &mut KeyText| plan.write(arguments, memo.has_slots(), text));
             let resume = |no_hit| Self::call_by_key(slf, arguments, Some(no_hit));
             return memo.read_through().find_call(cache, (memo.number, &atoms), write_key, resume);
         }
@@ -77,7 +83,8 @@ impl Memo {
         no_hit: Option<Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (py, memo, mut text) = (slf.py(), slf.get(), KeyText::new());
-        let is_written = memo.plan.get().map_or(Ok(false), |plan| plan.write(arguments, &mut text))?;
+        let is_written =
+            memo.plan.get().map_or(Ok(false), |plan| plan.write(arguments, memo.has_slots(), &mut text))?;
         if is_written && no_hit.is_none() && memo.awaiting.is_none() {
             let resume = |no_hit| Self::call_python(slf, arguments, Some(text.bytes()), Some(no_hit));
             return memo.read_through().find(memo.cache.bind(py), text.bytes(), resume);
@@ -149,7 +156,8 @@ impl Memo {
     /// Returns the key of a call if it can be built natively, or None.
     fn _native_text(&self, args: &Bound<'_, PyTuple>, kwargs: &Bound<'_, PyDict>) -> PyResult<Option<String>> {
         let (arguments, mut text) = (Arguments { instance: None, args, kwargs: Some(kwargs) }, KeyText::new());
-        let is_written = self.plan.get().map_or(Ok(false), |plan| plan.write(arguments, &mut text))?;
+        let is_written =
+            self.plan.get().map_or(Ok(false), |plan| plan.write(arguments, self.has_slots(), &mut text))?;
         Ok(is_written.then(|| String::from_utf8_lossy(text.bytes()).into_owned()))
     }
 

@@ -9,7 +9,7 @@ use pyo3::types::{PyDict, PyString, PyTuple};
 use pyo3::{PyTraverseError, PyVisit};
 use smallvec::SmallVec;
 
-use super::text::{CHARS_MAX, write_plain};
+use super::text::{CHARS_MAX, escape_braces, write_plain};
 use crate::py::key_text::KeyText;
 use crate::py::runtime::once::intern;
 use crate::py::runtime::unwinding::call;
@@ -80,14 +80,18 @@ const EXTRA: usize = usize::MAX;
 
 impl Plan {
     /// Appends the key of a call to `text`. Returns false if `KeyBuilder.text` must build it.
+    /// With `has_slots`, its braces are escaped.
     #[inline]
-    pub(super) fn write(&self, arguments: Arguments<'_, '_>, text: &mut KeyText) -> PyResult<bool> {
+    pub(super) fn write(&self, arguments: Arguments<'_, '_>, has_slots: bool, text: &mut KeyText) -> PyResult<bool> {
         text.push(self.prefix.as_bytes());
         let start = text.len();
         let written = self.write_arguments(arguments, text).and_then(|()| {
             if text.len() - start > CHARS_MAX { self.shorten(arguments.args.py(), text, start) } else { Ok(()) }
         });
         text.push(b")");
+        if has_slots {
+            escape_braces(text, start - self.prefix.len());
+        }
         match written {
             Ok(()) => Ok(true),
             Err(Stop::Unusual) => Ok(false),

@@ -17,6 +17,23 @@ pub(super) fn write_plain(value: &Bound<'_, PyAny>, text: &mut KeyText) -> Optio
     write_nested(value, text, text.len() + 4 * CHARS_MAX, 0)
 }
 
+/// Escapes the braces from `start` on, which would be a hash tag: `without_hash_tag` in `_keys/text.py`.
+#[inline(never)]
+pub(super) fn escape_braces(text: &mut KeyText, start: usize) {
+    if !text.bytes()[start..].contains(&b'{') {
+        return;
+    }
+    let key = text.bytes()[start..].to_vec();
+    text.truncate(start);
+    for byte in key {
+        match byte {
+            b'{' => text.push(br"\("),
+            b'}' => text.push(br"\)"),
+            _ => text.push(&[byte]),
+        }
+    }
+}
+
 fn write_nested(value: &Bound<'_, PyAny>, text: &mut KeyText, len_max: usize, depth: u8) -> Option<()> {
     if let Ok(string) = value.cast_exact::<PyString>() {
         return write_string(string, text);

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use super::member::MemberId;
 use super::monitoring::Period;
 use super::request::{LeaseKind, MetadataKey, Request};
-use super::slot::{Slot, slot_of, tag_for};
+use super::slot::{Slot, plain_tag_for, slot_of, tag_for};
 use crate::model::hash::KeyPrint;
 
 /// The first byte of our own keys, after the prefix.
@@ -90,6 +90,18 @@ impl Keyspace {
             LeaseKind::Repair => self.ours("repairs"),
             LeaseKind::Change => self.ours("changes"),
         }
+    }
+
+    /// The key that holds a lease behind a proxy that enforces slots. It differs from [`Keyspace::lease`] for about 2 % of the
+    /// slots. Other servers keep that name, so that they share their leases with earlier releases.
+    pub fn lease_behind_proxy(&self, kind: LeaseKind) -> Vec<u8> {
+        let LeaseKind::FillInSlot(print, slot) = kind else { return self.lease(kind) };
+        [&self.lease(LeaseKind::Fill(print))[..], &plain_tag_for(slot)].concat()
+    }
+
+    /// Two names of ours that are never stored. They have different slots, unless the prefix has a hash tag.
+    pub fn in_two_slots(&self) -> [Vec<u8>; 2] {
+        ["slot:a", "slot:b"].map(|name| self.ours(name))
     }
 
     /// The hash of the hints for a member.

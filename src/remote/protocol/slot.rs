@@ -39,11 +39,20 @@ pub fn slot_of(parts: &[&[u8]]) -> Slot {
 
 /// A hash tag, with its braces, that puts a key into `slot`.
 pub fn tag_for(slot: Slot) -> [u8; 4] {
-    // The CRC of two bytes can be inverted by running it backwards. Four CRC values give each slot, so one of them can always
-    // avoid the closing brace.
+    tag_without(slot, b"}")
+}
+
+/// A hash tag that puts a key into `slot` also for a proxy that finds the last pair of braces with a regular expression.
+pub fn plain_tag_for(slot: Slot) -> [u8; 4] {
+    tag_without(slot, b"{}\n\0")
+}
+
+fn tag_without(slot: Slot, avoided: &[u8]) -> [u8; 4] {
+    // The CRC of two bytes can be inverted by running it backwards. Four CRC values give each slot, and one of them always
+    // avoids these few bytes.
     let undo = |crc: u16, _| if crc & 1 == 0 { crc >> 1 } else { (crc ^ POLYNOMIAL) >> 1 | 0x8000 };
     let mut tags = (0..4).map(|high| (0..16).fold(slot + high * SLOTS, undo).to_be_bytes());
-    let [first, second] = tags.find(|tag| !tag.contains(&b'}')).unwrap_or_default();
+    let [first, second] = tags.find(|tag| !tag.iter().any(|byte| avoided.contains(byte))).unwrap_or_default();
     [b'{', first, second, b'}']
 }
 
@@ -65,6 +74,8 @@ mod tests {
     fn every_slot_has_a_tag() {
         for slot in 0..SLOTS {
             assert_eq!(slot_of(&[b"dcc:~fills:", &tag_for(slot), b"rest"]), slot);
+            let tag = plain_tag_for(slot);
+            assert!(slot_of(&[&tag]) == slot && !tag[1..3].iter().any(|byte| b"{}\n\0".contains(byte)), "{slot}");
         }
     }
 }

@@ -209,7 +209,7 @@ impl Decoder<'_> {
 }
 
 /// Whether the client can do without the answer.
-const fn is_optional(request: &Request<'_>) -> bool {
+pub(super) const fn is_optional(request: &Request<'_>) -> bool {
     use Request::{ClientLimit, KeysWithoutTtl, Memory, Monitor, Persistence, PrimaryEpoch, Replication};
     matches!(request, Memory | Replication | Persistence | ClientLimit | KeysWithoutTtl | PrimaryEpoch(_) | Monitor(_))
 }

@@ -50,6 +50,10 @@ pub(super) struct Encoder<'a> {
     pub(super) is_repeat: bool,
     /// Each put needs a script call of its own.
     pub(super) is_single_key: bool,
+    /// The server is a proxy that enforces hash slots, by a rule of its own.
+    pub(super) is_proxy: bool,
+    /// No script gets a lease as its second key, because the proxy has refused that.
+    pub(super) omits_leases: bool,
     /// The requests are wrapped in `CLIENT NO-TOUCH`.
     pub(super) is_no_touch: bool,
     pub(super) into: &'a mut Commands,
@@ -163,6 +167,10 @@ impl Encoder<'_> {
         }
     }
 
+    fn lease(&self, kind: LeaseKind) -> Vec<u8> {
+        if self.is_proxy { self.keyspace.lease_behind_proxy(kind) } else { self.keyspace.lease(kind) }
+    }
+
     fn header_or_none(&mut self, header: Option<Header>) {
         self.into.argument(header.map(Header::to_bytes).as_ref().map_or(&[], |bytes| bytes));
     }
@@ -179,8 +187,8 @@ impl Encoder<'_> {
         let (script, lease) = match change {
             Change::Claim(Claim { print, slot: Some(slot), .. }) => {
                 // An open brace in the prefix defeats the lease's hash tag.
-                let name = self.keyspace.lease(LeaseKind::FillInSlot(*print, *slot));
-                (Script::Claim, Some(name).filter(|name| !self.is_single_key || slot_of(&[name]) == *slot))
+                let name = Some(self.lease(LeaseKind::FillInSlot(*print, *slot))).filter(|_| !self.omits_leases);
+                (Script::Claim, name.filter(|name| !self.is_single_key || slot_of(&[name]) == *slot))
             }
             Change::Claim(_) => (Script::Claim, None),
             Change::Touch { .. } => (Script::Touch, None),
@@ -248,8 +256,8 @@ impl Encoder<'_> {
                 self.into.command(b"GET", 1).argument(&keyspace.ring());
             }
             Request::Lease { kind, holder, ms } => {
-                let command =
-                    self.call(Script::Lease, &[&keyspace.lease(*kind)], 3).argument(holder.to_string().as_bytes());
+                let name = self.lease(*kind);
+                let command = self.call(Script::Lease, &[&name], 3).argument(holder.to_string().as_bytes());
                 command.number(*ms as i64).argument(if kind.is_fill() { b"1" } else { b"" });
             }
             Request::Guard(key, placeholder, cleared) => {

@@ -11,7 +11,8 @@ use std::time::Instant;
 
 use smallvec::SmallVec;
 
-use super::decode::Decoder;
+use super::decode::{Decoder, is_optional};
+use super::denials::Denials;
 use super::encode::{Carried, Encoder};
 use super::in_flight::{InFlight, Missing};
 use super::peers::Peer;
@@ -21,7 +22,7 @@ use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::script::texts;
 use crate::remote::protocol::transport::{BatchReply, ServerBatch, TransportError};
 use crate::resp::{Commands, Reply};
-use crate::wire::{ConnectionError, EventLoop, Server, ServerError, ServerErrorKind, ServerInfo};
+use crate::wire::{ConnectionError, EventLoop, Mode, Server, ServerError, ServerErrorKind, ServerInfo};
 
 thread_local! {
     /// This thread's encoding buffer, kept for its capacity.
@@ -35,6 +36,10 @@ const LOST_MAX: u32 = 3;
 pub(super) const REPLY_BUDGET: usize = 8 << 20;
 const REPLY_BUDGET_MIN: usize = 256 << 10;
 
+/// Sent with two keys of different slots, it shows whether a server that looks standalone is a proxy that enforces slots. The
+/// flag lets it run while writes pause.
+const SLOT_CHECK: &[u8] = b"#!lua flags=no-writes\nreturn 0";
+
 /// The requests of a batch that were sent together.
 struct Pipeline {
     peer: Arc<Peer>,
@@ -42,6 +47,8 @@ struct Pipeline {
     in_flight: InFlight,
     /// For each command, the part of `Exchange::sent` that it carries. Empty for `SCRIPT LOAD` and `ASKING`.
     commands: Carried,
+    /// The first command is [`SLOT_CHECK`].
+    checks_slots: bool,
 }
 
 /// The progress of one batch.
@@ -58,6 +65,8 @@ pub(super) struct Exchange {
     lost: u32,
     /// Some requests may have been applied by an earlier pipeline that got no reply.
     is_repeat: bool,
+    /// A proxy has put a key and its lease into different slots, as it may if the key has several braces.
+    omits_leases: bool,
 }
 
 /// What the replies of one pipeline call for.
@@ -80,12 +89,39 @@ impl Exchange {
             overflows: 0,
             lost: 0,
             is_repeat: false,
+            omits_leases: false,
         };
         if is_bulk_read(batch) {
             exchange.window = transport.reads_within_budget(transport.value_bytes.load(Ordering::Relaxed));
         }
-        exchange.send(transport, batch, false, deadline);
+        match exchange.answer_denied(transport, batch) {
+            Ok(()) => exchange.send(transport, batch, false, deadline),
+            Err(error) => exchange.pipeline = Err(error),
+        }
         exchange
+    }
+
+    /// Answers the requests that the server would deny, as it did the last time.
+    fn answer_denied(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>) -> Result<(), TransportError> {
+        if !batch.requests.iter().any(Denials::may_cover) {
+            return Ok(());
+        }
+        let Some(peer) = transport.peers.get(batch.server).filter(|peer| !peer.main.is_down()) else { return Ok(()) };
+        let Some(info) = peer.main.facts() else { return Ok(()) };
+        for (index, request) in batch.requests.iter().enumerate() {
+            // The handshake has found out whether CONFIG GET works.
+            if matches!(request, Request::ClientLimit) && info.value_bytes_max.is_none() {
+                self.responses[index] = Some(Response::Number(None));
+            }
+            let Some(error) = peer.denials.standing(request) else { continue };
+            let decoder = Decoder { transport, from: &peer.main, info: &info };
+            if let Err(error) = decoder.decode(&batch.requests, &[index], Reply::Error(&error), &mut self.responses) {
+                let error = Arc::new(error);
+                peer.main.refuse(Arc::clone(&error));
+                return Err(TransportError::Refused(error));
+            }
+        }
+        Ok(())
     }
 
     /// Sends the next requests that have no response, after the scripts if `loads_scripts`.
@@ -116,6 +152,16 @@ impl Exchange {
         let server = peer.connection(batch.requests.iter().any(Request::is_write));
         let (mut bytes, mut commands) = (COMMANDS.take(), Carried::with_capacity(self.sent.len()));
         bytes.clear();
+        let is_standalone = || peer.main.facts().is_some_and(|info| info.mode == Mode::Standalone);
+        let checks_slots = matches!(batch.requests[..], [Request::Hello, ..])
+            && transport.peers.deployment.is_some()
+            && peer.slots_checked.load(Ordering::Relaxed) != peer.main.epoch()
+            && is_standalone();
+        if checks_slots {
+            let [one, other] = transport.keyspace.in_two_slots();
+            bytes.command(b"EVAL", 4).argument(SLOT_CHECK).number(2).argument(&one).argument(&other);
+            commands.push(0..0);
+        }
         for text in loads_scripts.then(texts).into_iter().flatten() {
             bytes.command(b"SCRIPT", 2).argument(b"LOAD").argument(text.as_bytes());
             commands.push(0..0);
@@ -125,14 +171,16 @@ impl Exchange {
             scripts,
             database: server.endpoint().database(),
             is_repeat: self.is_repeat,
-            is_single_key: transport.is_single_key.load(Ordering::Relaxed),
+            is_single_key: transport.enforces_slots(),
+            is_proxy: transport.is_proxy.load(Ordering::Relaxed),
+            omits_leases: self.omits_leases,
             is_no_touch: batch.is_background && peer.main.facts().is_some_and(|info| info.has_no_touch),
             into: &mut bytes,
         };
         encoder.encode(batch, &self.sent, &mut commands);
         let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout);
         COMMANDS.set(bytes);
-        Ok(Pipeline { peer, server, in_flight: in_flight.map_err(error_of)?, commands })
+        Ok(Pipeline { peer, server, in_flight: in_flight.map_err(error_of)?, commands, checks_slots })
     }
 
     /// Receives all responses, and sends whatever is still missing.
@@ -195,18 +243,35 @@ impl Exchange {
         deadline: Instant,
     ) -> Result<(Arc<ServerInfo>, Findings), Failure> {
         let pipeline = std::mem::replace(&mut self.pipeline, Err(TransportError::Down));
-        let Pipeline { peer, server, in_flight, commands } = pipeline.map_err(Failure::Final)?;
+        let Pipeline { peer, server, in_flight, commands, checks_slots } = pipeline.map_err(Failure::Final)?;
         let (until, mut findings) = (in_flight.until(deadline), Findings::default());
-        let (sent, responses) = (&self.sent, &mut self.responses);
+        let (sent, responses, omits_leases) = (&self.sent, &mut self.responses, &mut self.omits_leases);
         let read = |index: usize, reply: Reply<'_>, info: &ServerInfo| {
+            if checks_slots && index == 0 {
+                transport.note_slot_check(reply, info);
+                peer.slots_checked.store(peer.main.epoch(), Ordering::Relaxed);
+            }
             let Some(carried) = commands.get(index).filter(|range| !range.is_empty()) else { return };
+            let request = &batch.requests[sent[carried.start]];
+            if let Reply::Error(error) = reply
+                && ServerError::of(error).kind == ServerErrorKind::NoPermission
+            {
+                peer.denials.record(request, error, is_optional(request));
+            }
             let decoder = Decoder { transport, from: &peer.main, info };
             match decoder.decode(&batch.requests, &sent[carried.clone()], reply, responses) {
                 Err(error) if error.kind == ServerErrorKind::NoScript => findings.lacks_script = true,
                 Err(error) if error.said.contains("CROSSSLOT") && transport.peers.deployment.is_some() => {
-                    transport.is_single_key.store(true, Ordering::Relaxed);
+                    transport.note_cross_slot(info);
+                    *omits_leases |= matches!(request, Request::Edit(..));
                 }
-                Err(error) => findings.refused = Some(error),
+                Err(error) => {
+                    // A script may also report a missing permission in its result.
+                    if error.kind == ServerErrorKind::NoPermission {
+                        peer.denials.record(request, error.said.as_bytes(), false);
+                    }
+                    findings.refused = Some(error);
+                }
                 Ok(()) => {
                     for &index in &sent[carried.clone()] {
                         if let Some(Response::Record(Some(record))) = &responses[index] {
@@ -247,7 +312,17 @@ impl Exchange {
             }
             // An earlier try may have been applied, whatever became of this one.
             Failure::Final(_) if self.is_repeat => return Err(TransportError::Silent),
-            Failure::Final(error) => return Err(error),
+            Failure::Final(error) => {
+                // After a password has changed, open connections go on working, and only a new one is refused.
+                if let TransportError::Refused(why) = &error
+                    && why.kind.is_authentication()
+                    && let Some(peer) = transport.peers.get(batch.server)
+                    && peer.main.is_connected()
+                {
+                    peer.main.remember(Arc::clone(why));
+                }
+                return Err(error);
+            }
             Failure::Lost { has_left: false } if self.lost == LOST_MAX && !self.is_repeat => {
                 return Err(TransportError::Down);
             }
@@ -276,6 +351,20 @@ enum Failure {
 }
 
 impl RespTransport {
+    fn note_cross_slot(&self, info: &ServerInfo) {
+        self.is_single_key.store(true, Ordering::Relaxed);
+        self.is_proxy.store(info.mode == Mode::Standalone, Ordering::Relaxed);
+    }
+
+    /// Reads the reply to [`SLOT_CHECK`]. Any other error says nothing about slots.
+    fn note_slot_check(&self, reply: Reply<'_>, info: &ServerInfo) {
+        match reply {
+            Reply::Error(error) if ServerError::of(error).said.contains("CROSSSLOT") => self.note_cross_slot(info),
+            Reply::Error(_) => {}
+            _ => [&self.is_single_key, &self.is_proxy].iter().for_each(|flag| flag.store(false, Ordering::Relaxed)),
+        }
+    }
+
     /// How many values of this size fit into the reply budget. At least one.
     fn reads_within_budget(&self, value_bytes: usize) -> usize {
         (self.reply_budget.load(Ordering::Relaxed) / value_bytes.max(1)).max(1)

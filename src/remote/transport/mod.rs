@@ -3,12 +3,14 @@
 //! ```text
 //!   peers.rs      which connection a batch uses        encode.rs, decode.rs   commands and replies
 //!   exchange.rs   one batch: send, receive, resend     in_flight.rs           a thread blocks; a task sleeps
+//!   denials.rs    requests that the ACL has denied
 //! ```
 //!
-//! Invariant: all batches are sent before any reply is awaited. A call that makes no progress ends within two timeouts, plus the
-//! time to connect.
+//! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. A call that makes no
+//! progress ends within two timeouts, plus the time to connect once.
 
 mod decode;
+mod denials;
 mod encode;
 mod exchange;
 mod in_flight;
@@ -25,13 +27,16 @@ use smallvec::SmallVec;
 
 use super::protocol::keyspace::Keyspace;
 use super::protocol::member::Member;
+use super::protocol::request::Request;
 use super::protocol::script::texts;
 use super::protocol::transport::{ServerBatch, Transport};
 use crate::model::error::Error;
 use crate::model::hash::{digest, point};
 use crate::model::hybrid_clock;
 use crate::model::ids::NodeId;
+use crate::system::block_on::block_on;
 use crate::wire::{ConnectionError, Endpoint, EventLoop, Health, OnPush, Server, ServerInfo, Settings, WrongUrl};
+use denials::Denials;
 use exchange::Exchange;
 use peers::Peers;
 
@@ -61,6 +66,8 @@ pub struct RespTransport {
     scripts: OnceLock<Vec<String>>,
     /// The servers enforce hash slots, so each put is a script call of its own.
     is_single_key: AtomicBool,
+    /// They do so although they look like a standalone server.
+    is_proxy: AtomicBool,
     /// The largest value of the latest bulk read. It sizes the first pipeline of the next one.
     value_bytes: AtomicUsize,
     /// How many bytes of values one pipeline should ask for. Lowered when a server closes the connection during a bulk read.
@@ -78,6 +85,7 @@ impl RespTransport {
             is_cut_off: AtomicBool::new(false),
             scripts: OnceLock::new(),
             is_single_key: AtomicBool::new(false),
+            is_proxy: AtomicBool::new(false),
             value_bytes: AtomicUsize::new(0),
             reply_budget: AtomicUsize::new(exchange::REPLY_BUDGET),
         }
@@ -86,7 +94,7 @@ impl RespTransport {
     /// Makes this the transport of a deployment. Servers that it discovers are reached with the credentials of `template`.
     #[must_use]
     pub fn for_deployment(mut self, template: Endpoint, sentinels: Vec<Endpoint>) -> Self {
-        self.peers.deployment = Some(peers::Discovery { template, sentinels });
+        self.peers.set_discovery(template, sentinels);
         self
     }
 
@@ -100,6 +108,28 @@ impl RespTransport {
     /// The state of a server's connection.
     pub fn health(&self, id: NodeId) -> Option<Health> {
         self.peers.get(id).map(|peer| peer.main.health())
+    }
+
+    /// Whether the servers are a Cluster, or a proxy that enforces hash slots.
+    #[inline]
+    pub(super) fn enforces_slots(&self) -> bool {
+        self.is_single_key.load(Ordering::Relaxed)
+    }
+
+    /// Counts the servers as down that `other` has just failed to reach.
+    pub(super) fn copy_failures(&self, other: &Self) {
+        self.peers.copy_failures(&other.peers);
+    }
+
+    /// Starts to open the connections that several batches lack. An event loop does that for its own.
+    fn start_connecting(&self, batches: &[ServerBatch<'_>]) {
+        if batches.len() < 2 || self.is_cut_off.load(Ordering::Relaxed) || EventLoop::present().is_some() {
+            return;
+        }
+        for batch in batches {
+            let Some(peer) = self.peers.get(batch.server) else { continue };
+            peer.connection(batch.requests.iter().any(Request::is_write)).start_connecting();
+        }
     }
 
     /// Starts or ends a simulated outage, in which nothing is sent. Returns whether there was one before.
@@ -137,6 +167,7 @@ pub(super) fn run_of(info: &ServerInfo) -> u64 {
 
 impl Transport for RespTransport {
     async fn execute<'a>(&'a self, mut batches: Vec<ServerBatch<'a>>) -> Vec<ServerBatch<'a>> {
+        self.start_connecting(&batches);
         let mut deadline = Instant::now() + self.timeout;
         let with_grace = |deadline: Instant| {
             deadline.max((Instant::now() + self.timeout / GRACE_DIVISOR).min(deadline + self.timeout))
@@ -166,9 +197,18 @@ impl Transport for RespTransport {
     }
 
     fn send_no_reply(&self, batches: Vec<ServerBatch<'_>>) {
+        self.start_connecting(&batches);
         let deadline = Instant::now() + self.timeout;
-        // The next reader of the connection discards the replies.
-        batches.iter().for_each(|batch| drop(Exchange::start(self, batch, deadline)));
+        for batch in &batches {
+            let mut exchange = Exchange::start(self, batch, deadline);
+            // The next reader of the connection discards the replies, unless a denial among them must be remembered.
+            if batch.requests.iter().all(Denials::may_cover)
+                && EventLoop::present().is_none()
+                && self.peers.get(batch.server).is_some_and(|peer| peer.denials.denies_writes())
+            {
+                drop(block_on(exchange.finish(self, batch, deadline)));
+            }
+        }
     }
 
     fn set_members(&self, members: &[Member]) {

@@ -5,10 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
+use super::denials::Denials;
 use crate::model::ids::NodeId;
 use crate::remote::protocol::member::Member;
 use crate::system::warn_once::warn_once;
@@ -30,6 +32,9 @@ pub(super) struct Peer {
     /// Carries reads and heartbeats, and in a fleet also writes.
     pub(super) main: Arc<Server>,
     pub(super) is_sentinel: bool,
+    pub(super) denials: Denials,
+    /// The epoch of `main` in which it was last asked whether it enforces hash slots.
+    pub(super) slots_checked: AtomicU64,
     /// The settings of a separate connection for writes. With one, reads do not queue behind a paused or very long write.
     write_settings: Option<Settings>,
     /// That connection, and the epoch of `main` that it belongs to.
@@ -86,6 +91,26 @@ impl Peers {
 
     pub(super) fn get(&self, id: NodeId) -> Option<Arc<Peer>> {
         self.peers.load().get(&id).cloned()
+    }
+
+    /// Counts the servers as down that `other` has failed to reach, so that no call waits for them a second time.
+    pub(super) fn copy_failures(&self, other: &Self) {
+        for failed in other.peers.load().values() {
+            let Some((_, why @ ConnectionError::Down(_))) = failed.main.health().down else { continue };
+            let (address, peers) = (failed.main.endpoint().to_string(), self.peers.load());
+            let same = peers.values().filter(|peer| peer.main.endpoint().to_string() == address);
+            same.for_each(|peer| peer.main.presume_down(&why));
+        }
+    }
+
+    /// Lets the certificate of a deployment's server match any host name that the user listed for it.
+    pub(super) fn set_discovery(&mut self, template: Endpoint, sentinels: Vec<Endpoint>) {
+        let given = self.given.load_full();
+        let listed: Vec<_> = given.iter().map(|(_, endpoint)| endpoint).chain(&sentinels).cloned().collect();
+        let given = given.iter().map(|(address, endpoint)| (address.clone(), endpoint.clone().among(&listed)));
+        self.given.store(Arc::new(given.collect()));
+        let sentinels = sentinels.into_iter().map(|sentinel| sentinel.among(&listed)).collect();
+        self.deployment = Some(Discovery { template: template.among(&listed), sentinels });
     }
 
     pub(super) fn set_members(&self, members: &[Member]) {
@@ -155,6 +180,8 @@ impl Peers {
         Peer {
             main: Arc::new(Server::new(endpoint, settings)),
             is_sentinel,
+            denials: Denials::default(),
+            slots_checked: AtomicU64::new(u64::MAX),
             write_settings,
             writes: ArcSwapOption::empty(),
         }

@@ -1,0 +1,47 @@
+//! What the handshakes with one server have learned about the user's ACL permissions. A denied command is an entry in the
+//! server's ACL log, on which operators alert, so a handshake does not send one that it can expect to be denied.
+
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+
+use crate::model::hybrid_clock::steady_now_us;
+
+/// For this long after `INFO` was denied, handshakes leave it out. A program may start an event loop for each request.
+const INFO_PAUSE_US: u64 = 30_000_000;
+
+/// Returns 1 if the user may run `CONFIG GET`, without causing a denial. It needs Redis 7. The flag lets it run while writes pause.
+pub(super) const CONFIG_CHECK: &[u8] =
+    b"#!lua flags=no-writes\nreturn redis.acl_check_cmd('config', 'get', 'maxmemory') and 1 or 0";
+
+/// Whether the user may run `CONFIG GET`, which the advised ACL rule does not allow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConfigAccess {
+    Unknown,
+    Allowed,
+    Denied,
+}
+
+/// Shared by the connections of one `Server`. It has no lock, so a forked child keeps it.
+#[derive(Default)]
+pub(super) struct Permissions {
+    config: AtomicU8,
+    info_denied_us: AtomicU64,
+}
+
+impl Permissions {
+    pub(super) fn config(&self) -> ConfigAccess {
+        [ConfigAccess::Unknown, ConfigAccess::Allowed, ConfigAccess::Denied]
+            [usize::from(self.config.load(Ordering::Relaxed))]
+    }
+
+    pub(super) fn set_config(&self, access: ConfigAccess) {
+        self.config.store(access as u8, Ordering::Relaxed);
+    }
+
+    pub(super) fn was_info_denied(&self) -> bool {
+        steady_now_us() < self.info_denied_us.load(Ordering::Relaxed) + INFO_PAUSE_US
+    }
+
+    pub(super) fn deny_info(&self) {
+        self.info_denied_us.store(steady_now_us(), Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,1 @@
+"""Opening connections, and what they ask of servers, name services and secret stores."""
