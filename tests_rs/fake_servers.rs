@@ -124,7 +124,7 @@ fn unusable_server_gives_a_specific_error_with_advice() {
         ("%2\r\n+server\r\n+redis\r\n+version\r\n+6.0.16\r\n", Some(ServerErrorKind::TooOld), "6.2 for a fleet"),
         ("%2\r\n+server\r\n+redis\r\n+mode\r\n+sentinel\r\n", Some(ServerErrorKind::Sentinel), "Sentinel"),
         (
-            "%1\r\n+version\r\n+7.2.0\r\n+OK\r\n-NOPERM no\r\n%0\r\n%0\r\n+OK\r\n-NOPERM no\r\n-LOADING it loads\r\n",
+            "%1\r\n+version\r\n+7.2.0\r\n+OK\r\n-NOPERM no\r\n:0\r\n+OK\r\n-NOPERM no\r\n-LOADING it loads\r\n",
             Some(ServerErrorKind::Loading),
             "soon",
         ),

@@ -299,7 +299,7 @@ class _CredentialSlot:
     def wait(self, least: float, most: float) -> bool:
         """Mark a fetch as finished, and wait until the next one is due: after
         `most` seconds, or after `least` if a server rejects the credentials.
-        Returns False when the cache is closed.
+        `least` doubles with each rejection in a row. Returns False when the cache is closed.
         """
 
 @final
