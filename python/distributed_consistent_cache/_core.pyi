@@ -150,7 +150,7 @@ class KeyTooLargeError(CacheError, ValueError):
 
 class NoLiveNodeError(CacheError):
     """No node or server that could store the key is usable. Nothing was written.
-    On servers, an unconditional write is retried as an invalidation.
+    On servers, an unconditional write is retried when they are back.
     """
 
 class NodeDownError(CacheError):
@@ -526,8 +526,8 @@ class Cache(Generic[_Value]):
         Raises SerializationError, ValueTooLargeError, KeyTooLargeError,
         NoLiveNodeError, MemoryError, ValueError, TypeError or
         OverflowError, and nothing was written. Raises QuorumError if too
-        few owners have the write. If servers fail a put or a remove, the key's
-        old value is a miss in this process, and is removed as soon as possible.
+        few owners have the write. If servers fail a put or a remove, it is
+        retried when they are back, and this process already reads its outcome.
 
         >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
         True

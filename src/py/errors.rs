@@ -64,7 +64,7 @@ static KEY_TOO_LARGE: Kind =
 static NO_LIVE_NODE: Kind = kind(
     "NoLiveNodeError",
     "No node or server that could store the key is usable. Nothing was written.\n\
-     On servers, an unconditional write is retried as an invalidation.",
+     On servers, an unconditional write is retried when they are back.",
     false,
 );
 static NODE_DOWN: Kind = kind("NodeDownError", "The node that was addressed is down. Nothing was done.", false);

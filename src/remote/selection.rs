@@ -178,6 +178,10 @@ impl Backend for Selection {
         chosen!(self, backend => backend.replicas())
     }
 
+    fn may_have_two_primaries(&self) -> bool {
+        !self.is_fleet() && self.deployment.may_have_two_primaries()
+    }
+
     fn decides_on_server(&self) -> bool {
         !self.is_fleet()
     }

@@ -20,6 +20,12 @@ pub fn is_tag_marker(key: &[u8]) -> bool {
     key.starts_with(b"dcc:tag:")
 }
 
+/// Whether a key is the marker of a tag, a function or a namespace. Removing one invalidates as much as overwriting it.
+pub fn is_marker(key: &[u8]) -> bool {
+    const NAMESPACE: &[u8] = b"dcc:namespace:";
+    is_tag_marker(key) || key.windows(NAMESPACE.len()).any(|part| part == NAMESPACE)
+}
+
 /// The remove for a value whose tag was invalidated. It is a copy of that invalidation, and so cancels no fill.
 pub fn stale_value_removal(key: Key<'_>, seen: Timestamp) -> Write<'_> {
     Write::remove(key, seen).only(Condition::Copy)

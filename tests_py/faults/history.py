@@ -34,6 +34,8 @@ class Call(NamedTuple):
     origin: tuple[str, int] | None = None
     # Of a computed result that was read: when its computation ended.
     computed_at: float = 0.0
+    # Of a put: its value may be too large for the journal.
+    is_large: bool = False
 
     @property
     def is_hit(self) -> bool:

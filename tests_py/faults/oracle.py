@@ -10,7 +10,8 @@
     regressed     F4: that version is the newest that any server had
     lost          F5: it is not older than the newest write
 
-A put that raised may take effect at any later time, or remove the older value. It never hides a newer write.
+A put that raised may take effect at any later time. It never hides a newer write, and removes the older value only if
+its own is too large for the journal.
 """
 
 import math
@@ -81,7 +82,11 @@ class _Writes:
             if write.action == "put":
                 self.puts[write.rank].append(write)
         acknowledged = {(write.client, write.began) for write in self.all if write.copies}
-        removes = [one for one in self.all if one.action == "remove" or (one.client, one.began) not in acknowledged]
+        removes = [
+            one
+            for one in self.all
+            if one.action == "remove" or (one.is_large and (one.client, one.began) not in acknowledged)
+        ]
         removes.sort(key=lambda write: write.began)
         self._remove_starts = [write.began for write in removes]
         self._remove_ranks = [0, *accumulate(map(_highest_rank, removes), max)]
@@ -98,7 +103,7 @@ class _Writes:
         return [write for write in self.all[: bisect_left(self._ends, time)] if write.rank > rank and write.copies]
 
     def highest_remove(self, time: float) -> int:
-        """The highest rank of the removes and failed puts that had begun by then."""
+        """The highest rank of the removes and failed large puts that had begun by then."""
         return self._remove_ranks[bisect_left(self._remove_starts, time)]
 
 
@@ -144,8 +149,7 @@ class Oracle:
             writes = self._writes[call.key]
             newest = writes.newest_before(call.began - self._staleness)
             is_value = newest and newest.rank > writes.highest_remove(call.ended)
-            is_wrong = is_value and self._must_show(newest, call.began, call.ended, call.client)
-            if is_wrong and not self._replicas.may_be_quarantined(call):
+            if is_value and self._must_show(newest, call.began, call.ended, call.client):
                 yield Violation("missed", call, newest)
 
     def _check_answer(self, read: Call) -> Iterator[Violation]:
@@ -179,11 +183,3 @@ class Oracle:
         """For each answer that lacks a write which a server still had: the seconds since the first such write."""
         pairs = ((read, next(self._ignored(read, read.began, None), None)) for read in self.reads if read.rank)
         return [read.began - write.ended for read, write in pairs if write]
-
-    def follows_failed_put(self, call: Call) -> bool:
-        """Whether this is a miss between a put that raised and the next successful one."""
-        if call.error or call.rank:
-            return False
-        writes = self._writes[call.key].all
-        restored = max((write.began for write in writes if write.copies and write.ended < call.began), default=-1)
-        return any(write.error and restored < write.began < call.ended for write in writes)

@@ -11,9 +11,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from faults.history import Call, Fault
 
-# After an outage of a server, its older entries may count as misses for this long.
-QUARANTINE_SECONDS = 1.5
-
 # For each server, the rank of each key that it holds.
 Contents = Sequence[Mapping[str, int]]
 
@@ -51,14 +48,3 @@ class Replicas:
                 for fault in faults
             )
         return candidates - reliable < write.copies
-
-    def may_be_quarantined(self, read: Call) -> bool:
-        """Whether an owner of the key has just come back to this client."""
-        owners = self.owners(read.key)
-        return any(
-            fault.server in owners
-            and fault.client in (None, read.client)
-            and fault.ended <= read.ended
-            and read.began <= fault.ended + QUARANTINE_SECONDS
-            for fault in self.faults
-        )

@@ -63,11 +63,6 @@ def test_a_read_is_a_hit_only_if_its_value_was_computed_before_it_began():
     assert [one.is_hit for one in (read(1, 1, computed_at=1.5), read(2, 1, computed_at=1.5), read(2, 0))] == [0, 1, 0]
 
 
-def test_a_miss_follows_a_failed_put_only_until_the_next_successful_one():
-    misses = [read(15, 0), read(5, 0), read(15, 0, error="timeout"), read(22, 0), read(15, 0, key="other")]
-    assert list(filter(Oracle(WRITES).follows_failed_put, misses)) == misses[:1]
-
-
 def in_fleet(*records, before=4, after=(4, 4)):
     """The oracle after puts of ranks 2 and 4. Servers 0 and 1 own the key, and have these ranks at the end."""
     calls = [put(0, 2), put(1, 4), *(record for record in records if isinstance(record, Call))]
@@ -88,11 +83,12 @@ def test_each_rule_of_a_fleet_is_checked():
     assert broken() == broken(read(100, 4)) == broken(read(3, 2)) == set()
     assert broken(STALE) == {"stale"}
     assert broken(MISS) == {"missed"}
-    assert broken(MISS, Fault("pause", 98, 99, server=0)) == set(), "a server that returns is quarantined"
+    assert broken(MISS, Fault("pause", 98, 99, server=0)) == {"missed"}, "a quarantine is no reason for a miss"
     remove = put(5, 5, action="remove")
     assert broken(MISS, remove._replace(copies=0)) == broken(MISS, remove, before=5, after=(5, 5)) == set()
-    attempt = put(98.5, 6, copies=0)
-    assert broken(MISS, attempt) == set(), "a put that failed may remove the older value"
+    attempt = put(98.5, 6, copies=0, is_large=True)
+    assert broken(MISS, attempt) == set(), "a large put that failed may remove the older value"
+    assert broken(MISS, attempt._replace(is_large=False)) == {"missed"}
     assert broken(MISS, attempt, attempt._replace(copies=2), before=6, after=(6, 6)) == {"missed"}
     assert broken(put(100, 3)) == {"newest wins"}
     assert broken(after=(4, 2)) == {"diverged"}

@@ -29,6 +29,17 @@ def test_no_old_row_is_read_after_an_outage_or_a_lagging_failover(name):
     check(name)
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize("name", ["restarts-exiting", "planned-sentinel-exiting", "lagging-sentinel-aged"])
+def test_no_old_row_is_read_when_writers_exit_or_have_full_journals(name):
+    check(name)
+
+
+@pytest.mark.timing
+def test_results_stay_hits_after_a_failover_to_a_replica_that_is_in_sync():
+    check("in-sync-sentinel")
+
+
 @outside.needs("django_redis")
 @pytest.mark.parametrize(
     ("name", "cause"),

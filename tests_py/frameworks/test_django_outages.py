@@ -72,6 +72,20 @@ def test_session_is_read_during_a_stall(server, style, wait):
     assert call(style, session, "load") == {"user": "ada"}
 
 
+def test_session_that_cannot_be_read_raises_and_keeps_its_key(server, style, wait):
+    wait(0.1)
+    key = log_in()
+    session = SessionStore(key)
+    server.stop()
+    with pytest.raises(CacheError):
+        call(style, session, "get", "user")
+    # Django deletes the cookie of an empty session.
+    assert (session.session_key, session.is_empty()) == (key, False)
+    server.go_on()
+    wait(60)
+    assert call(style, session, "get", "user") == "ada"
+
+
 def test_session_is_saved_during_a_stall(server, style, wait):
     wait(60)
     session = SessionStore(log_in())

@@ -19,22 +19,23 @@ def churn(cache, name, count):
     cache.put_many(((f"{name}:{number}", random.randbytes(8000)) for number in range(count)), ttl=3600)
 
 
-def test_failed_bulk_call_invalidates_the_keys_that_it_did_not_reach(site, style):
+def test_failed_bulk_call_invalidates_what_it_did_not_reach_but_keeps_stored_values(site, style):
     cache, reader = site.connect(), site.connect(near=None)
     removed, put = ([f"{name} {number}" for number in range(3000)] for name in ("removed", "put"))
     cache.put_many(dict.fromkeys(removed + put, "old"))
+    cache.get_or_compute("result", lambda: "old", ttl=600)
     with site.unreachable():
         with contextlib.suppress(CacheError):
             style.run(style.of(cache).remove_many(removed))
         with contextlib.suppress(CacheError):
-            style.run(style.of(cache).put_many(dict.fromkeys(put, "new")))
+            style.run(style.of(cache).put_many(dict.fromkeys([*put, "result"], "new")))
     wait_until(lambda: cache.stats().journal["pending"] == 0)
     wait_until_live(cache)
     wait_until_live(reader)
-    assert reader.get_many(removed) == {}
-    # A put that was tried is written again. One that was not reached removes the old value.
+    assert reader.get_many([*removed, "result"]) == {}
+    # A put that was tried is written again. One that was not reached leaves the stored value, as with plain Redis.
     values = reader.get_many(put)
-    assert ({value for value, _ in values.values()}, put[0] in values) == ({"new"}, True)
+    assert (len(values), values[put[0]][0], values[put[-1]][0]) == (len(put), "new", "old")
 
 
 @pytest.mark.slow

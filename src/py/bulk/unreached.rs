@@ -1,5 +1,5 @@
-//! A bulk call stops at the first write that the servers fail. The keys that it did not reach still have their old values, so
-//! they go to the invalidation journal, like the key of a failed single call.
+//! A bulk call stops at the first write that the servers fail. The keys that it did not reach go to the invalidation
+//! journal. A remove is retried. A put, whose value was never encoded, removes only a computed result.
 
 use std::sync::Arc;
 

@@ -38,8 +38,8 @@ impl Cache {
     /// Raises SerializationError, ValueTooLargeError, KeyTooLargeError,
     /// NoLiveNodeError, MemoryError, ValueError, TypeError or
     /// OverflowError, and nothing was written. Raises QuorumError if too
-    /// few owners have the write. If servers fail a put or a remove, the key's
-    /// old value is a miss in this process, and is removed as soon as possible.
+    /// few owners have the write. If servers fail a put or a remove, it is
+    /// retried when they are back, and this process already reads its outcome.
     ///
     /// >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
     /// True

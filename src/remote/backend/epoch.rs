@@ -4,6 +4,7 @@
 //! Each server stores the epoch next to the id of its history, which changes with every restart and failover. Heartbeats read
 //! both. A client that saw the old history decides whether the change needs a new epoch, and stores the new id. A client that
 //! has just started cannot decide, so it drops the results that it reads until another has, or begins an epoch after a short wait.
+//! A server that has evicted keys and has no epoch may have evicted it, and a clear marker with it. That begins an epoch too.
 //!
 //! Invariant: the epoch only grows, and a client knows a server's epoch before it reads from that server.
 
@@ -22,8 +23,10 @@ const DECISION_US: u64 = 1_200_000;
 pub enum Verdict {
     /// None is lost, or only recent ones, which their processes replay.
     Intact,
-    /// Some may be lost whose processes have ended.
+    /// Some may be lost whose processes have ended. That holds whatever another client has decided, which may have seen less.
     Lost,
+    /// It has restarted, or has replaced a server that this client did not see.
+    Replaced,
     /// The server's keys were replaced, as by `SWAPDB`, or deleted.
     Swapped,
     /// This client did not know the server before.
@@ -31,7 +34,7 @@ pub enum Verdict {
 }
 
 /// A server whose stored epoch is not the one that it should have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outdated {
     /// The id of its current history.
     pub history_id: u64,
@@ -39,6 +42,8 @@ pub struct Outdated {
     pub decide_at_us: Option<u64>,
     /// It has restarted, and was not promoted. An append-only file would have kept its invalidations.
     pub may_have_log: bool,
+    /// It stores no epoch, and no other replica has its keys.
+    pub may_be_evicted: bool,
 }
 
 /// What one client knows of the epoch.
@@ -55,7 +60,8 @@ impl Epoch {
     fn change<R>(&self, change: impl FnOnce(&mut BTreeMap<NodeId, Outdated>) -> R) -> R {
         let mut outdated = self.outdated.lock();
         let result = change(&mut outdated);
-        self.is_undecided.store(outdated.values().any(|of| of.decide_at_us.is_some()), Ordering::Release);
+        self.is_undecided
+            .store(outdated.values().any(|of| of.decide_at_us.is_some() || of.may_be_evicted), Ordering::Release);
         result
     }
 
@@ -82,7 +88,7 @@ impl Epoch {
         self.change(|outdated| {
             let decide_at_us = match verdict {
                 _ if is_decided => None,
-                Verdict::Lost => Some(now_us),
+                Verdict::Replaced => Some(now_us),
                 Verdict::Swapped if stored.is_some() => Some(now_us),
                 Verdict::Unknown if stored.is_some() => Some(now_us + DECISION_US),
                 _ => outdated.get(&server).and_then(|of| of.decide_at_us),
@@ -116,7 +122,7 @@ impl Epoch {
 mod tests {
     use super::*;
 
-    const NOW: Outdated = Outdated { history_id: 2, decide_at_us: None, may_have_log: false };
+    const NOW: Outdated = Outdated { history_id: 2, decide_at_us: None, may_have_log: false, may_be_evicted: false };
 
     /// `None` if the server needs nothing, and otherwise when to decide.
     fn after(heartbeats: &[(Option<u64>, Verdict)]) -> Option<Option<u64>> {
@@ -131,9 +137,9 @@ mod tests {
 
     #[test]
     fn client_that_saw_the_old_history_decides_at_once() {
-        assert_eq!(after(&[(Some(1), Verdict::Lost)]), Some(Some(5)));
+        assert_eq!(after(&[(Some(1), Verdict::Replaced)]), Some(Some(5)));
         assert_eq!(after(&[(Some(1), Verdict::Intact)]), Some(None));
-        assert_eq!(after(&[(Some(2), Verdict::Lost)]), None, "another client was first");
+        assert_eq!(after(&[(Some(2), Verdict::Replaced)]), None, "another client was first");
     }
 
     #[test]

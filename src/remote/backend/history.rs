@@ -10,11 +10,11 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::epoch::{Outdated, Verdict};
-use crate::model::hash::point;
+use super::epoch::Verdict;
+use super::observation::Observation;
 use crate::model::hybrid_clock::was_of_clock;
 use crate::model::ids::{NodeId, PartitionId};
-use crate::remote::protocol::durability::{Persistence, Replication, StoredEpoch};
+use crate::remote::protocol::durability::Persistence;
 use crate::remote::protocol::record::Header;
 use crate::system::lock::{Mutex, RawLock, raw};
 
@@ -31,72 +31,7 @@ const WITHOUT_OUTAGE_US: u64 = 1_500_000;
 const APPEND_DELAY_US: u64 = 3_000_000;
 
 /// Replication offsets are kept for this many heartbeats. A replica that lags more is treated as lacking everything.
-const OFFSETS_MAX: usize = 256;
-
-/// A primary's answers to one heartbeat.
-#[derive(Clone, Debug)]
-pub struct Observation {
-    /// What stays the same when the server is replaced. In a cluster that is only the address.
-    pub name: Arc<str>,
-    /// The server's number.
-    pub server: NodeId,
-    /// The slots that it owns, in a cluster.
-    pub slots: Vec<RangeInclusive<PartitionId>>,
-    /// A hash of its `run_id`, or 0.
-    pub run: u64,
-    /// The connection that the answers came by.
-    pub link: u64,
-    /// When the heartbeat was sent, by this process's clock.
-    pub sent_us: u64,
-    /// `None` if it does not report that.
-    pub replication: Option<Replication>,
-    /// `None` if it was not asked, or does not report that.
-    pub persistence: Option<Persistence>,
-    /// The epoch that it stores. `None` if that was not read.
-    pub epoch: Option<Option<StoredEpoch>>,
-    /// A new name may replace a known primary, as in a cluster.
-    pub may_be_successor: bool,
-    /// Each of its keys has another replica that is in sync.
-    pub is_covered: bool,
-}
-
-impl Observation {
-    fn promoted_from(&self) -> Option<(u64, u64)> {
-        self.replication?.promoted_from
-    }
-
-    /// This server, in case its stored epoch is not the current one.
-    pub fn as_outdated(&self) -> Outdated {
-        // A client that may not read the `run_id` must not contradict those that may.
-        let stored_id = self.epoch.flatten().filter(|_| self.run == 0).map(|stored| stored.history_id);
-        Outdated {
-            history_id: stored_id.unwrap_or_else(|| self.history_id()),
-            decide_at_us: None,
-            may_have_log: self.promoted_from().is_none(),
-        }
-    }
-
-    /// Whether a running server has lost or changed its stored history id: its keys were replaced. In a cluster, that key can
-    /// also migrate.
-    fn is_swapped_since(&self, last: &Self) -> bool {
-        let is_decided =
-            |of: &Self| Some(of.epoch?.is_some_and(|stored| stored.history_id == of.as_outdated().history_id));
-        self.history_id() == last.history_id()
-            && !self.may_be_successor
-            && (is_decided(last), is_decided(self)) == (Some(true), Some(false))
-    }
-
-    /// Whether the server cannot hold a record from an earlier history.
-    fn is_empty(&self) -> bool {
-        self.replication.is_some_and(|of| of.started_empty && of.promoted_from.is_none())
-    }
-
-    /// Changes with every restart and failover.
-    fn history_id(&self) -> u64 {
-        let (from, offset) = self.promoted_from().unwrap_or_default();
-        point(&[self.run, from, offset])
-    }
-}
+const POSITIONS_MAX: usize = 256;
 
 /// A server may have lost writes. Times are by this process's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,13 +55,26 @@ pub struct Unverified {
     pub is_harmless: bool,
 }
 
+/// Where a primary's replication stood at one heartbeat.
+#[derive(Clone, Copy)]
+struct Position {
+    sent_us: u64,
+    id: u64,
+    offset: u64,
+    watermark: Option<u64>,
+}
+
 struct Known {
     last: Observation,
-    /// Heartbeat time, replication id and offset. Oldest first.
-    offsets: VecDeque<(u64, u64, u64)>,
+    /// Oldest first.
+    positions: VecDeque<Position>,
     /// A restart would bring back the writes up to this time.
     saved_us: u64,
+    /// The first of the latest heartbeats that all found it without a replica.
+    alone_since_us: Option<u64>,
     has_failed: bool,
+    /// The last heartbeat found the same watermark as the one before.
+    is_watermark_idle: bool,
 }
 
 /// Records that count as misses for a while.
@@ -149,20 +97,30 @@ struct Servers {
 }
 
 impl Servers {
+    /// The heartbeats that found this replication id, in no particular order.
+    fn positions(&self, id: u64) -> impl Iterator<Item = &Position> {
+        self.known.values().flat_map(|known| &known.positions).filter(move |at| at.id == id)
+    }
+
     /// The last heartbeat whose writes a promoted server has, and whether it was the last one to the old primary.
     fn inherited_until_us(&self, (id, lacks_from): (u64, u64)) -> Option<(u64, bool)> {
         let of_known = |known: &Known| {
-            let &(sent_us, ..) = known.offsets.iter().rfind(|&&(_, of, offset)| of == id && offset < lacks_from)?;
-            Some((sent_us, sent_us == known.last.sent_us))
+            let at = known.positions.iter().rfind(|at| at.id == id && at.offset < lacks_from)?;
+            Some((at.sent_us, at.sent_us == known.last.sent_us))
         };
         self.known.values().filter_map(of_known).max()
     }
 
-    /// Whether a promoted server lacks at most the last moments of its old primary. `None` if this client never saw that one.
+    /// Whether a promoted server lacks at most the last moments of its old primary, in which no process has ended. `None` if
+    /// this client never saw that primary.
     fn was_in_sync(&self, (id, lacks_from): (u64, u64)) -> Option<bool> {
-        let offsets = self.known.values().flat_map(|known| &known.offsets);
-        let last_us = offsets.filter(|&&(_, of, _)| of == id).map(|&(sent_us, ..)| sent_us).max()?;
-        Some(self.inherited_until_us((id, lacks_from)).is_some_and(|(until_us, _)| last_us - until_us <= TOLERATED_US))
+        let last = self.positions(id).max_by_key(|at| at.sent_us)?;
+        let inherited = self.positions(id).filter(|at| at.offset < lacks_from).max_by_key(|at| at.sent_us);
+        Some(inherited.is_some_and(|at| last.sent_us - at.sent_us <= TOLERATED_US && at.watermark == last.watermark))
+    }
+
+    fn last_of(&self, server: NodeId) -> Option<&Known> {
+        self.known.values().filter(|known| known.last.server == server).max_by_key(|known| known.last.sent_us)
     }
 
     /// Drops the quarantines that have ended, and adds one for this server if `new` gives its `before_us` and `until_us`.
@@ -182,8 +140,7 @@ impl Servers {
     /// The last heartbeat that was certainly before the promotion. A replaced primary refuses writes, so its offset stands still
     /// while clients check their invalidations against its outdated records.
     fn before_promotion_us(&self, (id, lacks_from): (u64, u64)) -> Option<u64> {
-        let offsets = self.known.values().flat_map(|known| &known.offsets);
-        offsets.filter(|&&(_, of, offset)| of == id && offset + 1 < lacks_from).map(|&(sent_us, ..)| sent_us).max()
+        self.positions(id).filter(|at| at.offset + 1 < lacks_from).map(|at| at.sent_us).max()
     }
 
     /// Whether the server is not the one, or does not have the data, that the client last knew there.
@@ -191,13 +148,15 @@ impl Servers {
         let Some(Known { last, .. }) = self.known.get(&now.name) else {
             // A primary that is found at the start may have been promoted long ago.
             let is_late = self.first_us.is_some_and(|first_us| now.sent_us > first_us + TOLERATED_US);
-            let follows_known = |(id, _)| self.known.values().any(|known| known.offsets.iter().any(|at| at.1 == id));
+            let follows_known = |(id, _)| self.positions(id).next().is_some();
             // One that has restarted since its promotion no longer reports it.
-            let has_old_data = now.promoted_from().is_some() || now.replication.is_some_and(|of| !of.started_empty);
+            let has_old_data = !now.is_empty();
             return now.may_be_successor && (is_late && has_old_data || now.promoted_from().is_some_and(follows_known));
         };
         // `master_replid` alone also changes when the first replica attaches, which loses nothing.
-        now.run != last.run || now.promoted_from().is_some_and(|from| Some(from) != last.promoted_from())
+        now.run_id() != last.run_id()
+            || now.is_rolled_back_since(last)
+            || now.promoted_from().is_some_and(|from| Some(from) != last.promoted_from())
     }
 }
 
@@ -228,14 +187,15 @@ impl History {
     /// What a heartbeat says about the server's invalidations. Call it before [`History::observe`].
     pub fn verdict(&self, now: &Observation) -> Verdict {
         let servers = self.servers.lock();
-        let known = servers.known.get(&now.name);
+        let (known, has_changed) = (servers.known.get(&now.name), servers.has_changed(now));
         let is_in_sync = now.promoted_from().and_then(|from| servers.was_in_sync(from));
         match known {
             Some(known) if known.last.sent_us > now.sent_us => Verdict::Intact,
             Some(known) if now.is_swapped_since(&known.last) => Verdict::Swapped,
             _ if now.is_covered || now.is_empty() => Verdict::Intact,
-            None if is_in_sync.is_none() => Verdict::Unknown,
-            _ if servers.has_changed(now) && is_in_sync != Some(true) => Verdict::Lost,
+            None if is_in_sync.is_none() && !(now.is_blind() && has_changed) => Verdict::Unknown,
+            _ if has_changed && (now.is_blind() || now.is_promoted() && is_in_sync == Some(false)) => Verdict::Lost,
+            _ if has_changed && !(now.is_promoted() && is_in_sync.is_some()) => Verdict::Replaced,
             _ => Verdict::Intact,
         }
     }
@@ -269,17 +229,21 @@ impl History {
                 Some(Loss { replay_from_us, intact_until_us: (!is_harmless).then_some(intact_until_us) })
             } else {
                 // Without INFO, every new connection may lead to another server.
-                let is_blind = now.run == 0 && now.replication.is_none();
                 let is_new_link = known.is_some_and(|known| known.last.link != now.link);
                 let may_have_succeeded = is_new && now.may_be_successor && !is_empty;
-                (is_blind && is_new_link || may_have_succeeded)
+                (now.is_blind() && is_new_link || may_have_succeeded)
                     .then_some(Loss { replay_from_us: 0, intact_until_us: None })
             };
             let quarantine = match quarantine_us {
                 _ if is_harmless => None,
                 Some(quarantine_us) => Some((time_us, now_us + quarantine_us)),
                 // No record is suspect, but heartbeats stay frequent: only they show a clear marker that is stored again.
-                None => has_changed.then_some((0, now_us + WITHOUT_OUTAGE_US)),
+                None if has_changed => Some((0, now_us + WITHOUT_OUTAGE_US)),
+                // A client that has just started joins the quarantine of the others.
+                None => now.epoch.filter(|_| is_new).and_then(|of| {
+                    let left_us = of.quarantined_us.saturating_add(WITHOUT_OUTAGE_US).checked_sub(now.server_us?)?;
+                    Some((of.quarantined_us, now_us + left_us.min(WITHOUT_OUTAGE_US)))
+                }),
             };
             servers.update_quarantines(now, now_us, quarantine);
             if verifies && (is_new || has_changed) {
@@ -319,9 +283,19 @@ impl History {
 
     /// How many replicas a server had at its last heartbeat.
     pub fn replicas_of(&self, server: NodeId) -> u64 {
-        let servers = self.servers.lock();
-        let seen = servers.known.values().map(|known| &known.last).filter(|last| last.server == server);
-        seen.max_by_key(|last| last.sent_us).and_then(|last| last.replication).map_or(0, |of| of.replicas)
+        self.servers.lock().last_of(server).and_then(|known| known.last.replication).map_or(0, |of| of.replicas)
+    }
+
+    /// Since when a server that has replicated before is known to have no replica.
+    pub fn alone_since_us(&self, server: NodeId) -> Option<u64> {
+        self.servers.lock().last_of(server)?.alone_since_us
+    }
+
+    /// Whether only its watermark would show a loss on this server, and no client has advanced that since the last heartbeat.
+    pub fn take_idle_watermark(&self, server: NodeId) -> bool {
+        let mut servers = self.servers.lock();
+        let mut blind = servers.known.values_mut().filter(|of| of.last.server == server && of.last.is_blind());
+        blind.any(|known| std::mem::take(&mut known.is_watermark_idle))
     }
 
     /// The servers that wait for [`History::verified`].
@@ -348,8 +322,18 @@ impl History {
 /// Stores an observation. `ahead_us` is server time less this process's time, modulo 2^64.
 fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed: bool) {
     servers.first_us.get_or_insert(now.sent_us);
-    let new = || Known { last: now.clone(), offsets: VecDeque::new(), saved_us: 0, has_failed: false };
+    let new = || Known {
+        last: now.clone(),
+        positions: VecDeque::new(),
+        saved_us: 0,
+        alone_since_us: None,
+        has_failed: false,
+        is_watermark_idle: false,
+    };
     let known = servers.known.entry(Arc::clone(&now.name)).or_insert_with(new);
+    let is_alone = now.replication.is_some_and(|of| of.replicas == 0 && of.offset > 0);
+    known.alone_since_us = is_alone.then(|| known.alone_since_us.unwrap_or(now.sent_us));
+    known.is_watermark_idle = known.last.watermark() == now.watermark();
     (known.last, known.has_failed) = (now.clone(), false);
     known.saved_us = match now.persistence {
         Some(Persistence::Snapshot(at_s)) => at_s.saturating_mul(1_000_000).wrapping_sub(ahead_us).min(now.sent_us),
@@ -357,15 +341,17 @@ fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed
         None if has_changed => 0,
         None => known.saved_us,
     };
-    if known.offsets.len() == OFFSETS_MAX {
-        known.offsets.pop_front();
+    if known.positions.len() == POSITIONS_MAX {
+        known.positions.pop_front();
     }
-    known.offsets.extend(now.replication.map(|of| (now.sent_us, of.id, of.offset)));
+    let (sent_us, watermark) = (now.sent_us, now.watermark());
+    known.positions.extend(now.replication.map(|of| Position { sent_us, id: of.id, offset: of.offset, watermark }));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::remote::protocol::durability::{EpochReport, Replication};
 
     const SECOND: u64 = 1_000_000;
 
@@ -377,6 +363,7 @@ mod tests {
             run,
             link: run,
             sent_us: second * SECOND,
+            server_us: None,
             replication: Some(Replication { id, offset, promoted_from, ..Replication::default() }),
             persistence: None,
             epoch: None,
@@ -417,7 +404,22 @@ mod tests {
         }
         let promoted = |lacks_from| history.verdict(&seen(4, 2, (8, 0), Some((7, lacks_from))));
         assert_eq!([31, 21, 11].map(promoted), [Verdict::Intact, Verdict::Intact, Verdict::Lost]);
-        assert_eq!([1, 2].map(|run| history.verdict(&seen(4, run, (7, 0), None))), [Verdict::Intact, Verdict::Lost]);
+        assert_eq!(
+            [1, 2].map(|run| history.verdict(&seen(4, run, (7, 0), None))),
+            [Verdict::Intact, Verdict::Replaced]
+        );
+    }
+
+    #[test]
+    fn short_lag_calls_for_a_new_epoch_if_a_process_ended_during_it() {
+        let history = History::default();
+        for (second, watermark) in [(1, 4), (2, 4), (3, 5)] {
+            let epoch = Some(EpochReport { watermark, ..EpochReport::default() });
+            let before = Observation { epoch, ..seen(second, 1, (7, 10 * second), None) };
+            history.observe(&before, (before.sent_us, before.sent_us), false);
+        }
+        let promoted = |lacks_from| history.verdict(&seen(4, 2, (8, 0), Some((7, lacks_from))));
+        assert_eq!([31, 21].map(promoted), [Verdict::Intact, Verdict::Lost]);
     }
 
     #[test]

@@ -9,13 +9,15 @@ use crate::remote::protocol::record::Header;
 pub enum Invalidation {
     /// A put with this digest: those with an older timestamp, or with the same one and a value that loses the tie.
     Put(Timestamp, u64),
-    /// A failed put with the clock's timestamp: those with an older timestamp, and earlier ones from a faster clock.
+    /// A failed put with the clock's timestamp: those with an older timestamp, and earlier results from a faster clock.
     PutCurrent {
         /// The put's timestamp.
         timestamp: Timestamp,
         /// Tells its value from another with the same timestamp.
         digest: u64,
     },
+    /// A put that cannot be repeated: any computed result. A stored value stays, as with plain Redis.
+    RemoveResult,
     /// A remove: those up to this timestamp.
     Remove(Timestamp),
     /// A remove without a timestamp that could not read the key: those written so far, whatever unit their timestamps have.
@@ -41,6 +43,8 @@ impl Invalidation {
         // The same tombstone is written again, which cancels the fills that began before.
         let up_to = |timestamp| held.is_none_or(|held| held.version <= Version::remove(timestamp)).then_some(timestamp);
         let record = held.filter(|held| !held.is_placeholder());
+        // One that is dated after a failed put may well have been written after it.
+        let is_stored_value = record.is_some_and(|held| !held.is_remove() && !held.version.lifetime.is_of_result());
         let written_by = |ms: u64| {
             record
                 .filter(|held| held.written_ms <= ms.saturating_add(spread_us / 1000))
@@ -57,12 +61,15 @@ impl Invalidation {
             Self::Put(timestamp, _) => held.and_then(|_| up_to(Timestamp::new(timestamp.get().checked_sub(1)?)?)),
             Self::PutCurrent { timestamp, digest } => match record.map(|held| held.version) {
                 Some(own)
-                    if is_ahead(own.timestamp, timestamp) && (own.timestamp, own.digest) != (timestamp, digest) =>
+                    if !is_stored_value
+                        && is_ahead(own.timestamp, timestamp)
+                        && (own.timestamp, own.digest) != (timestamp, digest) =>
                 {
                     Some(own.timestamp)
                 }
                 _ => Self::Put(timestamp, digest).tombstone(held, spread_us),
             },
+            Self::RemoveResult => held.filter(|_| !is_stored_value).map(|held| held.version.timestamp),
             Self::Remove(timestamp) => up_to(timestamp),
             Self::RemoveCurrent { timestamp, written_ms } => match record.map(|held| held.version.timestamp) {
                 Some(own) if is_ahead(own, timestamp) => up_to(own),
@@ -81,7 +88,7 @@ impl Invalidation {
         match self {
             Self::Put(timestamp, _) | Self::Remove(timestamp) => timestamp,
             Self::PutCurrent { timestamp, .. } | Self::RemoveCurrent { timestamp, .. } => timestamp,
-            Self::RemoveOther { .. } => Timestamp::MAX,
+            Self::RemoveResult | Self::RemoveOther { .. } => Timestamp::MAX,
         }
     }
 
@@ -113,6 +120,20 @@ mod tests {
         Some(Header::new(Version::put(at(timestamp), 1), written_ms, Form::Raw))
     }
 
+    fn result(timestamp: u64, written_ms: u64) -> Option<Header> {
+        let mut header = value(timestamp, written_ms)?;
+        header.version.lifetime = header.version.lifetime.of_result();
+        Some(header)
+    }
+
+    #[test]
+    fn failed_put_spares_a_stored_value_that_it_cannot_overwrite() {
+        for failed in [Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 }, Invalidation::RemoveResult] {
+            let held = [value(CLOCK + 1, 100), result(CLOCK + 1, 100)];
+            assert_eq!(held.map(|held| failed.tombstone(held, 2_000)), [None, Some(at(CLOCK + 1))]);
+        }
+    }
+
     #[test]
     fn repeated_put_removes_only_older_records_and_cancels_a_fill() {
         let put = Invalidation::Put(at(8), 1);
@@ -141,8 +162,8 @@ mod tests {
             Invalidation::RemoveCurrent { timestamp: at(CLOCK), written_ms: 100 },
         );
         for failed in [put, remove] {
-            assert_eq!(failed.tombstone(value(CLOCK + 2_000, 102), 2_000), Some(at(CLOCK + 2_000)));
-            assert_eq!(failed.tombstone(value(CLOCK + 3_000, 103), 2_000), None, "written after the call");
+            assert_eq!(failed.tombstone(result(CLOCK + 2_000, 102), 2_000), Some(at(CLOCK + 2_000)));
+            assert_eq!(failed.tombstone(result(CLOCK + 3_000, 103), 2_000), None, "written after the call");
         }
         assert_eq!(put.tombstone(value(CLOCK, 100), 2_000), None, "the put itself");
         let other = Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 2 };

@@ -75,12 +75,12 @@ struct Entries {
     bytes: usize,
     /// When the newest entry was acknowledged that was dropped for room.
     dropped_until_us: u64,
-    /// The replicas were asked to confirm the entries up to this time.
-    confirmed_us: u64,
+    /// A write was acknowledged since the replicas were last asked to confirm.
+    is_unconfirmed: bool,
     /// When a clear failed.
     clear_since_us: Option<u64>,
-    /// An entry was dropped that the servers lack.
-    has_overflowed: bool,
+    /// The servers lack an invalidation that no journal has.
+    needs_epoch: bool,
     /// Delivery at exit has given up on everything that is pending.
     is_given_up: bool,
     counts: JournalReport,
@@ -91,6 +91,7 @@ impl Entries {
         self.bytes += bytes_of(&new.key, &new.kept);
         self.make_room();
         self.recent.push_back(new);
+        self.is_unconfirmed = true;
     }
 
     fn push_pending(&mut self, key: &[u8], new: Pending) {
@@ -128,7 +129,12 @@ impl Entries {
 
     /// Frees at least half of a journal that is full of pending entries. Puts go first: a lost remove can undo a logout.
     fn shed_pending(&mut self) {
-        let is_put = |of: &Pending| matches!(of.invalidation, Invalidation::Put(..) | Invalidation::PutCurrent { .. });
+        let is_put = |of: &Pending| {
+            matches!(
+                of.invalidation,
+                Invalidation::Put(..) | Invalidation::PutCurrent { .. } | Invalidation::RemoveResult
+            )
+        };
         let keys: Vec<_> = self.pending.keys().cloned().collect();
         for key in &keys {
             self.counts.overflows += u64::from(self.remove_pending(key, is_put));
@@ -154,7 +160,7 @@ impl Journal {
     fn change<R>(&self, change: impl FnOnce(&mut Entries) -> R) -> R {
         let mut entries = self.entries.lock();
         let result = change(&mut entries);
-        let has_work = !entries.pending.is_empty() || entries.clear_since_us.is_some() || entries.has_overflowed;
+        let has_work = !entries.pending.is_empty() || entries.clear_since_us.is_some() || entries.needs_epoch;
         self.has_work.store(has_work, Ordering::Release);
         result
     }
@@ -173,7 +179,7 @@ impl Journal {
     /// Records that the pending work could not be delivered in time. It stays pending.
     pub fn give_up(&self) {
         self.entries.lock().is_given_up = true;
-        self.take_unconfirmed(0);
+        self.take_unconfirmed();
     }
 
     /// Read this before a write is sent, and pass it to [`Journal::acknowledged`].
@@ -204,7 +210,7 @@ impl Journal {
                 return false;
             }
             entries.shed_pending();
-            !std::mem::replace(&mut entries.has_overflowed, true)
+            !std::mem::replace(&mut entries.needs_epoch, true)
         })
     }
 
@@ -221,11 +227,9 @@ impl Journal {
         });
     }
 
-    /// Whether a write was acknowledged after `since_us` and after the last call.
-    pub fn take_unconfirmed(&self, since_us: u64) -> bool {
-        let mut entries = self.entries.lock();
-        let newest_us = entries.recent.back().map_or(0, |newest| newest.at_us);
-        newest_us > std::mem::replace(&mut entries.confirmed_us, newest_us).max(since_us)
+    /// Whether a write was acknowledged since the last call.
+    pub fn take_unconfirmed(&self) -> bool {
+        std::mem::take(&mut self.entries.lock().is_unconfirmed)
     }
 
     /// Whether an entry that was acknowledged after `since_us` has been dropped for room.
@@ -275,19 +279,19 @@ impl Journal {
         });
     }
 
-    /// Records that an entry was dropped which the servers have lost.
-    pub fn note_overflow(&self) {
-        self.change(|entries| entries.has_overflowed = true);
+    /// Records that the servers may have lost an invalidation that no journal has.
+    pub fn request_epoch(&self) {
+        self.change(|entries| entries.needs_epoch = true);
     }
 
-    /// Whether a dropped entry calls for a new epoch.
-    pub fn has_overflowed(&self) -> bool {
-        self.has_work() && self.entries.lock().has_overflowed
+    /// Whether a new epoch is pending.
+    pub fn needs_epoch(&self) -> bool {
+        self.has_work() && self.entries.lock().needs_epoch
     }
 
     /// Records a new epoch, which covers the dropped entries. Call it after the epoch has advanced.
     pub fn epoch_began(&self) {
-        self.change(|entries| entries.has_overflowed = false);
+        self.change(|entries| entries.needs_epoch = false);
     }
 
     /// Makes a clear of the whole cache pending.
@@ -369,7 +373,7 @@ mod tests {
         let overflows =
             (0..200_000_u64).filter(|n| journal.failed(&n.to_be_bytes(), Invalidation::Put(at(1), 1), None));
         assert_eq!(overflows.count(), 1);
-        assert!(journal.has_overflowed() && !journal.needs_clear());
+        assert!(journal.needs_epoch() && !journal.needs_clear());
         assert!(journal.pending_of(b"session").len() == 1 && journal.report().bytes <= JOURNAL_BYTES_MAX as u64);
     }
 

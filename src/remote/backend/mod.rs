@@ -13,6 +13,7 @@ pub mod history;
 pub mod invalidation;
 pub mod journal;
 pub mod leases;
+pub mod observation;
 mod outcome;
 mod problem;
 mod roster;
@@ -69,6 +70,11 @@ pub trait Backend {
 
     /// How many servers the client writes each entry to.
     fn replicas(&self) -> u8;
+
+    /// Whether a primary may still accept writes after its replica was promoted, as under Sentinel.
+    fn may_have_two_primaries(&self) -> bool {
+        false
+    }
 
     /// Whether one server decides each write alone. The replicas of a fleet may differ, so its client reads them first.
     fn decides_on_server(&self) -> bool {

@@ -8,9 +8,10 @@ use super::clock::Clock;
 use super::counts::Counts;
 use super::echoes::Echoes;
 use super::epoch::{Epoch, Verdict};
-use super::history::{History, Observation};
+use super::history::History;
 use super::journal::Journal;
 use super::leases::Leases;
+use super::observation::Observation;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::ManualClock;
@@ -106,25 +107,29 @@ impl Shared {
     pub fn observe(&self, observation: &Observation, now_us: u64) -> bool {
         let verifies = self.settings.on_data_loss == OnDataLoss::Clear && !self.settings.read_only;
         let latest_us = self.clock.time_us(now_us) + self.clock.spread_us();
-        let (stored, verdict) = (observation.epoch.flatten(), self.history.verdict(observation));
+        let (stored, verdict) = (observation.stored_epoch(), self.history.verdict(observation));
         self.advance_epoch(stored.map_or(0, |stored| stored.began_us));
         if verdict == Verdict::Swapped {
             // The server sends no invalidations for a swap.
             self.flush_near();
         }
         // A server that did not show its epoch would be written to with every heartbeat.
-        if observation.epoch.is_some() || verdict == Verdict::Lost {
+        if observation.epoch.is_some() || verdict == Verdict::Replaced {
             self.epoch.observe(observation.server, observation.as_outdated(), stored, verdict, now_us);
         }
         let loss = self.history.observe(observation, (now_us, latest_us), verifies);
         if let Some(loss) = loss {
             self.journal.replay(loss.replay_from_us);
-            if loss.intact_until_us.is_some_and(|until_us| self.journal.has_dropped_since(until_us)) {
-                self.journal.note_overflow();
+            let has_dropped = loss.intact_until_us.is_some_and(|until_us| self.journal.has_dropped_since(until_us));
+            if has_dropped || verdict == Verdict::Lost {
+                self.journal.request_epoch();
             }
             self.flush_near();
         }
-        if self.journal.has_work() || self.epoch.is_undecided() || self.history.has_suspects(now_us) {
+        if self.journal.has_work()
+            || self.epoch.is_undecided() && verdict != Verdict::Intact
+            || self.history.has_suspects(now_us)
+        {
             self.request_heartbeat();
         }
         loss.is_some()

@@ -116,11 +116,15 @@ impl<B: Backend> Client<B> {
         // A decision advances the epoch before it is settled, so look in this order. A result's timestamp is from before its
         // computation.
         header.version.lifetime.is_of_result()
-            && (epoch.is_undecided() || self.is_overflow_due() || header.version.timestamp.get() <= epoch.began_us())
+            && (epoch.is_undecided() || self.is_epoch_due() || header.version.timestamp.get() <= epoch.began_us())
     }
 
     /// Turns results of an earlier epoch into misses. It also removes them, so that scripts and older releases agree.
     pub(super) async fn remove_before_epoch(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
+        if self.backend.shared().epoch.is_undecided() {
+            // The decision may be that the results stay.
+            Box::pin(self.update_epoch(self.backend.now_us())).await;
+        }
         let mut removes = Vec::new();
         for (&key, outcome) in keys.iter().zip(outcomes) {
             if let Some(header) = header_of(outcome).filter(|&header| self.is_before_epoch(header)) {

@@ -1,25 +1,30 @@
 //! Begins epochs, and stores them on the servers. See `backend/epoch.rs`.
 
 use super::Client;
+use crate::model::ids::NodeId;
 use crate::remote::backend::Backend;
+use crate::remote::backend::epoch::Outdated;
 use crate::remote::protocol::durability::{Persistence, StoredEpoch};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
 
+const LOST: &str = "invalidations may have been lost, so all computed results are now misses; stored values stay";
+
 impl<B: Backend> Client<B> {
-    /// Decides about the servers that have changed, and brings their stored epochs up to date.
-    pub(super) async fn update_epoch(&self) {
+    /// Makes the decisions that are due by `due_us`, and brings the servers' stored epochs up to date.
+    pub(in crate::remote) async fn update_epoch(&self, due_us: u64) {
         let (backend, shared) = (&self.backend, self.backend.shared());
         let mut due = shared.epoch.outdated();
-        due.retain(|_, of| of.decide_at_us.is_none_or(|at_us| at_us <= backend.now_us()));
-        let mut is_lost = self.is_overflow_due();
-        for (&server, of) in due.iter().filter(|(_, of)| of.decide_at_us.is_some()) {
-            let persistence = if of.may_have_log { self.request(server, Request::Persistence).await } else { None };
-            is_lost |= !matches!(persistence, Some(Response::Persistence(Some(Persistence::AppendOnly))));
+        due.retain(|_, of| of.decide_at_us.is_none_or(|at_us| at_us <= due_us));
+        let mut is_lost = self.is_epoch_due();
+        if is_lost {
+            log::warn!("{LOST}");
+        }
+        for (&server, of) in &due {
+            is_lost = is_lost || self.has_lost(server, of).await;
         }
         if is_lost {
-            log::warn!("invalidations may have been lost, so all computed results are now misses; stored values stay");
             shared.advance_epoch(backend.time_us() + shared.clock.spread_us());
             shared.journal.epoch_began();
             // The other servers are outdated from the next heartbeat on.
@@ -31,19 +36,46 @@ impl<B: Backend> Client<B> {
         let (roster, began_us) = (backend.roster(), shared.epoch.began_us());
         let batches = roster.up().filter(|_| !shared.settings.read_only).filter_map(|server| {
             let stored = StoredEpoch { history_id: due.get(&server.id())?.history_id, began_us };
-            Some(ServerBatch::new(server.id(), vec![Request::SetEpoch(server.metadata?, stored)]))
+            let is_quarantined = shared.history.is_suspect(server.id(), None, None, backend.now_us());
+            let quarantined_us = if is_quarantined { backend.time_us() + shared.clock.spread_us() } else { 0 };
+            Some(ServerBatch::new(server.id(), vec![Request::SetEpoch(server.metadata?, stored, quarantined_us)]))
         });
         // A server that pauses writes must not hold up the heartbeats.
         backend.transport().send_no_reply(batches.collect());
         due.iter().for_each(|(&server, of)| shared.epoch.settled(server, of.history_id));
     }
 
-    /// The epoch for a journal overflow waits until every key has a reachable server. During an outage, each overflow would
+    /// Whether an outdated server may lack invalidations.
+    async fn has_lost(&self, server: NodeId, outdated: &Outdated) -> bool {
+        if outdated.decide_at_us.is_none() {
+            let evictions = if outdated.may_be_evicted { self.request(server, Request::Evictions).await } else { None };
+            return matches!(evictions, Some(Response::Number(Some(1..))));
+        }
+        let persistence = if outdated.may_have_log { self.request(server, Request::Persistence).await } else { None };
+        let has_log = matches!(persistence, Some(Response::Persistence(Some(Persistence::AppendOnly))));
+        if !has_log {
+            log::warn!("{LOST}");
+        }
+        !has_log
+    }
+
+    /// A requested epoch waits until every key has a reachable server. During an outage, each overflow of the journal would
     /// otherwise begin another on the shards that are up.
-    pub(super) fn is_overflow_due(&self) -> bool {
-        self.backend.shared().journal.has_overflowed() && {
+    pub(super) fn is_epoch_due(&self) -> bool {
+        self.backend.shared().journal.needs_epoch() && {
             let roster = self.backend.roster();
             roster.servers.iter().filter(|server| server.state <= State::Unheard).count() < usize::from(roster.replicas)
+        }
+    }
+
+    /// Keeps the watermark moving on servers that report nothing else about their history.
+    pub(super) fn advance_watermarks(&self) {
+        let (shared, roster) = (self.backend.shared(), self.backend.roster());
+        let idle = roster.up().filter(|of| !shared.settings.read_only && shared.history.take_idle_watermark(of.id()));
+        let batches: Vec<_> =
+            idle.filter_map(|of| Some(ServerBatch::new(of.id(), vec![Request::Mark(of.metadata?)]))).collect();
+        if !batches.is_empty() {
+            self.backend.transport().send_no_reply(batches);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! What a client does before it is closed or its process ends, after which nobody could repeat its invalidations.
 
 use super::Client;
-use crate::remote::backend::Backend;
+use crate::remote::backend::{Backend, Roster, ServerState};
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
 
@@ -15,64 +15,95 @@ const CONFIRMATION_US: u64 = 2_000_000;
 const STEP_MS: u64 = 50;
 
 impl<B: Backend> Client<B> {
-    /// Delivers the pending invalidations, and lets replicas confirm the recent ones. Logs an error if time runs out.
+    /// Delivers the pending invalidations, and lets replicas confirm the others. If time runs out, it logs an error and
+    /// returns false.
     ///
     /// The time counts from `began_us`, so that the caches of one process share it.
-    pub async fn deliver_pending(&self, began_us: u64) {
+    pub async fn deliver_pending(&self, began_us: u64) -> bool {
         let shared = self.backend.shared();
         if shared.is_closed() {
-            return;
+            return true;
         }
-        if shared.journal.has_new_work() {
-            self.retry_until(began_us + DELIVERY_US).await;
+        if shared.journal.has_new_work() && !self.retry_until(began_us + DELIVERY_US).await {
+            return false;
         }
-        // A process may end before its first background tick.
-        self.update_epoch().await;
-        if shared.journal.take_unconfirmed(began_us.saturating_sub(CONFIRMATION_US)) {
-            self.wait_for_replicas(self.backend.now_us().min(began_us + DELIVERY_US) + CONFIRMATION_US).await;
-        }
+        // Processes that end before a decision is due would never make it.
+        self.update_epoch(u64::MAX).await;
+        !shared.journal.take_unconfirmed()
+            || self.confirm_until(self.backend.now_us().min(began_us + DELIVERY_US) + CONFIRMATION_US).await
     }
 
-    async fn retry_until(&self, until_us: u64) {
+    async fn retry_until(&self, until_us: u64) -> bool {
         let (backend, journal) = (&self.backend, &self.backend.shared().journal);
         while journal.has_work() {
             if backend.now_us() >= until_us {
                 journal.give_up();
-                return log::error!(
+                log::error!(
                     "the servers did not take {} pending invalidations in time, so old values may still be served; repeat \
                      those writes, or clear the cache",
                     journal.report().pending.max(1)
                 );
+                return false;
             }
-            backend.transport().sleep(STEP_MS).await;
-            backend.heartbeat().await;
-            self.recover().await;
+            self.follow_servers().await;
         }
         // A new epoch is written after a heartbeat has shown that the servers lack it.
         backend.heartbeat().await;
+        true
     }
 
-    async fn wait_for_replicas(&self, until_us: u64) {
-        let (backend, history, roster) = (&self.backend, &self.backend.shared().history, self.backend.roster());
-        let mut waiting: Vec<_> =
-            roster.up().filter_map(|of| Some((of.id(), of.metadata?, history.replicas_of(of.id())))).collect();
-        waiting.retain(|&(.., replicas)| replicas > 0);
-        while !waiting.is_empty() {
-            if backend.now_us() >= until_us {
-                return log::error!(
+    async fn follow_servers(&self) {
+        self.backend.transport().sleep(STEP_MS).await;
+        self.backend.heartbeat().await;
+        self.recover().await;
+    }
+
+    /// Waits for the replicas. A failover meanwhile is followed, and what it has lost is replayed.
+    async fn confirm_until(&self, until_us: u64) -> bool {
+        let (backend, shared) = (&self.backend, self.backend.shared());
+        // A replica that has just left may have been promoted. The Sentinels say so within the time of this wait.
+        let may_be_replaced = |server: &ServerState| {
+            let alone_us = shared.history.alone_since_us(server.id()).filter(|_| backend.may_have_two_primaries());
+            alone_us.is_some_and(|since_us| backend.now_us() < since_us + CONFIRMATION_US)
+        };
+        let primaries = backend.roster().up().count();
+        loop {
+            let roster = backend.roster();
+            let is_confirmed =
+                self.mark_and_wait(&roster).await && roster.up().count() >= primaries && !shared.journal.has_work();
+            let is_over = backend.now_us() >= until_us;
+            if is_over && !is_confirmed {
+                log::error!(
                     "a replica has not confirmed the last writes of this process, so a failover to it may bring back old \
-                     stored values; check the replication lag"
+                     values; check the replication lag"
                 );
             }
-            let batches = waiting.iter().map(|&(server, number, replicas)| {
-                ServerBatch::new(server, vec![Request::Mark(number), Request::Wait { replicas, ms: STEP_MS }])
-            });
-            let mut replies = backend.transport().execute(batches.collect()).await.into_iter();
-            // Some providers refuse `WAIT`, and a server that does not answer cannot confirm anything.
-            waiting.retain(|&(.., replicas)| {
-                let confirmed = replies.next().and_then(|batch| batch.reply.ok()?.responses.pop());
-                matches!(confirmed, Some(Response::Number(Some(confirmed))) if confirmed < replicas)
-            });
+            if is_over || is_confirmed && !roster.up().any(may_be_replaced) {
+                // Replays have been confirmed too.
+                shared.journal.take_unconfirmed();
+                return is_confirmed;
+            }
+            self.follow_servers().await;
         }
+    }
+
+    /// Advances each primary's watermark, and returns whether its replicas have that write, and so all earlier ones.
+    async fn mark_and_wait(&self, roster: &Roster) -> bool {
+        let history = &self.backend.shared().history;
+        let all: Vec<_> =
+            roster.up().filter_map(|of| Some((of.id(), of.metadata?, history.replicas_of(of.id())))).collect();
+        let batches = all.iter().map(|&(server, number, replicas)| {
+            let wait = (replicas > 0).then_some(Request::Wait { replicas, ms: STEP_MS });
+            ServerBatch::new(server, [Request::Mark(number)].into_iter().chain(wait).collect())
+        });
+        let replies = self.backend.transport().execute(batches.collect()).await;
+        all.iter().zip(replies).all(|(&(.., replicas), batch)| {
+            match batch.reply.map(|mut reply| reply.responses.pop()) {
+                Ok(Some(Response::Number(Some(confirmed)))) => confirmed >= replicas,
+                // Some providers refuse `WAIT`.
+                Ok(_) => true,
+                Err(_) => replicas == 0,
+            }
+        })
     }
 }

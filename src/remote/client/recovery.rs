@@ -11,6 +11,13 @@
 //!    values wait (`doubts.rs`).
 //! 5. If a writer may have ended, or a journal has overflowed, replay is not enough. A new epoch then makes all results misses
 //!    with one write (`backend/epoch.rs`). Stored values stay as the server has them.
+//!
+//! Why no result is stale. A lost invalidation is in a journal, or its process has ended, or its journal has dropped it. In
+//! the first case it is replayed: each process hides the record until its own replay is done, and newest entries go first, so
+//! those that a short loss took are back within the quarantine. A longer loss begins an epoch, whatever the replay takes. In the
+//! second case the process has advanced the watermark and waited for the replicas, so the loss is a restart, or a failover to a
+//! replica that the other clients saw lagging. In the third case the journal knows. All of those begin an epoch, and a client
+//! that saw none of this finds the stored history id outdated. `docs/promises.md` has the limits.
 
 use std::sync::Arc;
 
@@ -29,6 +36,7 @@ use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::store::tags::is_marker;
 
 /// Pending invalidations are repeated in batches of this size.
 const BATCH_KEYS: usize = 1_000;
@@ -70,10 +78,17 @@ impl<B: Backend> Client<B> {
             {
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
+                    // A marker must change even if the put cannot overwrite it.
+                    None if write.by_clock && is_marker(write.key.bytes()) => {
+                        self.invalidation_for(timestamp, true, None)
+                    }
                     None => self.invalidation_for(timestamp, write.by_clock, digest),
                 };
-                // A value with a wrong clock's timestamp is not worth keeping.
-                let kept = kept().filter(|_| !matches!(invalidation, Invalidation::RemoveOther { .. }));
+                let is_removed = matches!(
+                    invalidation,
+                    Invalidation::RemoveResult | Invalidation::RemoveCurrent { .. } | Invalidation::RemoveOther { .. }
+                );
+                let kept = kept().filter(|_| !is_removed);
                 return self.retry_later(write.key, invalidation, kept);
             }
             Err(_) => false,
@@ -93,9 +108,10 @@ impl<B: Backend> Client<B> {
     fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, digest: Option<u64>) -> Invalidation {
         match (by_clock, digest) {
             // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
-            (true, _) if !self.backend.shared().clock.is_plausible(timestamp, self.backend.now_us()) => {
-                Invalidation::RemoveOther { written_ms: u64::MAX, known: None }
-            }
+            (true, _) if !self.backend.shared().clock.is_plausible(timestamp, self.backend.now_us()) => digest
+                .map_or(Invalidation::RemoveOther { written_ms: u64::MAX, known: None }, |_| {
+                    Invalidation::RemoveResult
+                }),
             (true, Some(digest)) => Invalidation::PutCurrent { timestamp, digest },
             (false, Some(digest)) => Invalidation::Put(timestamp, digest),
             // Without a reply, it is unknown which unit the key's timestamps have.
@@ -125,16 +141,19 @@ impl<B: Backend> Client<B> {
         self.invalidate(key);
     }
 
-    /// Treats a put or remove that was not sent like one that failed.
+    /// Records a put or remove that a failed bulk call did not send.
     pub fn invalidate_later(&self, key: Key<'_>, timestamp: Timestamp, by_clock: bool, is_put: bool) {
-        self.retry_later(key, self.invalidation_for(timestamp, by_clock, is_put.then_some(0)), None);
+        let invalidation =
+            if is_put { Invalidation::RemoveResult } else { self.invalidation_for(timestamp, by_clock, None) };
+        self.retry_later(key, invalidation, None);
         self.invalidate(key);
     }
 
     /// Repeats what the servers may lack. Call it after each heartbeat. It asks for an early heartbeat while work remains.
     pub async fn recover(&self) {
         let shared = self.backend.shared();
-        self.update_epoch().await;
+        self.update_epoch(self.backend.now_us()).await;
+        self.advance_watermarks();
         if !self.has_doubts() || shared.settings.read_only {
             return;
         }
@@ -173,7 +192,7 @@ impl<B: Backend> Client<B> {
         let (backend, journal) = (&self.backend, &self.backend.shared().journal);
         let (losses, mut removes, mut puts, mut since_ms) = (journal.losses(), Vec::new(), Vec::new(), u64::MAX);
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
-            let newest = replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version);
+            let newest = newest_of(&replicas);
             let tombstone = tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
             match (tombstone, newest.and_then(|held| Some((held, pending.overwrite_of(held, backend.last_clear())?)))) {
                 (None, _) => drop(failing.insert(backend.first_owner(key))),
@@ -186,6 +205,7 @@ impl<B: Backend> Client<B> {
                 (Some(Some(timestamp)), None) => removes.push((Write::remove(key, timestamp), pending)),
             }
         }
+        let mut rejected = Vec::new();
         for (all, since_ms) in [(removes, None), (puts, Some(since_ms))] {
             let (writes, batch): (Vec<_>, Vec<_>) = all.into_iter().unzip();
             if writes.is_empty() {
@@ -197,13 +217,23 @@ impl<B: Backend> Client<B> {
                 let tombstone = write.value.is_none().then_some(write.version.timestamp);
                 match result {
                     Ok(WriteOutcome { newest: false, .. }) if tombstone.is_none() => {
-                        journal.drop_value(write.key.bytes(), pending);
+                        rejected.push((write.key, pending))
                     }
                     Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => {
                         journal.repeated(write.key.bytes(), pending, tombstone, losses, backend.now_us());
                     }
                     Err(_) => drop(failing.insert(backend.first_owner(write.key))),
                 }
+            }
+        }
+        let (keys, batch): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
+        if keys.is_empty() {
+            return;
+        }
+        // A put that lost to a newer write is done in the next round. One that the servers do not take removes the older value.
+        for ((key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
+            if newest_of(&replicas).is_none_or(|held| pending.overwrite_of(held, backend.last_clear()).is_some()) {
+                journal.drop_value(key.bytes(), pending);
             }
         }
     }
@@ -251,12 +281,19 @@ impl<B: Backend> Client<B> {
     }
 }
 
+fn newest_of(replicas: &[Replica]) -> Option<Header> {
+    replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version)
+}
+
 /// The tombstone that applies an invalidation to these replicas, if one is needed. `None` if no replica answered.
 fn tombstone_for(invalidation: Invalidation, replicas: &[Replica], spread_us: u64) -> Option<Option<Timestamp>> {
     if replicas.iter().any(|replica| replica.other == Some(Other::Foreign)) {
         return Some(None);
     }
     let newest = replicas.iter().filter_map(|replica| replica.held).max_by_key(|held| held.map(|held| held.version))?;
+    if invalidation == Invalidation::RemoveResult {
+        return Some(invalidation.tombstone(newest, spread_us));
+    }
     // A replica that did not answer may hold anything older. Writing to the others leaves a hint for it.
     let older = |replica: &Replica| match replica.held {
         Some(held) if replica.other.is_none() => held,

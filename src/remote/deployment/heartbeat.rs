@@ -11,9 +11,9 @@ use super::layout::{Layout, Primary};
 use super::{Deployment, Seeds};
 use crate::model::hash::point;
 use crate::model::ids::{NODES_MAX, NodeId};
-use crate::remote::backend::history::Observation;
+use crate::remote::backend::observation::Observation;
 use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Problem};
-use crate::remote::protocol::durability::{Persistence, Replication, StoredEpoch};
+use crate::remote::protocol::durability::{EpochReport, Persistence, Replication};
 use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::request::{ClearState, Hello, Memory, Request, Response, SlotReport};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
@@ -30,7 +30,7 @@ pub(super) struct Report {
     link: u64,
     replication: Option<Replication>,
     persistence: Option<Persistence>,
-    epoch: Option<Option<StoredEpoch>>,
+    epoch: Option<EpochReport>,
     /// `None` if it did not answer.
     hello: Option<Hello>,
     time_us: Option<u64>,
@@ -173,6 +173,7 @@ impl<T: Transport> Deployment<T> {
                     run,
                     link,
                     sent_us,
+                    server_us: report.time_us,
                     replication,
                     persistence,
                     epoch,

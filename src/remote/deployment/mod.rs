@@ -180,6 +180,10 @@ impl<T: Transport> Backend for Deployment<T> {
         1
     }
 
+    fn may_have_two_primaries(&self) -> bool {
+        matches!(self.config.seeds, Seeds::Sentinel { .. })
+    }
+
     fn decides_on_server(&self) -> bool {
         true
     }

@@ -3,7 +3,7 @@
 use super::Fleet;
 use super::view::{MemberState, View};
 use crate::model::ids::NodeId;
-use crate::remote::backend::history::Observation;
+use crate::remote::backend::observation::Observation;
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::request::{Heartbeat, Request, Response, Subject};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
@@ -41,6 +41,7 @@ impl<T: Transport> Fleet<T> {
                 run: heartbeat.run,
                 link: *link,
                 sent_us,
+                server_us: Some(heartbeat.time_us),
                 replication: None,
                 persistence: None,
                 epoch: None,

@@ -15,6 +15,8 @@ pub struct Replication {
     pub promoted_from: Option<(u64, u64)>,
     /// The server process loaded no data when it started.
     pub started_empty: bool,
+    /// `promoted_from` is from its own snapshot: it has restarted, and was no replica.
+    pub is_reloaded: bool,
 }
 
 /// `INFO persistence`: what a restart would bring back.
@@ -33,6 +35,20 @@ pub struct StoredEpoch {
     pub history_id: u64,
     /// When the epoch began, in microseconds since 1970.
     pub began_us: u64,
+}
+
+/// The fields of a metadata key that tell a client about losses. A missing number is 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EpochReport {
+    /// The field `epoch`.
+    pub stored: Option<StoredEpoch>,
+    /// The field `watermark`, a counter that only grows. A process advances it when it ends, and so do the heartbeats to a server
+    /// that reports nothing about its history.
+    pub watermark: u64,
+    /// The field `quarantine`: the server time at which a client last stored the epoch during a quarantine.
+    pub quarantined_us: u64,
+    /// The server's id of the connection, or 0. Ids only grow until the server restarts.
+    pub connection_id: u64,
 }
 
 impl StoredEpoch {

@@ -129,7 +129,7 @@ impl Keyspace {
             | Request::SetSweep(number, _)
             | Request::Mark(number)
             | Request::ReadEpoch(number)
-            | Request::SetEpoch(number, _)
+            | Request::SetEpoch(number, ..)
             | Request::ReadHistory(number)
             | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => Some(slot_of(&[&self.metadata(*number)])),

@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::durability::{Persistence, Replication, StoredEpoch};
+use super::durability::{EpochReport, Persistence, Replication, StoredEpoch};
 use super::edit::{Change, Edit, Edited};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
@@ -146,9 +146,9 @@ pub enum Request<'a> {
     SetHistory(MetadataKey, u64),
     /// Reads the epoch: [`Response::Epoch`].
     ReadEpoch(MetadataKey),
-    /// Stores the epoch: [`Response::Done`].
-    SetEpoch(MetadataKey, StoredEpoch),
-    /// A write without a meaning, because [`Request::Wait`] covers only its connection's last write: [`Response::Done`].
+    /// Stores the epoch and the time of a quarantine: [`Response::Done`].
+    SetEpoch(MetadataKey, StoredEpoch, u64),
+    /// Advances the watermark: [`Response::Done`].
     Mark(MetadataKey),
     /// `WAIT`: [`Response::Number`] with the replicas that have every write up to that one.
     Wait {
@@ -161,6 +161,8 @@ pub enum Request<'a> {
     ClientLimit,
     /// The number of keys without a TTL, of all programs: [`Response::Number`].
     KeysWithoutTtl,
+    /// How many keys the server has evicted since it started: [`Response::Number`].
+    Evictions,
     /// A request of monitoring: [`Response::Words`].
     Monitor(Monitoring),
 
@@ -290,7 +292,7 @@ pub enum Response {
     /// The stored history id, if there is one.
     History(Option<u64>),
     /// The stored epoch, if there is one.
-    Epoch(Option<StoredEpoch>),
+    Epoch(EpochReport),
     /// A setting or a count, if the server reports it.
     Number(Option<u64>),
     /// The strings of a reply.
@@ -367,6 +369,7 @@ impl Request<'_> {
                 | Self::ReadEpoch(_)
                 | Self::ClientLimit
                 | Self::KeysWithoutTtl
+                | Self::Evictions
                 | Self::ReadClear(_)
                 | Self::ReadMarker(_)
                 | Self::Slots
@@ -394,11 +397,12 @@ impl Request<'_> {
             Self::ReadHistory(metadata) => Request::ReadHistory(metadata),
             Self::SetHistory(metadata, id) => Request::SetHistory(metadata, id),
             Self::ReadEpoch(metadata) => Request::ReadEpoch(metadata),
-            Self::SetEpoch(metadata, epoch) => Request::SetEpoch(metadata, epoch),
+            Self::SetEpoch(metadata, epoch, at_us) => Request::SetEpoch(metadata, epoch, at_us),
             Self::Mark(metadata) => Request::Mark(metadata),
             Self::Wait { replicas, ms } => Request::Wait { replicas, ms },
             Self::ClientLimit => Request::ClientLimit,
             Self::KeysWithoutTtl => Request::KeysWithoutTtl,
+            Self::Evictions => Request::Evictions,
             Self::Forget(key, upto) => Request::Forget(own(key), upto),
             Self::Sweep(keys) => Request::Sweep(keys),
             Self::Heartbeat(member_ids) => Request::Heartbeat(member_ids),

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use super::info;
 use super::peers::NOT_LOCAL;
 use super::{RespTransport, run_of};
-use crate::remote::protocol::durability::StoredEpoch;
+use crate::remote::protocol::durability::{EpochReport, StoredEpoch};
 use crate::remote::protocol::edit::Edited;
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::{MemberId, Rank};
@@ -145,12 +145,13 @@ impl Decoder<'_> {
                 Response::Replication(text(&reply).and_then(|text| info::replication(text, self.info.started_empty)))
             }
             (Request::Persistence, reply) => Response::Persistence(text(&reply).and_then(info::persistence)),
+            (Request::Evictions, reply) => Response::Number(text(&reply).and_then(info::evictions)),
             (Request::KeysWithoutTtl, reply) => Response::Number(text(&reply).map(info::keys_without_ttl)),
             (Request::ClientLimit, reply) => {
                 Response::Number(field(reply, b"maxmemory-clients").and_then(|of| number(&of)))
             }
             (Request::Monitor(_), reply) => Response::Words(words(reply, 2)),
-            (Request::ReadEpoch(_), reply) => Response::Epoch(self.epoch(&reply)),
+            (Request::ReadEpoch(_), Reply::List(fields)) => Response::Epoch(self.epoch(fields)?),
             (Request::Wait { .. }, reply) => Response::Number(number(&reply)),
             (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
             (Request::ReadClear(_) | Request::ReadMarker(_), Reply::List(mut fields)) => {
@@ -170,8 +171,14 @@ impl Decoder<'_> {
         })
     }
 
-    fn epoch(&self, reply: &Reply<'_>) -> Option<StoredEpoch> {
-        Some(StoredEpoch::parse(text(reply)?)?.in_database(self.from.endpoint().database()))
+    fn epoch<'r>(&self, mut fields: impl Iterator<Item = Reply<'r>>) -> Option<EpochReport> {
+        let stored = text(&fields.next()?).and_then(StoredEpoch::parse);
+        Some(EpochReport {
+            stored: stored.map(|stored| stored.in_database(self.from.endpoint().database())),
+            watermark: number(&fields.next()?).unwrap_or(0),
+            quarantined_us: number(&fields.next()?).unwrap_or(0),
+            connection_id: u64::try_from(self.info.connection_id).unwrap_or(0),
+        })
     }
 
     fn hello(&self, reply: Reply<'_>) -> Hello {
@@ -210,8 +217,11 @@ impl Decoder<'_> {
 
 /// Whether the client can do without the answer.
 pub(super) const fn is_optional(request: &Request<'_>) -> bool {
-    use Request::{ClientLimit, KeysWithoutTtl, Memory, Monitor, Persistence, PrimaryEpoch, Replication};
-    matches!(request, Memory | Replication | Persistence | ClientLimit | KeysWithoutTtl | PrimaryEpoch(_) | Monitor(_))
+    use Request::{ClientLimit, Evictions, KeysWithoutTtl, Memory, Monitor, Persistence, PrimaryEpoch, Replication};
+    matches!(
+        request,
+        Memory | Replication | Persistence | ClientLimit | Evictions | KeysWithoutTtl | PrimaryEpoch(_) | Monitor(_)
+    )
 }
 
 fn unexpected() -> ServerError {

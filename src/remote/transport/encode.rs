@@ -272,14 +272,17 @@ impl Encoder<'_> {
                 command.argument(b"history").argument(id.to_string().as_bytes());
             }
             Request::ReadEpoch(number) => {
-                self.into.command(b"HGET", 2).argument(&keyspace.metadata(*number)).argument(b"epoch");
+                let command = self.into.command(b"HMGET", 4).argument(&keyspace.metadata(*number));
+                command.argument(b"epoch").argument(b"watermark").argument(b"quarantine");
             }
-            Request::SetEpoch(number, epoch) => {
-                let command = self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number));
-                command.argument(b"epoch").argument(epoch.in_database(self.database).text().as_bytes());
+            Request::SetEpoch(number, epoch, quarantined_us) => {
+                let command = self.into.command(b"HSET", 5).argument(&keyspace.metadata(*number));
+                let command = command.argument(b"epoch").argument(epoch.in_database(self.database).text().as_bytes());
+                command.argument(b"quarantine").argument(quarantined_us.to_string().as_bytes());
             }
             Request::Mark(number) => {
-                self.into.command(b"HSET", 3).argument(&keyspace.metadata(*number)).argument(b"mark").argument(b"1");
+                let command = self.into.command(b"HINCRBY", 3).argument(&keyspace.metadata(*number));
+                command.argument(b"watermark").argument(b"1");
             }
             Request::Wait { replicas, ms } => {
                 self.into
@@ -289,6 +292,7 @@ impl Encoder<'_> {
             }
             Request::Replication => _ = self.into.command(b"INFO", 1).argument(b"replication"),
             Request::Persistence => _ = self.into.command(b"INFO", 1).argument(b"persistence"),
+            Request::Evictions => _ = self.into.command(b"INFO", 1).argument(b"stats"),
             Request::KeysWithoutTtl => _ = self.into.command(b"INFO", 1).argument(b"keyspace"),
             Request::ClientLimit => _ = self.into.command(b"CONFIG", 2).argument(b"GET").argument(b"maxmemory-clients"),
             Request::Hello => _ = self.into.command(b"HELLO", 1).argument(b"3"),

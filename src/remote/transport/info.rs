@@ -25,7 +25,14 @@ pub(super) fn replication(info: &str, started_empty: bool) -> Option<Replication
     let promoted_from = id("master_replid2").zip(number(info, "second_repl_offset"));
     let offset = number(info, "master_repl_offset").unwrap_or(0);
     let replicas = info.matches("state=online").count() as u64;
-    Some(Replication { id: id("master_replid")?, offset, replicas, promoted_from, started_empty })
+    // A promoted replica still has the backlog of its old primary. One that loads a snapshot begins a new one.
+    let is_reloaded =
+        promoted_from.is_some_and(|(_, from)| number(info, "repl_backlog_first_byte_offset") == Some(from));
+    Some(Replication { id: id("master_replid")?, offset, replicas, promoted_from, started_empty, is_reloaded })
+}
+
+pub(super) fn evictions(info: &str) -> Option<u64> {
+    number(info, "evicted_keys")
 }
 
 pub(super) fn persistence(info: &str) -> Option<Persistence> {

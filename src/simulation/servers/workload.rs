@@ -199,7 +199,9 @@ impl<S: Checked> Process<S> {
 
     /// Reports a read that began at `began_us`, and at `began_ms` by the client's clock.
     fn report_read(&self, key: Key<'_>, seen: &Seen, began_us: u64, began_ms: u64) {
-        let (span, client_ms) = (self.span_since(began_us), began_ms.min(self.backend().now_ms()));
+        // The client's clock steps back when it follows another server, also in the middle of a read.
+        let span = self.span_since(began_us);
+        let client_ms = began_ms.min(self.backend().now_ms().saturating_sub((span.ended_us - began_us).div_ceil(1000)));
         let mut marker = None;
         {
             let mut network = self.network.borrow_mut();

@@ -11,7 +11,10 @@ use super::network::{Event, Network, SimulatedTransport};
 use super::tasks::Tasks;
 use super::workload::{Checked, Process};
 use crate::near;
-use crate::remote::backend::{Settings, Shared};
+use crate::remote::backend::invalidation::Invalidation;
+use crate::remote::backend::journal::JOURNAL_BYTES_MAX;
+use crate::remote::backend::{Backend, Settings, Shared};
+use crate::remote::protocol::record::{Header, Record};
 use crate::simulation::{Counts, Violation};
 
 /// The settings of one client.
@@ -148,6 +151,40 @@ impl<S: Simulator> World<S> {
         self.tasks.cancel(client);
         self.processes.borrow_mut().remove(&client);
         self.start_client(client);
+    }
+
+    /// Lets a client end normally: it gets no more calls. Then `report` learns whether it has delivered everything, and `next`
+    /// follows.
+    pub(super) fn exit_client(
+        &mut self,
+        client: usize,
+        next: S::Fault,
+        report: impl FnOnce(&mut Network<S>, bool) + 'static,
+    ) {
+        let Some(process) = self.processes.borrow_mut().remove(&client) else { return };
+        self.spawn(client, async move {
+            let is_delivered = process.client.deliver_pending(process.backend().now_us()).await;
+            let network = &mut *process.network.borrow_mut();
+            network.note(|| format!("Client {client} has ended, delivered: {is_delivered}"));
+            report(network, is_delivered);
+            network.events.after(0, Event::Fault(next));
+        });
+    }
+
+    /// Pushes every acknowledged write out of a client's journal, as its writes of other keys would.
+    pub(super) fn age_client(&self, client: usize) {
+        let Some(process) = self.process(client) else { return };
+        let (backend, journal) = (process.backend(), &process.backend().shared().journal);
+        let large = Record { header: Header::placeholder(0, 0), value: vec![0; JOURNAL_BYTES_MAX].into() };
+        for kept in [Some(Arc::new(large)), None] {
+            journal.acknowledged(
+                b"other",
+                Invalidation::Put(backend.stamp(), 0),
+                kept,
+                journal.losses(),
+                backend.now_us(),
+            );
+        }
     }
 
     fn start_client(&mut self, client: usize) {

@@ -222,7 +222,7 @@ def _judge_failover(load: Traffic, affected: frozenset[str], promoted: float) ->
     def resumed_after(client: str) -> float:
         """The seconds from the promotion until its calls to the new primary worked for good."""
         own = [call for call in oracle.calls if call.client == client and call.key in affected]
-        since = max([promoted, *(call.began for call in own if call.failed and not oracle.follows_failed_put(call))])
+        since = max([promoted, *(call.began for call in own if call.failed)])
         ends = [call.ended for call in own if call.began >= since and _works(affected, call)]
         return round(min(ends, default=float("inf")) - promoted, 3)
 

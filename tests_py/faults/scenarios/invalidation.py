@@ -10,6 +10,7 @@ import time
 from functools import partial
 from pathlib import Path
 
+from distributed_consistent_cache import Cache
 from faults.load import Load
 from faults.oracle import STALENESS, Oracle
 from faults.proxy import Proxy
@@ -26,6 +27,9 @@ CALM_SECONDS = (STALENESS + 0.5, STALENESS + 2)
 FINAL_SECONDS = 2.0
 # An idle machine gets about 50% or more. A cache that does not store gets none.
 HIT_RATE_MIN = 0.25
+# Results that nothing invalidates. A fault that loses nothing must leave 99% of them.
+IDLE_RESULTS = [f"idle:{number}" for number in range(1000)]
+OPTIONS = {"signing_key": "the key of the harness", "connect_timeout": 60}
 
 # How much history a snapshot or a replica lacks.
 LAG_SECONDS = 2.5
@@ -114,13 +118,22 @@ def restarts(note):
         yield server.url, restart
 
 
-def _failovers(primary, replica, promote, rejoin_lines, note):
-    """Returns a fault that kills the primary while its replica lags. The two swap roles each time.
+def _failovers(primary, replica, promote, rejoin_lines, note, state="lagging"):
+    """Returns a fault that replaces the primary. The two nodes swap roles each time.
 
+    state: the primary is killed while its replica is "lagging" or "in-sync", or the failover is "planned".
     promote(node): makes it the primary. rejoin_lines(primary): configuration with which the killed node restarts.
     """
 
     def fail_over(number):
+        if state != "lagging":
+            assert number == 0
+            primary.wait_for(replica)
+            if state == "in-sync":
+                primary.kill()
+            promote(replica)
+            note("the promotion")
+            return
         old, new = (replica, primary) if number % 2 else (primary, replica)
         if number:
             Path(new.folder.name, "dump.rdb").unlink(missing_ok=True)
@@ -166,7 +179,7 @@ def proxy_failover(note):
 
 
 @contextlib.contextmanager
-def sentinel_failover(note):
+def sentinel_failover(state, note):
     with Sentinels() as group:
         leader = group.sentinels[0]
 
@@ -183,23 +196,23 @@ def sentinel_failover(note):
             poll(is_started, "the failover to start")
             poll(lambda: all(map(names_it, group.sentinels)), "the Sentinels to name the new primary")
 
-        yield group.url, _failovers(group.primary, group.replica, promote, _replica_of, note)
+        yield group.url, _failovers(group.primary, group.replica, promote, _replica_of, note, state)
 
 
 @contextlib.contextmanager
-def cluster_failover(note):
+def cluster_failover(state, note):
     """One of three shards fails over."""
     with Cluster(has_replica=True) as cluster:
 
         def promote(node):
-            node.ask("CLUSTER", "FAILOVER", "TAKEOVER")
+            node.ask("CLUSTER", "FAILOVER", *([] if state == "planned" else ["TAKEOVER"]))
             poll(lambda: cluster.owner(0) is node, "the new slot map")
 
         def rejoin_lines(primary):
             # It learns its new role from the other nodes.
             return [f"cluster-node-timeout {NEVER_MS}"]
 
-        yield cluster.url, _failovers(cluster.primaries[0], cluster.replica, promote, rejoin_lines, note)
+        yield cluster.url, _failovers(cluster.primaries[0], cluster.replica, promote, rejoin_lines, note, state)
 
 
 @contextlib.contextmanager
@@ -218,25 +231,32 @@ def fleet(note):
         yield " ".join(member.url for member in members), fault
 
 
-def run(set_up, faults, settings):
+def run(set_up, faults, settings, *, life=None, keeps_results=False):
+    """faults: their number in a short run. life: of the writers. keeps_results: the cache must stay warm."""
     chance, workload = random.Random(settings.seed), "plain_rows:PlainRows" if settings.is_plain else "rows:Rows"
     with Load(settings.seed) as load, set_up(load.note) as (url, fault):
-        add = partial(load.add, workload=workload, url=url, signing_key="the key of the harness", connect_timeout=60)
+        add = partial(load.add, workload=workload, url=url, **OPTIONS)
+        with Cache.connect(url, timeout=20, **OPTIONS) as cache:
+            cache.get_or_compute_many(IDLE_RESULTS, dict.fromkeys, ttl=3600)
         for name in WRITERS:
-            add(name, workers=1, rate=20)
+            add(name, workers=1, rate=20, life=None if settings.is_plain else life)
         # A worker skips turns while it computes, so the readers aim higher.
         for name, is_async in (("threads", False), ("tasks", not settings.is_plain)):
             add(name, workers=64, rate=1.5 * sum(READ_RATES), is_async=is_async)
         load.start()
         earliest_end = time.monotonic() + SECONDS_MIN
-        for number in range(20 if settings.is_long else faults):
+        for number in range(20 if settings.is_long and set_up not in ONCE else faults):
             time.sleep(chance.uniform(*CALM_SECONDS) if number else WARM_UP_SECONDS)
             fault(number)
         time.sleep(max(STALENESS + FINAL_SECONDS, earliest_end - time.monotonic()))
         ended = time.monotonic()
         load.history.update()
         load.ask("ping")
-        return _judge(load, ended)
+        report = _judge(load, ended)
+        with Cache.connect(url, timeout=20, **OPTIONS) as cache:
+            kept = report.figures["idle results kept"] = len(cache.get_many(IDLE_RESULTS)) / len(IDLE_RESULTS)
+        report.expect(kept >= 0.99 or not keeps_results, "the fault has emptied the cache")
+        return report
 
 
 def _judge(load, ended):
@@ -259,14 +279,28 @@ def _judge(load, ended):
 
 
 POLICIES = ("allkeys-lru", "allkeys-lfu", "volatile-lru", "volatile-ttl")
-# Each with its number of faults in a short run.
+# Set-ups with their number of faults.
+LOSSY = {
+    "restarts": (restarts, 2),
+    "lagging-sentinel": (partial(sentinel_failover, "lagging"), 1),
+    "lagging-cluster": (partial(cluster_failover, "lagging"), 2),
+}
+USUAL = {
+    f"{state}-{kind}": (partial(set_up, state), 1)
+    for state in ("in-sync", "planned")
+    for kind, set_up in (("sentinel", sentinel_failover), ("cluster", cluster_failover))
+}
+ONCE = [set_up for set_up, _ in USUAL.values()]
 SCENARIOS = {
-    "calm": partial(run, calm, 3),
+    "calm": partial(run, calm, 3, keeps_results=True),
     **{f"full-{policy}": partial(run, partial(full, policy), 3) for policy in POLICIES},
-    "stalls": partial(run, stalls, 2),
-    "restarts": partial(run, restarts, 2),
+    "stalls": partial(run, stalls, 2, keeps_results=True),
     "lagging-proxy": partial(run, proxy_failover, 2),
-    "lagging-sentinel": partial(run, sentinel_failover, 1),
-    "lagging-cluster": partial(run, cluster_failover, 2),
     "fleet-outages": partial(run, fleet, 2),
+    **{name: partial(run, *set_up, keeps_results=name in USUAL) for name, set_up in (LOSSY | USUAL).items()},
+    **{
+        f"{name}-{life}": partial(run, *set_up, life=life)
+        for name, set_up in (LOSSY | USUAL).items()
+        for life in ("exiting", "aged")
+    },
 }

@@ -18,11 +18,13 @@ SetUp = Iterator[tuple[str, dict[str, Any], dict[str, Callable[[], None]]]]
 
 
 @contextlib.contextmanager
-def single_server() -> SetUp:
+def single_server(load: Load) -> SetUp:
     with contextlib.closing(Node('save ""', "appendonly yes")) as server:
 
-        def stall(seconds: float) -> None:
+        def stall(seconds: float, *methods: str) -> None:
             server.stop()
+            for method in methods:
+                load.ask(method)
             time.sleep(seconds)
             server.go_on()
 
@@ -33,15 +35,25 @@ def single_server() -> SetUp:
             server.start()
 
         stalls = {f"{seconds} s stall": partial(stall, seconds) for seconds in (0.5, 2)}
-        yield server.url, {"url": server.url}, stalls | {"restart": restart}
+        yield (
+            server.url,
+            {"url": server.url},
+            stalls | {"restart": restart, "bulk load": partial(stall, 2, "begin_bulk_load")},
+        )
 
 
 @contextlib.contextmanager
-def planned_failover() -> SetUp:
+def failover(outage_seconds: float, load: Load) -> SetUp:
+    """Without an outage, it is a planned failover. Otherwise the primary dies while both sites write many rows."""
     with Sentinels() as group:
 
         def fail_over() -> None:
             group.primary.wait_for(group.replica)
+            if outage_seconds:
+                load.ask("begin_writes")
+                time.sleep(3)
+                group.primary.kill()
+                time.sleep(outage_seconds)
             group.sentinels[0].ask("SENTINEL", "FAILOVER", group.SERVICE)
             poll(group.replica.is_primary, "the promotion")
 
@@ -59,8 +71,8 @@ def planned_failover() -> SetUp:
         )
 
 
-def run(set_up: Callable[[], Any], settings: Settings) -> Report:
-    with set_up() as (url, their_settings, faults), Load(settings.seed) as load:
+def run(set_up: Callable[[Load], Any], settings: Settings) -> Report:
+    with Load(settings.seed) as load, set_up(load) as (url, their_settings, faults):
         add = partial(load.add, workload="site:Site", workers=4, rate=1000 if settings.is_long else 100)
         add("ours", url=url, BACKEND=OURS)
         add("django-redis", BACKEND=THEIRS, **their_settings)
@@ -73,9 +85,9 @@ def run(set_up: Callable[[], Any], settings: Settings) -> Report:
             fault()
             # Recovery has done its harm by then, if it does any. The calls after it reach nearly every visitor.
             time.sleep(STALENESS)
-            load.wait_for_calls(200, "requests after the fault", lambda call: not call.error)
+            load.wait_for_calls(300, "requests after the fault", lambda call: not call.error)
             misses = {(call.client, call.key) for call in load.history.calls[first:] if call.failed and not call.error}
-            for kind in ("session", "counter"):
+            for kind in ("session", "cookie", "counter"):
                 losses[f"{kind}s lost, {name}"] = Counter(client for client, key in misses if key.startswith(kind))
         load.ask("finish")
         report = Report(load, Oracle(load.history.calls))
@@ -85,4 +97,8 @@ def run(set_up: Callable[[], Any], settings: Settings) -> Report:
     return report
 
 
-SCENARIOS = {"django-outages": partial(run, single_server), "django-failover": partial(run, planned_failover)}
+SCENARIOS = {
+    "django-outages": partial(run, single_server),
+    "django-failover": partial(run, partial(failover, 0)),
+    "django-long-failover": partial(run, partial(failover, 15)),
+}

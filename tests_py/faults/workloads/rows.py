@@ -1,12 +1,16 @@
 """Computed results: writers change rows of a database and invalidate them, and readers read them through the cache."""
 
+import json
+import math
 import mmap
 import random
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from faults.oracle import STALENESS
 from faults.workloads import Workload, run_blocking
@@ -24,6 +28,8 @@ REST_SECONDS = (STALENESS + 3, STALENESS + 6)
 WRITERS = ("writer-0", "writer-1")
 # No entry expires during a run, so expiry hides no old row.
 TTL_SECONDS = 600
+# How long an exiting writer works, and how many keys an aged one has invalidated before. Those fill its journal.
+LIFE_SECONDS, AGED_KEYS = 1, 60_000
 
 
 def kind_of(row: int) -> str:
@@ -35,15 +41,21 @@ def key_of(row: int) -> str:
 
 
 class Rows(Workload):
-    """A client named in `WRITERS` writes, and any other reads. A value is a version and when it was computed."""
+    """A client named in `WRITERS` writes, and any other reads. A value is a version and when it was computed.
 
-    def __init__(self, *args: Any, **settings: Any) -> None:
-        super().__init__(*args, **settings)
+    life: an "exiting" writer leaves its work to a series of short processes. An "aged" one starts with a full journal.
+    """
+
+    def __init__(self, life: Literal["exiting", "aged"] | None = None, **settings: Any) -> None:
+        super().__init__(**settings)
+        self._life, self._settings = life, settings
+        if life == "aged":
+            self.cache.remove_many(f"{self.name}:{number:011}" for number in range(AGED_KEYS))
         # The database is a shared file. Each cell is one aligned 8-byte store, so there are no locks.
         with (Path.cwd().parent / "database").open("a+b") as file:
-            file.truncate(2 * 8 * len(ROWS))
+            file.truncate(4 * 8 * len(ROWS))
             cells = memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
-        self._updates, self._selected_at = cells[: len(ROWS)], cells[len(ROWS) :]
+        self._updates, self._selected_at, self._due, self._awaits_computation = (cells[at::4] for at in range(4))
         self._reads, self._invalidations = zip(*map(self.calls_for, ROWS), strict=True)
         self._durations = random.Random(f"{self.seed} {self.name}")
 
@@ -97,7 +109,22 @@ class Rows(Workload):
         return version, time.monotonic()
 
     async def work(self, number: int, chance: random.Random) -> None:
-        await (self._write if self.name in WRITERS else self._read)(chance)
+        if self._life == "exiting":
+            self._run_short_writers(chance)
+        else:
+            await (self._write if self.name in WRITERS else self._read)(chance)
+
+    def _run_short_writers(self, chance: random.Random) -> None:
+        while not self.is_over.is_set():
+            settings = json.dumps(self._settings | {"seed": chance.getrandbits(32)})
+            command = [sys.executable, "-m", "faults.client", "rows:Rows", settings]
+            subprocess.run(command, input=b"work_and_exit\n", stdout=subprocess.DEVNULL, check=True)
+
+    def work_and_exit(self) -> None:
+        self.start()
+        time.sleep(LIFE_SECONDS)
+        self.finish()
+        sys.exit()
 
     async def _read(self, chance: random.Random) -> None:
         async for _ in self.turns(chance):
@@ -109,20 +136,19 @@ class Rows(Workload):
     async def _write(self, chance: random.Random) -> None:
         """Changes each row after its rest. That causes a miss, and a slow row changes again during that computation."""
         rows = ROWS[WRITERS.index(self.name) :: len(WRITERS)]
-        due = {row: time.monotonic() + chance.uniform(1, REST_SECONDS[1]) for row in rows}
-        awaits_computation = {row: 0.0 for row in rows if row in SLOW_ROWS}
+        for row in rows:
+            self._due[row] = self._due[row] or time.monotonic() + chance.uniform(1, REST_SECONDS[1])
         async for _ in self.turns(chance):
             for row in rows:
-                if self._selected_at[row] > awaits_computation.get(row, float("inf")):
-                    del awaits_computation[row]
+                if row in SLOW_ROWS and self._selected_at[row] > self._awaits_computation[row]:
+                    self._awaits_computation[row] = math.inf
                     self._change(row)
-                elif time.monotonic() > due[row]:
+                elif time.monotonic() > self._due[row]:
                     self._change(row)
-                    if row in SLOW_ROWS:
-                        awaits_computation[row] = time.monotonic()
+                    self._awaits_computation[row] = time.monotonic()
                 else:
                     continue
-                due[row] = time.monotonic() + chance.uniform(*REST_SECONDS)
+                self._due[row] = time.monotonic() + chance.uniform(*REST_SECONDS)
 
     def _change(self, row: int) -> None:
         self._updates[row] += 1

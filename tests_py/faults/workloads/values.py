@@ -127,9 +127,11 @@ class SharedValues(Values):
         seconds = time.monotonic() + EPOCH_OFFSET - (self.CLOCK_SECONDS if by_clock else age)
         microseconds = int(seconds * 1e6)
         rank, timestamp = 2 * microseconds + (action == "remove"), None if by_clock else microseconds
-        with self.log.call(action, keys, rank=rank, is_lower_bound=by_clock) as outcomes:
+        padding = "x" * chance.choice([0, 10, 100, 1_000, 30_000])
+        with self.log.call(
+            action, keys, rank=rank, is_lower_bound=by_clock, is_large=len(padding) > 16_000
+        ) as outcomes:
             if action == "put":
-                padding = "x" * chance.choice([0, 10, 100, 1_000, 30_000])
                 items = {key: (key, rank, padding) for key in keys}
                 refused = self.cache.put_many(items, timestamp, write_quorum=quorum)
             else:

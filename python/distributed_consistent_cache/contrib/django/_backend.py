@@ -31,6 +31,7 @@ from . import _operations as operations
 from ._outages import get_after_miss, is_strict, is_strict_entry, run_strictly
 from ._patterns import compile_pattern, escape
 from ._scans import delete_matching, scan
+from ._sessions import wrap_session_engine
 from ._settings import TrackedShared, shared_cache
 from ._transactions import watch_connections
 
@@ -101,6 +102,7 @@ class Cache(BaseCache):
         super().__init__(params)
         self._shared = shared_cache(location, params.get("OPTIONS", {}))
         self._is_strict = is_strict_entry(location, params)
+        wrap_session_engine()
         self._reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
         self.failures = self._shared.failures
         methods = ("make_key", "validate_key", "make_and_validate_key")

@@ -18,6 +18,7 @@ from django.conf import settings
 from ..._core import NoLiveNodeError
 from .._misses import UNREACHABLE, confirm_misses
 from . import _operations as operations
+from ._sessions import SESSION_ENGINE, note_unreachable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping
@@ -27,7 +28,6 @@ _WAIT_SECONDS: Final = 8.0
 # A call to a server that is marked down sends nothing, so frequent tries cost the server nothing.
 _PAUSE_SECONDS: Final = 0.05
 
-_SESSION_ENGINE: Final = "django.contrib.sessions.backends.cache"
 _SESSION_PREFIX: Final = "django.contrib.sessions.cache"
 # These sessions are copies of database rows.
 _CACHED_DB_PREFIX: Final = "django.contrib.sessions.cached_db"
@@ -44,7 +44,7 @@ def is_strict_entry(location: object, params: Mapping[str, Any]) -> bool:
     for name, value in params.get("OPTIONS", {}).items():
         if name.lower() == "ignore_exceptions":
             return not value
-    if not settings.configured or settings.SESSION_ENGINE != _SESSION_ENGINE:
+    if not settings.configured or settings.SESSION_ENGINE != SESSION_ENGINE:
         return False
     # Django does not tell a backend its alias. Of two equal entries, neither counts as that of the sessions.
     own = {**params, "LOCATION": location, "BACKEND": None}
@@ -96,9 +96,10 @@ async def run_strictly(
     while True:
         try:
             return await operation(confirming, *args)
-        except retry_on:
+        except retry_on as error:
             # A test may have frozen the clock.
             if max(time.monotonic() - began, slept) >= seconds:
+                note_unreachable(error)
                 raise
         await confirming.driver.pause(_PAUSE_SECONDS)
         slept += _PAUSE_SECONDS

@@ -46,7 +46,12 @@ pub(super) enum Fault {
         client: usize,
         for_us: u64,
     },
+    /// A client is killed, and another starts.
     RestartClient(usize),
+    /// A client ends normally, and another starts.
+    ExitClient(usize),
+    /// A client has run for so long that its journal drops what it has now.
+    AgeClient(usize),
     /// A shard's replica receives no more writes, so the next failover loses them.
     Lag(usize),
     /// A shard's primary writes a snapshot.

@@ -4,6 +4,7 @@
 
 use super::fault::{Fault, Outage};
 use super::nodes::{Kind, Node, Nodes, SENTINELS};
+use crate::remote::protocol::durability::Replication;
 use crate::simulation::servers::call::pick;
 use crate::simulation::servers::network::{Event, Network};
 
@@ -46,7 +47,7 @@ impl Network<Nodes> {
             }
             Fault::Slow { shard, by_us, for_us } => {
                 self.oracle.disturb_shard(shard);
-                self.oracle.losses.hinder(None, self.end_of(for_us));
+                self.oracle.losses.slow_down(shard, self.end_of(for_us));
                 self.slow.insert(self.nodes.truth.primaries[shard], (by_us, self.end_of(for_us)));
             }
             Fault::Gossip(node) if self.nodes.is_running(node, now_us) || now_us >= self.faults_end_us => {
@@ -54,7 +55,7 @@ impl Network<Nodes> {
             }
             Fault::Gossip(node) => self.schedule(300_000, Fault::Gossip(node)),
             Fault::MoveEndpoint => self.nodes.endpoint = self.nodes.truth.primaries[0],
-            Fault::FreezeClient { .. } | Fault::RestartClient(_) => {}
+            Fault::FreezeClient { .. } | Fault::RestartClient(_) | Fault::ExitClient(_) | Fault::AgeClient(_) => {}
         }
     }
 
@@ -122,7 +123,7 @@ impl Network<Nodes> {
         server.start(run);
         // From Redis 7 on, the snapshot of a primary with replicas names its replication id and offset.
         if self.events.chance.permille(500) {
-            server.replication = continued;
+            server.replication = continued.map(|of| Replication { is_reloaded: true, ..of });
         }
         self.lose_writes(node, saved_us);
     }

@@ -39,8 +39,12 @@ pub(super) struct Entry {
     pub(super) outcome: Outcome,
     /// When its call returned, or `u64::MAX`.
     pub(super) returned_us: u64,
+    /// Its client has ended normally, and logged no error.
+    pub(super) is_delivered: bool,
     /// If it failed: how far another client's clock may be ahead of all that its own has seen. Its retry goes by timestamps.
     pub(super) unseen_us: u64,
+    /// It is a put that failed before its client had a server's time, so it cannot be dated.
+    pub(super) is_undated: bool,
     /// The TTL that it sets. 0 for a tagged value, which may become a miss at any time.
     pub(super) ttl_ms: Option<u64>,
     /// The earliest time that its client's clock showed during the call.

@@ -1,7 +1,7 @@
 //! The oracle's record of lost writes, and the limits of the guarantee that `docs/promises.md` states for them.
 //!
-//! An invalidation that failed, or that a server has lost, is in force only through its client's journal. That client must
-//! still run, and must be able to reach the server.
+//! An invalidation that failed, or that a server has lost, is in force through its client's journal, or through an epoch. Either
+//! needs a client that can reach the server.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +30,8 @@ pub(super) struct Losses {
     marker_evictions_us: Vec<u64>,
     /// When each shard last failed over.
     failed_over_us: BTreeMap<usize, u64>,
+    /// A shard, and until when its primary answers slowly.
+    slow: Vec<(usize, u64)>,
     /// A client, or `None` for all, and until when it is frozen, partitioned or delayed.
     hindered: Vec<(Option<usize>, u64)>,
 }
@@ -53,12 +55,20 @@ impl Losses {
     /// A primary has evicted its clear marker. It is missing until a client that knows it stores it again.
     pub(super) fn evict_marker(&mut self, at_us: u64) {
         self.marker_evictions_us.push(at_us);
-        self.hinder(None, at_us);
     }
 
     /// When the marker of this clear may first have been evicted.
     pub(super) fn marker_evicted_us(&self, clear: Span) -> Option<u64> {
         self.marker_evictions_us.iter().copied().find(|&at_us| at_us >= clear.began_us)
+    }
+
+    /// Whether a clear marker that was evicted may still be missing at this time.
+    pub(super) fn may_lack_marker(&self, now_us: u64) -> bool {
+        self.marker_evictions_us.iter().any(|&at_us| now_us <= at_us + REPEAT_US)
+    }
+
+    pub(super) fn slow_down(&mut self, shard: usize, until_us: u64) {
+        self.slow.push((shard, until_us));
     }
 
     pub(super) fn hinder(&mut self, client: Option<usize>, until_us: u64) {
@@ -86,8 +96,9 @@ impl Losses {
     }
 
     /// Whether a client that had to repeat an invalidation from `since_us` on may have been kept from that until `now_us`.
-    pub(super) fn is_hindered(&self, client: usize, since_us: u64, now_us: u64) -> bool {
+    pub(super) fn is_hindered(&self, client: usize, shards: u64, since_us: u64, now_us: u64) -> bool {
         let is_in_the_way = |until_us| until_us + REPEAT_US >= since_us && now_us <= until_us + REPEAT_US;
         self.hindered.iter().any(|&(of, until_us)| of.is_none_or(|of| of == client) && is_in_the_way(until_us))
+            || self.slow.iter().any(|&(shard, until_us)| shards >> shard & 1 == 1 && is_in_the_way(until_us))
     }
 }

@@ -53,7 +53,9 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
 
     let (mut world, end_us) = (World::new(network, clients), faults_end_us + RECOVERY_US + 2 * TIMEOUT_US);
     world.run_until(end_us);
-    if world.result().is_ok() && world.tasks.unfinished() > world.plans.len() {
+    // Each client has a background task, and an exit may still be waiting for a replica.
+    let exits = world.plans.len() - world.processes.borrow().len();
+    if world.result().is_ok() && world.tasks.unfinished() > world.plans.len() + exits {
         world.network.borrow_mut().oracle.violate("D6", end_us, "a call has not returned".to_owned());
     }
     let log = world.network.borrow_mut().log.take();

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use crate::embedded::runtime::simulated::Chance;
+use crate::remote::protocol::durability::Replication;
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::request::{Hello, Request, Response, SlotReport};
 use crate::remote::protocol::slot::{SLOTS, Slot};
@@ -167,6 +168,10 @@ impl Nodes {
             }
             Request::Time => Response::Time(server.clock_us(clock_us)),
             Request::Memory => Response::Memory(None),
+            Request::Replication => {
+                Response::Replication(server.replication.map(|of| Replication { replicas: 1, ..of }))
+            }
+            Request::Wait { .. } => Response::Number(Some(self.all[node].lagging.is_none().into())),
             Request::Slots => Response::Slots(Box::new(self.slot_report(view))),
             Request::PrimaryEpoch(_) => Response::PrimaryEpoch(view.epoch),
             Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(self.address_of(view, 0))),

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | D1 | A read returns only a value that was put under its key. |
 //! | D2 | A read returns no value that a due change supersedes. |
-//! | D3 | A read reports no miss if due puts supersede every remove, clear and failed put, and every TTL that has ended. |
+//! | D3 | A read reports no miss if due puts that the server has kept supersede every remove, clear and TTL that has ended. |
 //! | D4 | No call fails on slots whose shards had no fault. Migrations, or one planned failover in a cluster, are no fault. |
 //! | D5 | No such call takes as long as the timeout, so it has not waited for another shard. |
 //! | D6 | Every call succeeds from 2 s after the last fault. A quarantine ends at most 1.5 s later. |
@@ -16,7 +16,6 @@
 
 use super::history::{Entry, Found, Outcome};
 use super::losses::{BOUND_US, Losses};
-use super::nodes::Kind;
 use super::plan::Plan;
 use crate::near;
 use crate::remote::protocol::keyspace::Keyspace;
@@ -34,6 +33,8 @@ const QUARANTINE_US: u64 = 1_500_000;
 struct ClientState {
     staleness_us: u64,
     started_us: u64,
+    /// When its journal last dropped its entries.
+    aged_us: u64,
     frozen_until_us: u64,
     /// The highest epoch that a Sentinel has reported to it.
     epoch: u64,
@@ -41,6 +42,8 @@ struct ClientState {
     misled_us: Option<u64>,
     /// How far the fastest server clock that it has seen is ahead.
     fastest_us: Option<i64>,
+    /// When it first received a server's time.
+    dated_us: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -67,7 +70,6 @@ pub(super) struct Oracle {
     /// The shards that had a failover, as bits.
     failed_over: u64,
     has_faults: bool,
-    is_cluster: bool,
     /// How far the servers' clocks differ.
     skew_us: u64,
     fastest_us: i64,
@@ -104,7 +106,6 @@ impl Oracle {
                 .collect(),
             disturbed: if plan.lost_permille > 0 { u64::MAX } else { 0 },
             failed_over: 0,
-            is_cluster: nodes.kind == Kind::Cluster,
             has_faults: plan.events.iter().any(|(_, event)| matches!(event, Event::Fault(_))),
             recovered_us: plan.faults_end_us + RECOVERY_US,
         }
@@ -147,7 +148,18 @@ impl Oracle {
 
     pub(super) fn restart_client(&mut self, client: usize, now_us: u64) {
         let state = &mut self.clients[client];
-        *state = ClientState { started_us: now_us, epoch: 0, fastest_us: None, ..*state };
+        *state = ClientState { started_us: now_us, epoch: 0, fastest_us: None, dated_us: None, ..*state };
+    }
+
+    /// A client that began to exit at `began_us` has ended.
+    pub(super) fn exit_client(&mut self, client: usize, began_us: u64, is_delivered: bool) {
+        let started_us = self.clients[client].started_us;
+        let own = self.history.iter_mut().filter(|of| of.span.client == client && of.span.began_us >= started_us);
+        own.filter(|entry| entry.returned_us < began_us).for_each(|entry| entry.is_delivered = is_delivered);
+    }
+
+    pub(super) fn age_client(&mut self, client: usize, now_us: u64) {
+        self.clients[client].aged_us = now_us;
     }
 
     /// A client has received a Sentinel's epoch.
@@ -156,7 +168,8 @@ impl Oracle {
     }
 
     /// A client has received a server's time.
-    pub(super) fn learn_clock(&mut self, client: usize, ahead_us: i64) {
+    pub(super) fn learn_clock(&mut self, client: usize, ahead_us: i64, now_us: u64) {
+        self.clients[client].dated_us.get_or_insert(now_us);
         self.clients[client].fastest_us = self.clients[client].fastest_us.max(Some(ahead_us));
     }
 
@@ -176,7 +189,9 @@ impl Oracle {
             span: Span { client, began_us: started.began_us, ended_us: started.began_us },
             outcome: Outcome::Unknown,
             returned_us: u64::MAX,
+            is_delivered: false,
             unseen_us: 0,
+            is_undated: false,
             ttl_ms: if started.marker.is_some() { Some(0) } else { started.ttl_ms },
             client_ms: started.client_ms,
         });
@@ -195,6 +210,8 @@ impl Oracle {
         (entry.span, entry.outcome, entry.returned_us) = (span, outcome, span.ended_us);
         if outcome == Outcome::Failed {
             entry.unseen_us = self.clients[span.client].fastest_us.map_or(0, |us| us.abs_diff(self.fastest_us));
+            entry.is_undated =
+                self.clients[span.client].dated_us.is_none_or(|at_us| span.began_us <= at_us + TIMEOUT_US);
         }
         entry.client_ms = entry.client_ms.min(client_ms);
         let (change, keys) = (entry.change, entry.key.clone().map_or_else(|| self.keys.clone(), |key| vec![key]));
@@ -256,17 +273,12 @@ impl Oracle {
         self.history.iter().filter(move |entry| entry.key.as_ref().is_none_or(|of| of == key))
     }
 
-    /// The changes that a read must reflect, in the order in which they began.
-    fn due(&self, read: Span, key: &[u8]) -> impl DoubleEndedIterator<Item = &Entry> {
+    /// The changes that a read must reflect, in the order in which they began. `is_result`: it has found a computed result.
+    fn due(&self, read: Span, key: &[u8], is_result: bool) -> impl DoubleEndedIterator<Item = &Entry> {
         let client = self.clients[read.client];
         let is_misled = client.misled_us.is_some_and(|at_us| read.began_us <= at_us + client.staleness_us);
-        // A new client can read from a primary before any clear marker has reached it, if shards do not answer.
-        let may_lack_marker = self.is_cluster && self.disturbed != 0 && read.began_us < self.recovered_us;
         let shards = self.range(key).shards;
         self.changes_of(key).filter(move |entry @ Entry { change, span, .. }| {
-            if may_lack_marker && *change == Change::Clear && span.began_us < client.started_us {
-                return false;
-            }
             let is_own = span.client == read.client && span.began_us >= client.started_us;
             let is_old = span.ended_us + client.staleness_us < read.began_us;
             // A failed change is written by its retry, at some later time.
@@ -275,7 +287,7 @@ impl Oracle {
                 _ if entry.outcome == Outcome::Unknown || matches!(change, Change::Add | Change::Touch) => false,
                 // A client can read a promoted server before its heartbeat shows the loss.
                 _ if is_own && self.losses.lost_us(written, shards).is_none() => span.ended_us < read.began_us,
-                Some(from_us) => is_old && self.is_repeated(*span, from_us, read),
+                Some(from_us) => is_old && self.is_repeated(entry, from_us, read, shards, is_result),
                 None => is_old,
             };
             is_due && !is_misled
@@ -292,17 +304,24 @@ impl Oracle {
     }
 
     /// Whether a read must reflect a change that had to be repeated from `from_us` on.
-    fn is_repeated(&self, change: Span, from_us: u64, read: Span) -> bool {
-        let reader = self.clients[read.client];
+    fn is_repeated(&self, entry: &Entry, from_us: u64, read: Span, shards: u64, is_result: bool) -> bool {
+        let (change, reader, writer) = (entry.span, self.clients[read.client], self.clients[entry.span.client]);
         // A hit in the near cache may have been read this early.
         let fetched_us = read.began_us.saturating_sub(reader.staleness_us);
-        // A client that connects or resumes after an outage does not know of it, and quarantines nothing.
+        // A failed change waits for its retry, and a client that connects or resumes meanwhile does not know of the outage.
         let awake_us = reader.started_us.max(if change.client == read.client { 0 } else { reader.frozen_until_us });
-        let is_unaware = awake_us > 0 && fetched_us < awake_us + BOUND_US;
+        let is_unaware = entry.outcome == Outcome::Failed && awake_us > 0 && fetched_us < awake_us + BOUND_US;
+        // Without a journal, a stored value stays as the server has it.
+        let is_known = match writer.started_us <= change.began_us {
+            true => is_result || writer.aged_us < change.began_us,
+            false => is_result && entry.is_delivered,
+        };
+        let lacks_marker = entry.change == Change::Clear && !is_result && self.losses.may_lack_marker(fetched_us);
         change.ended_us + BOUND_US < read.began_us
-            && self.clients[change.client].started_us <= change.began_us
-            && !self.losses.is_hindered(change.client, from_us, fetched_us)
+            && is_known
+            && !self.losses.is_hindered(change.client, shards, from_us, fetched_us)
             && !is_unaware
+            && !lacks_marker
     }
 
     fn judge_value(&self, read: Span, key: &[u8], value: &[u8]) -> Option<(&'static str, String)> {
@@ -327,8 +346,20 @@ impl Oracle {
         // A change cannot outrank a value from a faster clock that its server had lost, and that a later failover brings back.
         let lost_us = self.losses.lost_us(put.span, self.range(key).shards);
         let is_unseen = |newer: &Entry| lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
-        let margin_us = |newer: &Entry| if is_unseen(newer) { self.skew_us } else { newer.unseen_us };
-        let newer = self.due(read, key).find(|newer| newer.supersedes(put, margin_us(newer)))?;
+        // A put that raised leaves a stored value that it cannot show to be older, as with plain Redis.
+        let is_cautious = |newer: &Entry| {
+            (newer.change, newer.outcome) == (Change::Put, Outcome::Failed)
+                && put.change != Change::Fill
+                && key != MARKER
+        };
+        let margin_us = |newer: &Entry| match is_cautious(newer) {
+            true if newer.is_undated => read.ended_us,
+            true => self.skew_us + TIMEOUT_US,
+            false if is_unseen(newer) => self.skew_us,
+            false => newer.unseen_us,
+        };
+        let newer =
+            self.due(read, key, put.change == Change::Fill).find(|newer| newer.supersedes(put, margin_us(newer)))?;
         Some(("D2", format!("the value of {:?}, after {:?} {:?}", put.span, newer.change, newer.span)))
     }
 
@@ -346,10 +377,16 @@ impl Oracle {
             (0, true) => RECOVERY_US,
             _ => AHEAD_MAX_MS * 1000 + TIMEOUT_US,
         };
-        let put =
-            self.due(read, key).rfind(|entry| entry.change == Change::Put && entry.outcome == Outcome::Acknowledged)?;
         let shards = self.range(key).shards;
-        if self.losses.is_evicted_since(key, put.span.began_us) || self.losses.has_lost_since(put.span.began_us, shards)
+        // A put that the server has lost leaves the value before it. A key that has migrated can be lost with any age.
+        let is_kept = |entry: &&Entry| {
+            entry.change == Change::Put
+                && entry.outcome == Outcome::Acknowledged
+                && self.losses.lost_us(entry.span, shards).is_none()
+        };
+        let put = self.due(read, key, false).rfind(is_kept)?;
+        if self.losses.is_evicted_since(key, put.span.began_us)
+            || self.range(key).migrated_us.is_some() && self.losses.has_lost_since(put.span.began_us, shards)
         {
             return None;
         }
@@ -365,8 +402,8 @@ impl Oracle {
             {
                 false
             }
-            // A put that fails invalidates its key later. One that is replayed hides the value that it replaces.
-            Change::Put if self.has_faults && other.span.ended_us >= read.began_us => false,
+            // A put of a marker that is still running may fail, which removes the marker.
+            Change::Put if key == MARKER && self.has_faults && other.span.ended_us >= read.began_us => false,
             Change::Fill
                 if skew_us > 0 && other.span.began_us < put.span.began_us && !put.supersedes(other, skew_us) =>
             {
@@ -376,7 +413,8 @@ impl Oracle {
                 other.returned_us < read.began_us || other.span.began_us == other.span.ended_us
             }
             Change::Put if skew_us > 0 && other.span.began_us < put.span.began_us => put.supersedes(other, skew_us),
-            Change::Put => other.is_settled() || self.disturbed == 0 && !self.has_faults,
+            // A failed put of a marker removes it.
+            Change::Put => other.is_settled() || self.disturbed == 0 && !self.has_faults || key != MARKER,
             Change::Remove => put.supersedes(other, skew_us),
             Change::Clear => put.supersedes(other, clear_grace_us + self.skew_us),
             Change::Fill | Change::Add | Change::Touch | Change::Increment => true,

@@ -58,6 +58,7 @@ impl Plan {
                 plan.lost_permille = if chance.permille(150) { 1 + chance.below(60) } else { 0 };
             }
         }
+        plan.add_lives(&mut Chance::new(seed ^ 0x11FE));
         let calls = workload.calls(seed, plan.clients.len(), &plan.keys, START_US..faults_end_us + RECOVERY_US);
         plan.events.extend(calls.into_iter().map(|(at_us, client, call)| (at_us, Event::Call(client, call))));
         plan
@@ -99,6 +100,16 @@ impl Plan {
             let calls =
                 [Call::Get { keys: self.keys.clone() }, Call::put(&self.keys[index(chance, keys)], None, false)];
             self.events.extend(calls.map(|call| (recovered_us, Event::Call(client, call))));
+        }
+    }
+
+    /// In half of the runs, clients end normally or fill their journals.
+    fn add_lives(&mut self, chance: &mut Chance) {
+        for _ in 0..pick(chance, &[0, 0, 2, 6]) {
+            let (at_us, client) =
+                (START_US + chance.below(self.faults_end_us - START_US), index(chance, self.clients.len()));
+            self.events
+                .push((at_us, Event::Fault(pick(chance, &[Fault::ExitClient(client), Fault::AgeClient(client)]))));
         }
     }
 

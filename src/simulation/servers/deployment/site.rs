@@ -62,7 +62,11 @@ impl Site for Nodes {
             network.oracle.learn_epoch(client, epoch);
         }
         if let Some(&Response::Time(time_us)) = reply.responses.get(1) {
-            network.oracle.learn_clock(client, time_us.cast_signed() - network.clock_us().cast_signed());
+            network.oracle.learn_clock(
+                client,
+                time_us.cast_signed() - network.clock_us().cast_signed(),
+                network.events.now_us(),
+            );
         }
     }
 
@@ -144,6 +148,17 @@ impl Simulator for Nodes {
                 network.oracle.restart_client(client, now_us);
                 drop(network);
                 world.restart_client(client);
+            }
+            Fault::ExitClient(client) => {
+                drop(network);
+                world.exit_client(client, Fault::RestartClient(client), move |network, is_delivered| {
+                    network.oracle.exit_client(client, now_us, is_delivered);
+                });
+            }
+            Fault::AgeClient(client) => {
+                network.oracle.age_client(client, now_us);
+                drop(network);
+                world.age_client(client);
             }
             _ => network.apply(fault),
         }

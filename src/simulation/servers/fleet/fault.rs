@@ -23,6 +23,10 @@ pub enum Fault {
     Partition(usize, usize, bool),
     /// A client dies in the middle of its calls, and a new one starts.
     Die(usize),
+    /// A client ends normally, and a new one starts.
+    Exit(usize),
+    /// A client's journal drops what it has now.
+    Age(usize),
     /// A client is suspended for this many microseconds, without noticing.
     Freeze(usize, u64),
     /// A client adds a new server.
@@ -57,7 +61,13 @@ impl Fault {
             | Self::Evicting(server, _)
             | Self::Slow(server, _)
             | Self::Partition(_, server, _) => Some(server),
-            Self::Die(_) | Self::Freeze(..) | Self::Join(_) | Self::Leave(..) | Self::Dismiss(..) => None,
+            Self::Die(_)
+            | Self::Exit(_)
+            | Self::Age(_)
+            | Self::Freeze(..)
+            | Self::Join(_)
+            | Self::Leave(..)
+            | Self::Dismiss(..) => None,
         }
     }
 }

@@ -37,6 +37,8 @@ impl Simulator for Nodes {
                 world.plans[client].ahead_us = 0;
                 world.restart_client(client);
             }
+            Fault::Exit(client) => world.exit_client(client, Fault::Die(client), |_, _| {}),
+            Fault::Age(client) => world.age_client(client),
             Fault::Freeze(client, us) => world.tasks.freeze(client, world.now_us() + us),
             _ => match fault.server().filter(|&server| server < world.network.borrow().nodes.all.len()) {
                 Some(server) => world.network.borrow_mut().apply(fault, server, world.plans.len()),

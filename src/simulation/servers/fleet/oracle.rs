@@ -48,7 +48,7 @@ pub(super) struct Oracle {
     /// When a value was last acknowledged, or when its computation began.
     ended_us: BTreeMap<Vec<u8>, u64>,
     acknowledged: BTreeMap<Vec<u8>, Vec<Acknowledged>>,
-    /// The newest write of each key that failed. Its retry removes older values.
+    /// The newest remove of each key that failed, or put of a marker. Its retry removes older values.
     failed: BTreeMap<Vec<u8>, Option<Version>>,
     /// Every value that was ever put, with its keys.
     put: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
@@ -142,7 +142,7 @@ impl Oracle {
         });
     }
 
-    /// A write failed.
+    /// A remove failed, or the put of a marker.
     pub(super) fn note_failure(&mut self, key: &[u8], version: Version) {
         let newest = self.failed.entry(key.to_vec()).or_default();
         *newest = Some(version).max(*newest);

@@ -175,7 +175,7 @@ fn plan(
         }
         // Clock skew is set at the start.
         8 => {}
-        9 => fault(from_us, Fault::Die(client)),
+        9 => fault(from_us, [Fault::Die, Fault::Exit, Fault::Age][(from_us % 3) as usize](client)),
         10 => fault(from_us, Fault::Freeze(client, until_us.min(ends_us) - from_us)),
         _ => {
             let change = if chance.permille(500) { Fault::Join(client) } else { Fault::Leave(client, server) };

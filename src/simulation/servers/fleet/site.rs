@@ -11,7 +11,7 @@ use crate::remote::fleet::Fleet;
 use crate::remote::protocol::request::Response;
 use crate::remote::protocol::transport::TransportError;
 use crate::simulation::Violation;
-use crate::simulation::servers::call::{Change, Span, Started};
+use crate::simulation::servers::call::{Change, MARKER, Span, Started};
 use crate::simulation::servers::model::Server;
 use crate::simulation::servers::network::{Message, Network, SimulatedTransport, Site};
 use crate::simulation::servers::workload::{Checked, Ended, Process, Seen};
@@ -79,7 +79,9 @@ impl Checked for Nodes {
                 let began_us = has_reached_all.then_some(started.began_us);
                 oracle.acknowledge(&network, (key, Some(&started.value)), version, began_us);
             }
-            (Some(key), Err(_), Some(version)) if started.change != Change::Fill => oracle.note_failure(key, version),
+            (Some(key), Err(_), Some(version)) if started.change == Change::Remove || key == MARKER => {
+                oracle.note_failure(key, version)
+            }
             _ => {}
         }
     }

@@ -21,7 +21,8 @@ impl Server {
             | Request::ReadMarker(number)
             | Request::SetSweep(number, _)
             | Request::ReadEpoch(number)
-            | Request::SetEpoch(number, _)
+            | Request::SetEpoch(number, ..)
+            | Request::Mark(number)
             | Request::ReadHistory(number)
             | Request::SetHistory(number, _)
             | Request::ProbeWrite(number) => memory.metadata(*number).is_some(),

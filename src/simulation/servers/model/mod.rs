@@ -16,7 +16,7 @@ use crate::embedded::runtime::simulated::Chance;
 use crate::model::hash::KeyHash;
 use crate::model::version::Version;
 use crate::remote::fleet::topology::Topology;
-use crate::remote::protocol::durability::{Persistence, Replication, StoredEpoch};
+use crate::remote::protocol::durability::{EpochReport, Persistence, Replication};
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{
@@ -38,7 +38,7 @@ struct Metadata {
     cleared: Option<Header>,
     sweep: Option<Sweep>,
     history: Option<u64>,
-    epoch: Option<StoredEpoch>,
+    epoch: EpochReport,
     /// The promotion that the last heartbeat found.
     promoted_from: Option<(u64, u64)>,
     caught_up: BTreeMap<MemberId, u64>,
@@ -90,6 +90,8 @@ pub struct Server {
     pub is_full: bool,
     /// It reports that it is full, but accepts writes, because it evicts.
     pub is_evicting: bool,
+    /// How many keys it has evicted.
+    pub evictions: u64,
     /// The limit on hints for one other member.
     pub hints_max: u64,
     /// How far its clock is ahead, in microseconds.
@@ -142,6 +144,7 @@ impl Server {
 
     /// Evicts a random key: a record, the metadata, hints, the membership record or the leases.
     pub fn evict(&mut self, chance: &mut Chance) {
+        self.evictions += 1;
         let memory = &mut self.memory;
         match chance.below(12) {
             0 => memory.metadata = None,
@@ -248,8 +251,15 @@ impl Server {
             Request::ReadHistory(number) => {
                 return Response::History(self.memory.metadata(number).and_then(|of| of.history));
             }
-            Request::ReadEpoch(number) => return Response::Epoch(self.memory.metadata(number).and_then(|of| of.epoch)),
-            Request::SetEpoch(number, epoch) => self.memory.metadata_mut(number).epoch = Some(epoch),
+            Request::ReadEpoch(number) => {
+                return Response::Epoch(self.memory.metadata(number).map(|of| of.epoch).unwrap_or_default());
+            }
+            Request::SetEpoch(number, epoch, quarantined_us) => {
+                let fields = &mut self.memory.metadata_mut(number).epoch;
+                (fields.stored, fields.quarantined_us) = (Some(epoch), quarantined_us);
+            }
+            Request::Mark(number) => self.memory.metadata_mut(number).epoch.watermark += 1,
+            Request::Evictions => return Response::Number(Some(self.evictions)),
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
             Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
