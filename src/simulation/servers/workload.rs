@@ -357,6 +357,8 @@ impl<S: Checked> Process<S> {
         let left_us = self.network.borrow().faults_end_us.saturating_add(RECOVERY_US).saturating_sub(started.began_us);
         self.backend().transport().wait(compute_us.min(left_us), || false).await;
         S::end_computation(self, &started);
+        // The TTL counts from now, and the clock may step back before the value is stored.
+        let started = Started { client_ms: started.client_ms.max(self.backend().now_ms()), ..started };
         if started.marker.is_some() {
             self.client.extend_marker(
                 &mut fill,

@@ -53,6 +53,10 @@ fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<
 
     let (mut world, end_us) = (World::new(network, clients), faults_end_us + RECOVERY_US + 2 * TIMEOUT_US);
     world.run_until(end_us);
+    if world.tasks.unfinished() > world.plans.len() {
+        // A read may be waiting for the end of a quarantine.
+        world.run_until(end_us + oracle::QUARANTINE_US);
+    }
     // Each client has a background task, and an exit may still be waiting for a replica.
     let exits = world.plans.len() - world.processes.borrow().len();
     if world.result().is_ok() && world.tasks.unfinished() > world.plans.len() + exits {

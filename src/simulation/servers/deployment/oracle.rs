@@ -27,7 +27,7 @@ use crate::simulation::servers::network::{EPOCH_US, Event, TIMEOUT_US};
 use crate::simulation::servers::workload::RECOVERY_US;
 
 /// The longest quarantine of a server.
-const QUARANTINE_US: u64 = 1_500_000;
+pub(super) const QUARANTINE_US: u64 = 1_500_000;
 
 #[derive(Clone, Copy, Default)]
 struct ClientState {
@@ -343,9 +343,11 @@ impl Oracle {
         if let Some(Entry { change, span, .. }) = self.changes_of(key).find(is_during) {
             return Some(("D7", format!("the fill of {:?}, which was late for {change:?} {span:?}", put.span)));
         }
-        // A change cannot outrank a value from a faster clock that its server had lost, and that a later failover brings back.
+        // A change cannot outrank a value from a faster clock that its server had lost or evicted, and that a later
+        // failover or a replay brings back.
         let lost_us = self.losses.lost_us(put.span, self.range(key).shards);
-        let is_unseen = |newer: &Entry| lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
+        let is_evicted = self.losses.is_evicted_since(key, put.span.began_us);
+        let is_unseen = |newer: &Entry| is_evicted || lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
         // A put that raised leaves a stored value that it cannot show to be older, as with plain Redis.
         let is_cautious = |newer: &Entry| {
             (newer.change, newer.outcome) == (Change::Put, Outcome::Failed)
