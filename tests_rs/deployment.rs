@@ -132,6 +132,11 @@ fn undecided_epoch_is_no_failure_of_a_healthy_shard() {
 }
 
 #[test]
+fn failed_put_removes_no_stored_value() {
+    passes_in_full(&[178, 343, 440, 529, 981, 1_275, 2_323]);
+}
+
+#[test]
 fn migrating_metadata_key_starts_no_quarantine() {
     passes_in_full(&[6_752, 14_205]);
 }

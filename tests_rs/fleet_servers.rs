@@ -17,7 +17,7 @@ use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::connect::Options;
 use distributed_consistent_cache::remote::fleet::Fleet;
 use distributed_consistent_cache::remote::fleet::topology::Topology;
-use distributed_consistent_cache::remote::protocol::durability::StoredEpoch;
+use distributed_consistent_cache::remote::protocol::durability::{EpochReport, StoredEpoch};
 use distributed_consistent_cache::remote::protocol::edit::{Change, Claim, Edit};
 use distributed_consistent_cache::remote::protocol::member::{MemberId, State};
 use distributed_consistent_cache::remote::protocol::record::{Header, Record};
@@ -68,8 +68,9 @@ fn ask(chance: &mut Chance) -> Request<'static> {
         16 if chance.permille(300) => Request::SetHistory(number, chance.bits()),
         16 if chance.permille(300) => Request::ReadHistory(number),
         16 if chance.permille(300) => {
-            Request::SetEpoch(number, StoredEpoch { history_id: chance.bits(), began_us: chance.bits() })
+            Request::SetEpoch(number, StoredEpoch { history_id: chance.bits(), began_us: chance.bits() }, chance.bits())
         }
+        16 if chance.permille(300) => Request::Mark(number),
         16 if chance.permille(300) => Request::ReadEpoch(number),
         0 => Request::Read(key.into()),
         1 => Request::Head(key.into()),
@@ -236,6 +237,7 @@ fn shown(answer: &Response) -> String {
         Response::Heartbeat(heartbeat) => {
             format!("{:?} {:?} {:?} {:?}", heartbeat.filled, heartbeat.missed, heartbeat.topology, heartbeat.cleared)
         }
+        Response::Epoch(report) => format!("{:?}", EpochReport { connection_id: 0, ..*report }),
         other => format!("{other:?}"),
     }
 }
