@@ -327,14 +327,14 @@ class _Fill:
     def timestamp(self) -> int:
         """The timestamp for the value."""
     def set(
-        self, cache: Cache[Any], value: Any, timestamp: int, ttl: float | None, tags: list[tuple[str, int]]
+        self, cache: Cache[Any], value: Any, timestamp: int, ttl: float | None, stamps: list[tuple[str, int]]
     ) -> None:
-        """Serializes the value to store. Each tag is a name and the timestamp of
-        its marker. Raises as `Cache.put` does.
+        """Serializes the value to store. Each stamp is the key and the timestamp
+        of a marker. Raises as `Cache.put` does.
         """
-    def extend_marker(self, key: str, least: float, ttl: float) -> bool:
-        """When the value is stored, gives a marker the TTL `ttl` if it has less
-        than `least`. Returns False if the caller must do that.
+    def extend_markers(self, markers: Sequence[str], least: float, ttl: float) -> list[str]:
+        """When the value is stored, gives each marker the TTL `ttl` if it has less
+        than `least`. Returns the markers for which the caller must do that.
         """
     def abandon(self) -> None:
         """Ends the fill without storing a value and without waiting for a server.
@@ -547,6 +547,7 @@ class Cache(Generic[_Value]):
         tags: Iterable[str] = (),
         copy: bool | None = None,
         verify: float = 0.0,
+        inherit: bool = True,
     ) -> _Result:
         """Return the value of a key. On a miss, store and return `factory()`.
 
@@ -575,6 +576,9 @@ class Cache(Generic[_Value]):
         each TTL is randomly shortened. negative_ttl: the TTL when the value is
         None. tags: names for invalidating values together; see `clear_tag`.
         copy: as in `get`.
+
+        inherit: with True, whatever invalidates a memoized or computed result
+        that the factory uses also invalidates this value. See also `add_tags`.
 
         verify: the share of hits, such as 0.01, for which the caller runs the
         factory too and compares. This finds forgotten invalidations: a value
@@ -611,6 +615,7 @@ class Cache(Generic[_Value]):
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
         copy: bool | None = None,
         verify: float = 0.0,
+        inherit: bool = True,
     ) -> MemoizedCoroutine[_Given, _Result]:
         """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
         `@cache.memoize` for the cache's default_ttl.
@@ -667,6 +672,7 @@ class Cache(Generic[_Value]):
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
         copy: bool | None = None,
         verify: float = 0.0,
+        inherit: bool = True,
     ) -> Memoized[_Given, _Result]: ...
     @overload
     def memoize(
@@ -687,6 +693,7 @@ class Cache(Generic[_Value]):
         tags: Iterable[str] | Callable[..., Iterable[str]] = (),
         copy: bool | None = None,
         verify: float = 0.0,
+        inherit: bool = True,
     ) -> _Memoize: ...
     def set(self, key: str, value: _Value, ttl: _Seconds | None = None) -> bool:
         """Store a value: `put` with the cache's clock as the timestamp.
@@ -766,6 +773,25 @@ class Cache(Generic[_Value]):
         >>> users.get("ada")
         (None, -1)
         """
+    def add_tags(self, *tags: str) -> None:
+        """Add tags to the value that the caller is computing on this cache, and
+        so to the results that use it. Outside a computation it does nothing.
+
+        Use it for tags that are known only after the source was read. The value
+        is not stored if one of them was cleared during the computation. On
+        servers, neither is the first value of a new tag. Raises TypeError
+        unless each tag is a str.
+
+        >>> @cache.memoize(ttl=60)
+        ... def brand_of(product):
+        ...     cache.add_tags("brand:acme")
+        ...     return "Acme"
+        >>> brand_of("tea"), cache.clear_tag("brand:acme")
+        ('Acme', None)
+        >>> brand_of.key_for("tea") in cache
+        False
+        """
+
     def clear_tag(self, tag: str) -> None:
         """Invalidate all computed values with this tag, with a single write.
 
@@ -778,18 +804,6 @@ class Cache(Generic[_Value]):
         12
         >>> cache.clear_tag("shop"), cache.get("price:7")
         (None, (None, -1))
-        """
-    def _put_tagged(
-        self,
-        key: str,
-        value: Any,
-        timestamp: _Int,
-        ttl: _Seconds | None,
-        tags: list[tuple[str, int]],
-        executor: _Conversations | None = None,
-    ) -> bool:
-        """Writes a value with tags. Each tag is a name and the timestamp of
-        its marker entry, which invalidating the tag replaces.
         """
     def compare_and_put(
         self,
@@ -1011,6 +1025,31 @@ class Cache(Generic[_Value]):
         met. An unreadable value is its SerializationError. After a
         successful add, the timestamp is the new one.
         """
+    def _count_recording(self, change: int, recording: Callable[[], object]) -> None:
+        """Counts a computation that begins (1) or ends (-1). While one runs,
+        Python code makes the calls for which `recording()` is not None.
+        """
+
+    def _stamps_of(self, keys: list[str], executor: _Conversations | None = None) -> Any:
+        """Returns the timestamp, the remaining seconds and the stamps of each
+        key's value, or None. It does not count as a read.
+        """
+
+    def _mark_keys(self, used: list[tuple[str, int | None]], ttl: float, executor: _Conversations | None = None) -> Any:
+        """Returns the stamp of each key's marker, which is created with this TTL
+        if needed. Each key has the timestamp of the value that was used, or
+        None. The result is None if that value may have been invalidated.
+        """
+
+    def _invalidate_dependents(self, key: str, executor: _Conversations | None = None) -> Any:
+        """Invalidates the results that have used a key, and leaves its value."""
+
+    @property
+    def _last_tag_clear(self) -> int | None:
+        """The timestamp of the last clear of any tag. None on servers, where
+        that is unknown.
+        """
+
     def _last_writes(self, keys: list[str], executor: _Conversations | None = None) -> Any:
         """Returns a list and the timestamp of the last clear, or -1. For each key,
         the list has the timestamp of its last write, or -1, and whether that
@@ -2215,7 +2254,8 @@ class Explanation:
     @property
     def reason(self) -> str | None:
         """The reason for a miss: "never_seen", "removed", "expired", "evicted",
-        "superseded", "owner_down" or "not_synced"; on servers also
+        "invalidated" (by a dependency, which `sentence` names), "superseded",
+        "owner_down" or "not_synced"; on servers also
         "server_down", "cold" (needs resync) or "behind" (lagging); or "quorum"
         if too few replicas respond. None for a hit.
         """

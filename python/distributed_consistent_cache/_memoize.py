@@ -15,12 +15,13 @@ from itertools import count
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
+from ._compute.dependencies import inheriting
 from ._compute.function_results import FunctionResults
 from ._compute.generations import ROOT, Path, Purpose, find_path
-from ._compute.get_or_compute import read, recompute, resolve, unwrap
+from ._compute.get_or_compute import read, recompute, resolve
 from ._compute.policy import NEVER_FRESH, Policy, parse_tags
-from ._compute.refresh import Call
-from ._compute.sync_driver import SyncDriver, run_sync
+from ._compute.runner import Call, run_async, run_sync
+from ._compute.sync_driver import SyncDriver
 from ._core import Cache, CacheError, _BoundMemo, _Memo, _NoHit
 from ._hints import unexpected_keyword
 from ._keys.calls import KeyBuilder, parse_ignore
@@ -163,11 +164,10 @@ class Memoized(_Memo, Generic[_Params, _Result]):
                 self._use_plan(plan)
         return plan is not None
 
-    def _resume(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Continue a call that the native base class could not answer."""
-        return unwrap(run_sync(self._resolve(text, no_hit, args, kwargs)))
+    _run = staticmethod(run_sync)
 
     async def _resolve(self, text: str, no_hit: _NoHit, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Continue a call that the native base class could not answer. That passes this coroutine to `_run`."""
         driver, names = self._driver, self._namespace
         path = await find_path(driver, names, Purpose.FILL, no_hit.markers) if names else ROOT
         key = path.prefix + text
@@ -177,6 +177,9 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         is_hit, results = found[1] >= 0 and not has_written(self._cache), self._results
         if is_hit and not results.is_surely_valid(path, found[1]):
             is_hit = await results.is_valid(driver, path, key, found[1])
+        if is_hit and (outer := inheriting(self._cache)) is not None:
+            may_change = not self._policy.serves_any_hit
+            await outer.add_hits(driver, {key: found}, path, self._key_builder.prefix, may_change=may_change)
         if not is_hit:
             next(self._misses)
         elif self._policy.serves_any_hit and not self._policy.verify:
@@ -231,7 +234,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """Call the function now, then store and return its result."""
-        result: _Result = unwrap(run_sync(self._refresh(self._driver, Call(self._function, *args, **kwargs))))
+        result: _Result = run_sync(self._refresh(self._driver, Call(self._function, *args, **kwargs)))
         return result
 
     def invalidate_all(self) -> Any:
@@ -285,7 +288,7 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
     async def _await(self, text: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the result of a call. The native base class returns this coroutine from a call."""
         found = self._find(text)
-        return unwrap(await self._resolve(text, found, args, kwargs)) if type(found) is _NoHit else found
+        return await run_async(self._resolve(text, found, args, kwargs)) if type(found) is _NoHit else found
 
     async def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
         """See `Memoized.invalidate`."""
@@ -293,7 +296,7 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
 
     async def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """See `Memoized.refresh`."""
-        result: _Result = unwrap(await self._refresh(self._driver, Call(self._function, *args, **kwargs)))
+        result: _Result = await run_async(self._refresh(self._driver, Call(self._function, *args, **kwargs)))
         return result
 
     async def invalidate_all(self) -> int:

@@ -9,8 +9,8 @@ import pickle  # noqa: F401 - the native module needs it for its first put
 from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
-from ._compute import cas, markers
-from ._compute.get_or_compute import resolve_many, resume, unwrap
+from ._compute import cas, dependencies, markers
+from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache
@@ -63,8 +63,8 @@ def delete(self: Cache[Any], key: str) -> bool:
 
 
 def _compute(self: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
-    """Continue a `get_or_compute` that the native method could not answer."""
-    return unwrap(run_sync(resume(SyncDriver(self), key, factory, no_hit, options)))
+    """Continue a `get_or_compute` that the native method could not answer. That runs it with `_run_computation`."""
+    return resume(SyncDriver(self), key, factory, no_hit, options)
 
 
 def get_or_compute_many(
@@ -94,7 +94,7 @@ def get_or_compute_many(
     {'a': 1}
     """
     policy = Policy.of_batch(ttl, tags, **options)
-    values: dict[str, Any] = unwrap(run_sync(resolve_many(SyncDriver(self), keys, factory, policy)))
+    values: dict[str, Any] = run_sync(resolve_many(SyncDriver(self), keys, factory, policy))
     return values
 
 
@@ -192,6 +192,7 @@ def memoize(
     tags: Iterable[str] | Callable[..., Iterable[str]] = (),
     copy: bool | None = None,
     verify: float = 0.0,
+    inherit: bool = True,
     **unknown: Never,
 ) -> Any:
     """Cache the results of a function: `@cache.memoize(ttl=60)`, or a bare
@@ -240,6 +241,7 @@ def memoize(
         "negative_ttl": negative_ttl,
         "copy": copy,
         "verify": verify,
+        "inherit": inherit,
     }
     return memoizer(self, (), function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
 
@@ -258,6 +260,29 @@ def clear_tag(self: Cache[Any], tag: str) -> None:
     (None, (None, -1))
     """
     run_sync(markers.invalidate(SyncDriver(self), markers.tag_key(tag)))
+
+
+def add_tags(self: Cache[Any], *tags: str) -> None:
+    """Add tags to the value that the caller is computing on this cache, and
+    so to the results that use it. Outside a computation it does nothing.
+
+    Use it for tags that are known only after the source was read. The value
+    is not stored if one of them was cleared during the computation. On
+    servers, neither is the first value of a new tag. Raises TypeError
+    unless each tag is a str.
+
+    >>> @cache.memoize(ttl=60)
+    ... def brand_of(product):
+    ...     cache.add_tags("brand:acme")
+    ...     return "Acme"
+    >>> brand_of("tea"), cache.clear_tag("brand:acme")
+    ('Acme', None)
+    >>> brand_of.key_for("tea") in cache
+    False
+    """
+    names = [markers.stored_tag(tag) for tag in tags]
+    if (computation := dependencies.running(self)) is not None:
+        computation.tags.update(dict.fromkeys(names))
 
 
 def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:
@@ -286,9 +311,10 @@ def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
 _set_attribute.__name__ = "__setattr__"
 
 _METHODS: tuple[Callable[..., Any], ...] = (
-    *(set, get_value, delete, _compute, get_or_compute_many, memoize, mapping, clear_tag),
+    *(set, get_value, delete, _compute, get_or_compute_many, memoize, mapping, clear_tag, add_tags),
     *(add, replace, incr, pop, get_and_touch, _set_attribute),
 )
 for _method in _METHODS:
     setattr(Cache, _method.__name__, _method)
 setattr(Cache, from_url.__name__, staticmethod(from_url))
+setattr(Cache, "_run_computation", staticmethod(run_sync))  # noqa: B010 - the stub does not declare it

@@ -12,8 +12,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
 
 from ._compute import cas, markers
-from ._compute.get_or_compute import resolve_many, resume, unwrap
+from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import NEVER_FRESH, Policy
+from ._compute.runner import run_async
 from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
@@ -205,6 +206,7 @@ class AsyncCache(Generic[_Value]):
         tags: Iterable[str] = (),
         copy: bool | None = None,
         verify: float = 0.0,
+        inherit: bool = True,
     ) -> _Result: ...
     @overload
     async def get_or_compute(
@@ -222,6 +224,7 @@ class AsyncCache(Generic[_Value]):
         tags: Iterable[str] = (),
         copy: bool | None = None,
         verify: float = 0.0,
+        inherit: bool = True,
     ) -> _Result: ...
     async def get_or_compute(
         self,
@@ -238,6 +241,7 @@ class AsyncCache(Generic[_Value]):
         tags: Iterable[str] = (),
         copy: bool | None = None,
         verify: float = 0.0,
+        inherit: bool = True,
     ) -> Any:
         """See `Cache.get_or_compute`.
 
@@ -251,8 +255,8 @@ class AsyncCache(Generic[_Value]):
             return outcome
         options: dict[str, Any] = {"ttl": ttl, "stale": stale, "refresh_ahead": refresh_ahead, "on_error": on_error}
         options |= {"timeout": timeout, "jitter": jitter, "negative_ttl": negative_ttl, "tags": tags, "copy": copy}
-        options["verify"] = verify
-        return unwrap(await resume(self._driver(), key, factory, outcome, options))
+        options |= {"verify": verify, "inherit": inherit}
+        return await run_async(resume(self._driver(), key, factory, outcome, options))
 
     async def get_or_compute_many(
         self,
@@ -268,7 +272,7 @@ class AsyncCache(Generic[_Value]):
         factory: a coroutine function, or one that returns at once.
         """
         policy = Policy.of_batch(ttl, tags, **options)
-        values: dict[str, _Value] = unwrap(await resolve_many(self._driver(), keys, factory, policy))
+        values: dict[str, _Value] = await run_async(resolve_many(self._driver(), keys, factory, policy))
         return values
 
     @overload
@@ -320,16 +324,9 @@ class AsyncCache(Generic[_Value]):
             return self.cache._end_fills(fills)
         return await self._drivers.current().call(self.cache._end_fills, fills)
 
-    async def _put_tagged(
-        self, key: str, value: _Value, timestamp: int, ttl: float | None, tags: list[tuple[str, int]]
-    ) -> bool:
-        """Store a value whose tags became known only after it was computed."""
-        tags = [(markers.stored_tag(tag), stamp) for tag, stamp in tags]
-        for tag, _ in tags:
-            await markers.outlast(self._driver(), markers.tag_key(tag), ttl)
-        if self._drivers is None:
-            return self.cache._put_tagged(key, value, timestamp, ttl, tags)
-        return await self._drivers.current().call(self.cache._put_tagged, key, value, timestamp, ttl, tags)
+    def add_tags(self, *tags: str) -> None:
+        """See `Cache.add_tags`. It does not wait, so it is not awaited."""
+        self.cache.add_tags(*tags)
 
     async def clear_tag(self, tag: str) -> None:
         """See `Cache.clear_tag`."""

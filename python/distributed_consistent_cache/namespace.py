@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 from . import _verbs  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
 from ._compute import generations, markers
 from ._compute.generations import Guess, Markers, Path, Purpose, find_path
-from ._compute.get_or_compute import resolve_many, resume, unwrap
+from ._compute.get_or_compute import resolve_many, resume
 from ._compute.policy import Policy, require_ttl
+from ._compute.runner import run_async
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, _NoHit, _Scope, _seconds
 from ._memoize import memoizer
@@ -112,8 +113,7 @@ class _NamespaceBase(_Scope):
         if method in _TTL_POSITIONS:
             position = _TTL_POSITIONS[method]
             ttl = args[position] if position is not None and position < len(args) else kwargs.get("ttl")
-            for marker in path.markers:
-                await markers.outlast(self._driver, marker, None if ttl is None else _seconds("ttl", ttl))
+            await markers.outlast(self._driver, path.markers, None if ttl is None else _seconds("ttl", ttl))
         first, prefixed = _BULK_ARGUMENTS.get(method, ("key", _prefixed))
         if args:
             args[0] = prefixed(path.prefix, args[0])
@@ -137,6 +137,10 @@ class _NamespaceBase(_Scope):
     def clear_tag(self, tag: str) -> Any:
         """See `Cache.clear_tag`: a tag is the same in all namespaces."""
         return self._root.clear_tag(tag)
+
+    def add_tags(self, *tags: str) -> None:
+        """See `Cache.add_tags`."""
+        self._root.add_tags(*tags)
 
     def memoize(self, *args: Any, **kwargs: Any) -> Any:
         """See `Cache.memoize`."""
@@ -195,11 +199,11 @@ class _SyncNamespace(_NamespaceBase):
     def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
         """See `Cache.get_or_compute`."""
         found = self._find_fresh(key, options)
-        return unwrap(run_sync(self._compute(key, factory, found, options))) if type(found) is _NoHit else found
+        return run_sync(self._compute(key, factory, found, options)) if type(found) is _NoHit else found
 
     def get_or_compute_many(self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any) -> Any:
         """See `Cache.get_or_compute_many`."""
-        return unwrap(run_sync(self._get_or_compute_many(keys, factory, options)))
+        return run_sync(self._get_or_compute_many(keys, factory, options))
 
     def clear(self, timestamp: Any = None) -> int | None:
         """Invalidate all its entries with one write. See `Cache.clear`."""
@@ -272,13 +276,13 @@ class _AsyncNamespace(_NamespaceBase):
     async def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
         """See `AsyncCache.get_or_compute`."""
         found = self._find_fresh(key, options)
-        return unwrap(await self._compute(key, factory, found, options)) if type(found) is _NoHit else found
+        return await run_async(self._compute(key, factory, found, options)) if type(found) is _NoHit else found
 
     async def get_or_compute_many(
         self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any
     ) -> Any:
         """See `AsyncCache.get_or_compute_many`."""
-        return unwrap(await self._get_or_compute_many(keys, factory, options))
+        return await run_async(self._get_or_compute_many(keys, factory, options))
 
     async def clear(self, timestamp: Any = None) -> int | None:
         """See `Namespace.clear`."""

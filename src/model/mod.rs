@@ -16,6 +16,7 @@ pub mod ids;
 pub mod key;
 pub mod known;
 pub mod lifetime;
+pub mod marker;
 pub mod node_set;
 pub mod shown;
 pub mod tokens;

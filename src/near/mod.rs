@@ -70,6 +70,8 @@ pub struct Near {
     changes: Box<[AtomicU32]>,
     /// How often the cache was flushed.
     emptied: AtomicU32,
+    /// Like `emptied`, but counted at the end of a flush.
+    flushed: AtomicU32,
     /// Hits are valid until this time, by the caller's clock.
     trusted_until_us: AtomicU64,
     /// A fingerprint of the servers that are up, if all their invalidations arrive. If `None`, frequent flushes keep
@@ -123,6 +125,7 @@ impl Near {
             node: ReadMostly::new(empty_node(settings.bytes)),
             changes: (0..CHANGE_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
             emptied: AtomicU32::new(0),
+            flushed: AtomicU32::new(0),
             trusted_until_us: AtomicU64::new(0),
             tracked_servers: Mutex::new(None),
             lent_bytes: AtomicUsize::new(0),
@@ -248,6 +251,8 @@ impl Near {
     pub fn invalidate(&self, key: Key<'_>) {
         self.change_counter(key.hash()).fetch_add(1, Ordering::SeqCst);
         let was_here = self.node.lock().let_go(key);
+        // Again, for a reader that has taken a fingerprint in between and still found the entry.
+        self.change_counter(key.hash()).fetch_add(1, Ordering::SeqCst);
         if was_here {
             self.invalidated.fetch_add(1, Ordering::Relaxed);
         }
@@ -259,7 +264,15 @@ impl Near {
         let fresh = empty_node(self.settings.bytes);
         // Free the old node outside the lock, because it may be large.
         let old = std::mem::replace(&mut *self.node.lock(), fresh);
+        self.flushed.fetch_add(1, Ordering::SeqCst);
         drop(old);
+    }
+
+    /// A number that changes with each invalidation of a key with one of these hashes. Take it before reading those keys.
+    #[inline]
+    pub fn fingerprint(&self, hashes: impl Iterator<Item = KeyHash>) -> u32 {
+        let changes = hashes.map(|hash| self.change_counter(hash).load(Ordering::SeqCst));
+        changes.fold(self.flushed.load(Ordering::SeqCst), u32::wrapping_add)
     }
 
     /// Sets how long the near cache may serve hits.

@@ -6,6 +6,9 @@ use serde::Serialize;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::store::Found;
 
+/// The reason for the miss of a value whose tag or other dependency was invalidated.
+pub const INVALIDATED: &str = "invalidated";
+
 /// What a read of a key would return, and why.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Explanation {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedStr;
 use pyo3::types::{PyBool, PyList};
 
 use super::asyncio::executor::LoopExecutor;
@@ -25,6 +26,7 @@ use crate::embedded::runtime::embedded::Embedded;
 use crate::model::error::{Error, Need};
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
+use crate::model::marker;
 use crate::model::version::Timestamp;
 use crate::remote::client;
 use crate::remote::engine::Servers;
@@ -69,21 +71,23 @@ impl Fill {
 
 #[pymethods]
 impl Fill {
-    /// Serializes the value to store. Each tag is a name and the timestamp of
-    /// its marker. Raises as `Cache.put` does.
+    /// Serializes the value to store. Each stamp is the key and the timestamp
+    /// of a marker. Raises as `Cache.put` does.
     fn set(
         &self,
         cache: &Bound<'_, Cache>,
         value: &Bound<'_, PyAny>,
         timestamp: &Bound<'_, PyAny>,
         ttl: Option<&Bound<'_, PyAny>>,
-        tags: Vec<(String, u64)>,
+        stamps: Vec<(PyBackedStr, u64)>,
     ) -> PyResult<()> {
         let (handle, timestamp, ttl) = (cache.get().handle()?, convert::timestamp(timestamp)?, convert::ttl(ttl)?);
         let encoded = handle.format.encode(value)?;
         let value = encoded.value()?;
         let value = (shortage::joined(Need::Value, &[value.bytes()]).map_err(raise)?, value.form());
-        let tags = tags::write(tags.iter().map(|(name, stamp)| (&**name, Timestamp::new(*stamp).unwrap_or_default())));
+        let tags = tags::write(
+            stamps.iter().map(|(marker, stamp)| (marker.as_bytes(), Timestamp::new(*stamp).unwrap_or_default())),
+        );
         let computed = Computed { value, timestamp, lifetime: handle.store().lifetime(ttl), tags };
         if let Some((_, slot)) = &mut *self.state.lock() {
             *slot = Some(computed);
@@ -91,18 +95,26 @@ impl Fill {
         Ok(())
     }
 
-    /// When the value is stored, gives a marker the TTL `ttl` if it has less
-    /// than `least`. Returns False if the caller must do that.
-    fn extend_marker(
+    /// When the value is stored, gives each marker the TTL `ttl` if it has less
+    /// than `least`. Returns the markers for which the caller must do that.
+    fn extend_markers<'py>(
         &self,
-        key: &Bound<'_, PyAny>,
-        least: &Bound<'_, PyAny>,
-        ttl: &Bound<'_, PyAny>,
-    ) -> PyResult<bool> {
-        let (key, least, ttl) = (convert::key(key)?, convert::ttl(Some(least))?, convert::ttl(Some(ttl))?);
-        let mut state = self.state.lock();
-        let Some((Open::Server(servers, fill), _)) = &mut *state else { return Ok(false) };
-        Ok(servers.client.extend_marker(fill, key, least, ttl))
+        mut markers: Vec<Bound<'py, PyAny>>,
+        least: &Bound<'py, PyAny>,
+        ttl: &Bound<'py, PyAny>,
+    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
+        let (least, ttl) = (convert::ttl(Some(least))?, convert::ttl(Some(ttl))?);
+        let keys = markers.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?;
+        let are_done: Vec<bool> = match &mut *self.state.lock() {
+            Some((Open::Server(servers, fill), _)) => {
+                keys.iter().map(|&key| servers.client.extend_marker(fill, key, least, ttl)).collect()
+            }
+            // In the process, the marker of a key has no TTL.
+            _ => keys.iter().map(|key| marker::key_of(key.bytes()).is_some()).collect(),
+        };
+        let mut are_done = are_done.into_iter();
+        markers.retain(|_| are_done.next() == Some(false));
+        Ok(markers)
     }
 
     /// Ends the fill without storing a value and without waiting for a server.
@@ -213,7 +225,7 @@ impl Cache {
     }
 
     /// The time by which TTLs are measured, in milliseconds since 1970.
-    fn _ttl_clock_ms(&self) -> PyResult<u64> {
+    pub(super) fn _ttl_clock_ms(&self) -> PyResult<u64> {
         Ok(self.engine()?.store().lifetime(Ttl::For(Duration::from_millis(1))).expires_at_ms() - 1)
     }
 

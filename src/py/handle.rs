@@ -5,7 +5,7 @@
 //! held.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU32, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
@@ -121,6 +121,8 @@ pub(super) struct Cache {
     pub(super) background: Option<Arc<Background>>,
     /// Memoized calls, `get_or_compute` and namespaces skip the native hit path, because Python code must see them.
     pub(super) memoizes_in_python: AtomicBool,
+    /// How many computations are recording their dependencies.
+    pub(super) recordings: AtomicIsize,
     pub(super) foreign_calls: ForeignCalls,
 }
 
@@ -175,6 +177,7 @@ impl Cache {
             generation,
             background,
             memoizes_in_python: AtomicBool::new(false),
+            recordings: AtomicIsize::new(0),
             foreign_calls: ForeignCalls::new(),
         })
     }

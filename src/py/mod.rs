@@ -14,6 +14,7 @@ mod calls;
 mod connect;
 mod convert;
 mod credentials;
+mod dependencies;
 mod engine;
 mod errors;
 mod events;

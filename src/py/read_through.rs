@@ -181,7 +181,7 @@ impl ReadThrough<'_> {
         seen: &mut Seen,
     ) -> PyResult<bool> {
         match self.levels {
-            _ if !Cache::reads_natively(cache) => Ok(false),
+            _ if !Cache::reads_natively(cache) || cache.get().is_recorded(cache.py()) => Ok(false),
             Some(levels) => levels.write_prefix(reader, text.insert(KeyText::new()), seen),
             None => Ok(true),
         }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: it changes nothing and does not affect LRU order.
 
-use super::backend::{Backend, Lookup, Replica};
+use super::backend::{Backend, Fetch, Lookup, Replica};
 use super::engine::Servers;
 use super::protocol::member::State;
 use super::protocol::monitoring::Monitoring;
@@ -10,11 +10,15 @@ use super::protocol::record::HEADER_BYTES;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::age;
 use crate::model::key::Key;
+use crate::model::value::Value;
 use crate::near::Usage;
 use crate::near::{Here, Near};
-use crate::observe::explained::{Explanation, OwnerReport};
+use crate::observe::explained::{Explanation, INVALIDATED, OwnerReport};
+use crate::store::tags::why_invalid;
 use crate::system::block_on::block_on;
 use crate::telemetry::counters::Miss;
+use crate::values::layout::tags_of;
+use crate::values::tags;
 
 impl Servers {
     /// Reports what each owner holds for a key, and what a read would return.
@@ -24,7 +28,11 @@ impl Servers {
     pub fn explain(&self, key: Key<'_>) -> Result<Explanation, Error> {
         let (owners, now_ms) = (block_on(self.client.inspect(key))?, self.backend().now_ms());
         let partition = self.backend().partition_of(key);
-        let (answer, reason, sentence) = match block_on(self.client.peek(key)) {
+        let found = block_on(self.client.peek(key));
+        let has_stamps = matches!(&found, Ok(Lookup::Hit(record)) if record.header.has_tags);
+        let invalid = has_stamps.then(|| block_on(self.why_invalid(key))).flatten();
+        let (answer, reason, sentence) = match found {
+            Ok(Lookup::Hit(_)) if invalid.is_some() => (Ok(None), Some(INVALIDATED), invalid.unwrap_or_default()),
             Ok(Lookup::Hit(record)) => {
                 let timestamp = record.header.version.timestamp;
                 (Ok(Some(timestamp)), None, format!("a get finds the value of timestamp {}", timestamp.get()))
@@ -46,6 +54,22 @@ impl Servers {
         }
         let near = self.client.near().map(|near| self.explain_near(near, key));
         Ok(Explanation { partition, owners, answer, reason, sentence, near })
+    }
+
+    /// Names the dependency that has invalidated a key's value.
+    async fn why_invalid(&self, key: Key<'_>) -> Option<String> {
+        let backend = self.backend();
+        let Lookup::Hit(record) = backend.read_many(&[key], Fetch::Value, None).await.pop()?.ok()?.lookup else {
+            return None;
+        };
+        let stamps = tags::read(tags_of(Value::stored(&record.value, record.header.form)))?;
+        let markers: Vec<_> = stamps.iter().map(|(marker, _)| Key::stored(marker)).collect();
+        let found =
+            backend.read_many(&markers, Fetch::Header, None).await.into_iter().map(|read| match read.ok()?.lookup {
+                Lookup::Hit(record) => Some(record.header.version.timestamp),
+                Lookup::Miss(_) => None,
+            });
+        why_invalid(&stamps, found)
     }
 
     fn explain_near(&self, near: &Near, key: Key<'_>) -> String {

@@ -45,7 +45,7 @@ impl Store for Servers {
     }
 
     fn keep_current(&self, key: Key<'_>, seen: Timestamp, stored: Value<'_>) -> bool {
-        block_on(self.client.keep_if_current(key, seen, stored))
+        block_on(self.client.keep_if_current(&[(key, seen, stored)])) == [true]
     }
 
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {

@@ -72,8 +72,12 @@ pub trait Store: Library + Send + Sync {
 
     /// Whether no tag of a value was invalidated since its computation began.
     fn is_current(&self, stored: Value<'_>) -> bool {
-        let read = |marker: &[u8]| self.read(Key::new(marker).ok()?, true, None, &mut |_, _| {}).ok().flatten();
-        tags::all_markers_match(stored, read)
+        tags::all_markers_match(stored, |marker| self.marker_timestamp(marker, true))
+    }
+
+    /// The timestamp of a marker, or `None` if it is missing or unreadable. `promote` counts the read as a use.
+    fn marker_timestamp(&self, marker: &[u8], promote: bool) -> Option<Timestamp> {
+        self.read(Key::new(marker).ok()?, promote, None, &mut |_, _| {}).ok()?
     }
 
     /// Writes a key, unless a newer version is known.

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import time
-from inspect import isawaitable, isbuiltin
+from inspect import isbuiltin
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from . import django_db
 from .driver import Driver
+from .runner import Invocation, run_async
 from .singleflight import Waiter
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ class _TaskWaiter(Waiter):
 
 
 class AsyncDriver(Driver):
-    """Implements `Driver` with an `AsyncCache`."""
+    """Implements `Driver` with an `AsyncCache`. A coroutine that may call a factory must run in `run_async`."""
 
     def __init__(self, async_cache: AsyncOperations) -> None:
         self.async_cache, self.cache = async_cache, async_cache.cache
@@ -104,8 +105,7 @@ class AsyncDriver(Driver):
         return await asyncio.to_thread(call)
 
     async def call(self, factory: Callable[[], Any]) -> Any:
-        value = factory()
-        return await value if isawaitable(value) else value
+        return await Invocation(factory)
 
     async def serialize(self, call: Callable[[], _Result]) -> _Result:
         try:
@@ -142,7 +142,10 @@ class AsyncDriver(Driver):
             await asyncio.to_thread(time.sleep, seconds)
 
     def spawn(self, run: Callable[[], Coroutine[Any, Any, None]], on_done: Callable[[], None]) -> bool:
-        task = asyncio.get_running_loop().create_task(run(), name="cache-refresh", context=contextvars.Context())
+        async def work() -> None:
+            await run_async(run())
+
+        task = asyncio.get_running_loop().create_task(work(), name="cache-refresh", context=contextvars.Context())
         _REFRESHES.add(task)
 
         def end(task: asyncio.Task[None]) -> None:

@@ -15,16 +15,18 @@ import contextlib
 import logging
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from .._core import CacheError, QuorumError, SerializationError
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written, repeat_at_end, suspended
 from . import markers
+from .dependencies import inheriting, invalidate_dependents
 from .fills import Fills
 from .nesting import Frame
 from .patience import Patience
+from .runner import Raised
 from .sharing import UNSHAREABLE, share, take
 from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
 
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 
     from .._core import _Fill
+    from .dependencies import Stamps
     from .driver import Driver
     from .policy import Policy
 
@@ -50,12 +53,6 @@ _BEFORE_ALL: Final = -1
 
 # The result for a key that the factory of a batch left out.
 ABSENT: Final = object()
-
-
-class Raised(NamedTuple):
-    """An exception from a factory. It is returned, because a coroutine would turn StopIteration into RuntimeError."""
-
-    error: Exception
 
 
 class Wanted:
@@ -98,6 +95,8 @@ class Computation:
         self._driver, self._compute, self._policy, self._may_be_absent = driver, compute, policy, may_be_absent
         self._singleflight = singleflight_of(driver.cache)
         self._frame = Frame(self._singleflight)
+        # The dependencies of the computation that this call is nested in.
+        self._outer = inheriting(driver.cache)
         self._results: dict[str, Any] = {}
         self._raised: Raised | None = None
 
@@ -124,18 +123,33 @@ class Computation:
             return {}
         # The call has been counted already, by its first read.
         self._tally(hits, "repeats", 1)
+        await self._pass_on_hits(hits)
         return hits
+
+    async def _pass_on_hits(self, hits: Mapping[str, tuple[Any, int]]) -> None:
+        if self._outer is not None:
+            policy = self._policy
+            await self._outer.add_hits(
+                self._driver, hits, policy.path, policy.function, may_change=not policy.serves_any_hit
+            )
+
+    def _pass_on(self, stamps: Stamps | None) -> None:
+        if self._outer is not None:
+            self._outer.add(None if stamps is None else stamps.items())
 
     async def run(self, wanted: list[Wanted]) -> dict[str, Any] | Raised:
         """Return a value or `ABSENT` for each key, or the factory's exception."""
         if wanted and has_written(self._driver.cache):
             return await self._compute_privately([one.key for one in wanted])
         frame, pause, has_slept = self._frame, _POLL_SECONDS, False
-        patience = Patience(self._driver, self._policy, is_nested=bool(frame.ancestors))
+        patience = Patience(self._driver, self._policy, is_nested=frame.parent is not None)
+        if wanted and self._outer is not None:
+            keys = [one.key for one in wanted]
+            await self._outer.add_misses(self._driver, keys, self._policy.path, self._policy.function)
         for one in wanted:
             one.waiter = self._driver.new_waiter()
             one.waiter.frame = frame
-            one.is_alone = bool(frame.ancestors) and not one.is_refresh and frame.reenters(one.key)
+            one.is_alone = not one.is_refresh and frame.reenters(one.key)
         try:
             pending = [one for one in wanted if not self._is_served_during_backoff(one)]
             while pending:
@@ -197,6 +211,7 @@ class Computation:
             elif type(outcome.value) is Raised:
                 if not self._policy.stale_on_error or not self._fall_back(one):
                     self._raised = outcome.value
+                    self._pass_on(outcome.stamps)
                     return []
             elif one.waiter.arrived >= outcome.started:
                 one.is_alone |= outcome.value is UNSHAREABLE
@@ -204,6 +219,7 @@ class Computation:
                 one.is_alone = True
             elif self._may_be_absent or value is not ABSENT:
                 self._results[one.key] = value
+                self._pass_on(outcome.stamps)
         return [one for one in pending if one.key not in self._results and not self._is_served_during_backoff(one)]
 
     def _is_served_during_backoff(self, one: Wanted) -> bool:
@@ -235,11 +251,11 @@ class Computation:
             )
         return True
 
-    def _complete(self, one: Wanted, value: Any, started: int, *, is_stored: bool) -> None:
+    def _complete(self, one: Wanted, value: Any, started: int, stamps: Stamps | None, *, is_stored: bool) -> None:
         self._results[one.key] = value
         # A follower reads a stored value from the cache. If it is gone by then, only an earlier arrival may use ours.
         if self._singleflight.has_followers(one.waiter, started if is_stored else math.inf):
-            outcome = Outcome(share(value), started, is_stored)
+            outcome = Outcome(share(value), started, is_stored, stamps)
         else:
             outcome = Outcome(None, _BEFORE_ALL, is_stored)
         self._singleflight.complete(one.key, one.waiter, outcome)
@@ -322,13 +338,14 @@ class Computation:
                 value, remaining = found[one.key][0], fills.remaining(one.key)
                 is_due = one.is_refresh and self._policy.needs_refresh(value, remaining)
                 if self._policy.is_fresh(value, remaining) and not is_due:
-                    self._complete(one, value, one.waiter.arrived, is_stored=True)
+                    self._complete(one, value, one.waiter.arrived, None, is_stored=True)
         return len(found) < len(present)
 
     async def _run_factory(self, keys: list[str], fills: Fills) -> Mapping[str, Any]:
         """Call the factory and serialize its values, which may run the queries of lazy ones."""
         with self._frame.computing(set(keys)), fills.reads:
-            values = await self._compute(keys)
+            with fills.dependencies.recording(self._driver.cache, len(keys)):
+                values = await self._compute(keys)
             await fills.stage(values)
         return values
 
@@ -347,7 +364,7 @@ class Computation:
             if fills.reads.is_dirty():
                 self._raised = Raised(error)
             else:
-                await self._fail(computing, error)
+                await self._fail(computing, error, fills)
             return
         finally:
             each_us = round((time.perf_counter() - began) * 1e6 / len(computing))
@@ -359,9 +376,12 @@ class Computation:
         timestamps = {one.key: fills.timestamp(one.key) for one in computing}
         # Followers get a value from a snapshot only through the cache, which rejects it if it is outdated.
         started = _BEFORE_ALL if any(fills.is_from_snapshot(one.key) for one in computing) else started
+        stamps = {one.key: await self._stamps_to_pass_on(one, fills) for one in computing}
         stored, lost = await fills.store()
+        stamps.update({key: None for key in lost if not fills.is_unstorable(key)})
         for one in computing:
-            self._complete(one, values.get(one.key, ABSENT), started, is_stored=one.key in stored)
+            self._pass_on(stamps[one.key])
+            self._complete(one, values.get(one.key, ABSENT), started, stamps[one.key], is_stored=one.key in stored)
         if not lost:
             return
         for key in lost:
@@ -375,7 +395,12 @@ class Computation:
             if timestamp >= timestamps[key]:
                 self._results[key] = value
 
-    async def _fail(self, computing: list[Wanted], error: Exception) -> None:
+    async def _stamps_to_pass_on(self, one: Wanted, fills: Fills) -> Stamps | None:
+        # For a value from a snapshot this may take a round trip, and followers get no such value.
+        is_unused = self._outer is None and fills.is_from_snapshot(one.key)
+        return None if is_unused else await fills.stamps_to_pass_on(one.key)
+
+    async def _fail(self, computing: list[Wanted], error: Exception, fills: Fills) -> None:
         """Handle the factory's exception.
 
         Serve older values where that is allowed, and otherwise keep it to be raised.
@@ -385,7 +410,10 @@ class Computation:
                 self._singleflight.back_off(one.key)
                 continue
             self._raised = Raised(error)
-            self._singleflight.fail(one.waiter, type(error), Outcome(self._raised, 0, is_stored=False))
+            # A caller that catches the exception depends on what has caused it.
+            stamps = await self._stamps_to_pass_on(one, fills)
+            self._pass_on(stamps)
+            self._singleflight.fail(one.waiter, type(error), Outcome(self._raised, 0, is_stored=False, stamps=stamps))
             if one.has_polled and not one.is_alone:
                 with contextlib.suppress(CacheError), suspended():
                     await self._driver.put(_failing_key(one.key), "", None, _FAILING_SECONDS)
@@ -400,9 +428,11 @@ class Computation:
         async with Fills(self._driver, self._policy) as fills:
             await fills.begin([key])
             await fills.read_markers()
+            before = await self._encoded(key) if fills.has_value(key) else None
             try:
                 values = await self._run_factory([key], fills)
             except Exception as error:  # noqa: BLE001 - raised again
+                self._pass_on(None)
                 return Raised(error)
             timestamp = fills.timestamp(key)
             if fills.reads.is_dirty():
@@ -413,4 +443,16 @@ class Computation:
                 self._count(key, "fills_lost")
                 # The caller counts on the older value being gone, even one that another fill has just stored.
                 await fills.remove_older(key, timestamp)
+            # The application refreshes after a change, so another value is an invalidation.
+            if before is None or before != await self._encoded(key):
+                await invalidate_dependents(self._driver, key)
+            await self._pass_on_hits({key: (values[key], timestamp)})
             return values[key]
+
+    async def _encoded(self, key: str) -> bytes | None:
+        """Return a key's value as it is stored, or None."""
+        with contextlib.suppress(CacheError):
+            value, timestamp = await self._driver.get(key)
+            self._tally([key], "repeats", int(timestamp >= 0))
+            return await self._driver.serialize(lambda: self._driver.cache._encoded(value)) if timestamp >= 0 else None
+        return None

@@ -6,7 +6,9 @@ thread, `async_driver.py` by suspending the calling task.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+
+from .._core import _Conversations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -15,9 +17,6 @@ if TYPE_CHECKING:
     from .singleflight import Waiter
 
 _Result = TypeVar("_Result")
-
-# The tags of a value, each with the timestamp that its entry had before the value was computed.
-TagStamps: TypeAlias = "list[tuple[str, int]]"
 
 
 class Driver(Protocol):
@@ -83,11 +82,15 @@ class Driver(Protocol):
     async def on_server(self, method: Callable[..., Any], *args: Any) -> Any:
         """Call a native method that a server decides in one round trip: see single_trip.py."""
 
+    async def native(self, method: Callable[..., Any], *args: Any) -> Any:
+        """Call a native method that works on every engine, and takes an event loop's executor."""
+        return await self.on_server(method, *args) if _Conversations.are_for(self.cache) else method(*args)
+
     async def in_thread(self, call: Callable[[], int]) -> int:
         """Make a slow call without blocking an event loop."""
 
     async def call(self, factory: Callable[[], Any]) -> Any:
-        """Call a factory and return its value."""
+        """Have the runner call a factory, and return its value. See runner.py."""
 
     async def serialize(self, call: Callable[[], _Result]) -> _Result:
         """Make a call that serializes values, and may be repeated. That runs the query of a lazy queryset."""

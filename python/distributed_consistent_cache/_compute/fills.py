@@ -1,7 +1,8 @@
 """Stores computed values so that they lose to every invalidation since their computation began.
 
 The native `_Fill` guards the key itself against a put, a remove or a clear. The markers of tags and functions are read
-before the factory runs and stored with the value. A namespace's generation is part of the key.
+before the factory runs and stored with the value. A namespace's generation is part of the key. The
+value also stores the stamps of what its factory has used (dependencies.py).
 
 A value that was read in a database transaction is as old as that transaction. It gets that older timestamp, and is not
 stored if one of its markers was cleared since. Serializing a value may read the database too, as with a lazy queryset.
@@ -11,6 +12,7 @@ So storing has two steps: `stage` serializes as part of the computation, and `st
 from __future__ import annotations
 
 import contextlib
+import math
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from .._core import CacheError
@@ -18,13 +20,15 @@ from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import Reads, suspended
 from . import markers, single_trip
+from .dependencies import Dependencies
 from .singleflight import singleflight_of
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
+    from collections.abc import Container, Iterable, Mapping
 
     from .._core import _Fill
-    from .driver import Driver, TagStamps
+    from .dependencies import Stamps
+    from .driver import Driver
     from .policy import Policy
 
 _MISS: Final = -1
@@ -35,12 +39,17 @@ _SNAPSHOT_AGE_MAX_US: Final = 3600 * 1_000_000
 class Fills:
     """The open fills of one call. Leaving the `async with` block ends them."""
 
-    def __init__(self, driver: Driver, policy: Policy) -> None:
-        self._driver, self._policy = driver, policy
+    def __init__(self, driver: Driver, policy: Policy, *, since: int | None = None) -> None:
+        """since: the timestamp at which the computation began, if that was before its fills."""
+        self._driver, self._policy, self._since = driver, policy, since
         self._open: dict[str, _Fill] = {}
-        # By key. A key is left out if one of its markers cannot be stored.
-        self._stamps: dict[str, TagStamps] = {}
-        self._cleared_tags: set[str] = set()
+        # By key. A key is left out if one of its markers cannot be stored, or if its value may be invalid already.
+        self._stamps: dict[str, Stamps] = {}
+        # The markers whose timestamps may be those of a clear.
+        self._cleared: set[str] = set()
+        self._is_settled = False
+        # The keys whose values were rejected with an error.
+        self._unstorable: set[str] = set()
         # The TTLs of the values that are to be stored, and those of them that passed `stage`.
         self._ttls: dict[str, float | None] = {}
         self._staged: set[str] = set()
@@ -48,6 +57,8 @@ class Fills:
         self._withheld: set[str] = set()
         # The factory and `stage` must run in the `with` block of this.
         self.reads = Reads(driver.cache)
+        # The factory must record in this.
+        self.dependencies = Dependencies(inherits=policy.inherit, function=policy.function)
 
     async def __aenter__(self) -> Self:
         return self
@@ -110,12 +121,19 @@ class Fills:
         began = self.timestamp(key)
         return self.reads.as_of(began) < began
 
+    def _as_of(self, began: int) -> int:
+        as_of = self.reads.as_of(began)
+        return as_of if self._since is None else min(as_of, self._since)
+
     def _is_outdated(self, key: str, as_of: int) -> bool:
         """Return whether a tag, the function or the namespace of a value was invalidated since its snapshot."""
         began, policy = self._open[key].timestamp, self._policy
         if as_of == began:
             return False
-        cleared = [policy.path.cleared, *(stamp for tag, stamp in self._stamps[key] if tag in self._cleared_tags)]
+        cleared = [
+            policy.path.cleared,
+            *(stamp for marker, stamp in self._stamps[key].items() if marker in self._cleared),
+        ]
         if policy.function is not None:
             cleared.append(singleflight_of(self._driver.cache).last_scan(policy.function))
         return as_of <= max(began - _SNAPSHOT_AGE_MAX_US, *cleared)
@@ -128,19 +146,72 @@ class Fills:
     async def read_markers(self) -> None:
         """Read the markers of all tags. Call this before the factory reads its source."""
         if not self._policy.tags and self._policy.tags_by_key is None:
-            self._stamps = {key: [] for key in self._open}
+            self._stamps = {key: {} for key in self._open}
             return
         tags_by_key = {key: [markers.stored_tag(tag) for tag in self._policy.tags_of(key)] for key in self._open}
         all_tags = dict.fromkeys(tag for tags in tags_by_key.values() for tag in tags)
         known = await markers.tag_stamps(self._driver, all_tags) if all_tags else {}
-        self._cleared_tags.update(tag for tag, (is_cleared, _) in known.items() if is_cleared)
+        self._cleared.update(markers.tag_key(tag) for tag, (is_cleared, _) in known.items() if is_cleared)
         for key, tags in tags_by_key.items():
             if all(tag in known for tag in tags):
-                self._stamps[key] = [(tag, known[tag][1]) for tag in tags]
+                self._stamps[key] = {markers.tag_key(tag): known[tag][1] for tag in tags}
+
+    async def settle(self, response_tags: Iterable[str] = ()) -> None:
+        """Add what the factory has depended on to the stamps of all keys. `stage` calls this.
+
+        response_tags: like those of `add_tags`, but a missing marker is not taken for an evicted clear.
+        """
+        if self._is_settled or not self._stamps:
+            return
+        self._is_settled, dependencies = True, self.dependencies
+        inherited = await dependencies.settle(self._driver, next(iter(self._stamps)))
+        late = await self._late_stamps(list(response_tags)) if dependencies.tags or response_tags else {}
+        if inherited is None or late is None:
+            self._stamps = {}
+        elif inherited or late:
+            for key, own in list(self._stamps.items()):
+                first = late | own
+                self._stamps[key] = merged = first | inherited
+                if not all(merged[marker] == stamp for part in (late, own) for marker, stamp in part.items()):
+                    del self._stamps[key]
+
+    async def _late_stamps(self, response_tags: list[str]) -> Stamps | None:
+        """Return the stamps of the tags that were added during the computation, or None if one may have been cleared."""
+        cache, own = self._driver.cache, self._stamps.values()
+        added = {tag for tag in list(self.dependencies.tags) if not all(markers.tag_key(tag) in of for of in own)}
+        tags = sorted({*added, *map(markers.stored_tag, response_tags)})
+        known = await markers.tag_stamps(self._driver, tags)
+        as_of = self._as_of(min(fill.timestamp for fill in self._open.values()))
+        # A marker that is newer than the computation may stand where a clear was evicted. In the process that is known.
+        is_quiet = (last_clear := cache._last_tag_clear) is not None and last_clear < as_of
+        strict = {tag for tag, (is_cleared, _) in known.items() if is_cleared or (tag in added and not is_quiet)}
+        if len(known) < len(tags) or any(known[tag][1] >= as_of for tag in strict):
+            return None
+        self._cleared.update(map(markers.tag_key, strict))
+        return {markers.tag_key(tag): known[tag][1] for tag in tags}
+
+    async def stamps_to_pass_on(self, key: str) -> Stamps | None:
+        """Return what a user of the key's outcome depends on, or None if that may be invalid. Call it before `store`."""
+        await self.settle()
+        stamps = self._stamps.get(key)
+        if stamps is None or key in self._staged or not self.is_from_snapshot(key):
+            return stamps
+        # No write will compare the snapshot with the key's last invalidation.
+        as_of = self._as_of(self.timestamp(key))
+        try:
+            ((written, _),), cleared = await self._driver.native(self._driver.cache._last_writes, [key])
+        except CacheError:
+            return None
+        return None if max(written, cleared) > as_of or self._is_outdated(key, as_of) else stamps
+
+    def is_unstorable(self, key: str) -> bool:
+        """Return whether the key's value was rejected with an error, and not by an invalidation."""
+        return key in self._unstorable
 
     async def stage(self, values: Mapping[str, Any]) -> None:
         """Serialize the values for `store`. Nothing is written unless that follows."""
         if not self.reads.is_dirty():
+            await self.settle()
             await self._driver.serialize(lambda: self._stage(values))
 
     def _stage(self, values: Mapping[str, Any]) -> None:
@@ -148,10 +219,10 @@ class Fills:
         for key in self._ttls.keys() & self._stamps.keys():
             fill, used = self._open[key], None
             # If serializing has read older data than the factory did, it is repeated with that timestamp.
-            while (as_of := self.reads.as_of(fill.timestamp)) != used and not self._is_outdated(key, as_of):
+            while (as_of := self._as_of(fill.timestamp)) != used and not self._is_outdated(key, as_of):
                 self._withheld.add(key)
                 try:
-                    fill.set(self._driver.cache, values[key], as_of, self._ttls[key], self._stamps[key])
+                    fill.set(self._driver.cache, values[key], as_of, self._ttls[key], list(self._stamps[key].items()))
                 except (CacheError, MemoryError) as error:
                     self._log(key, error)
                     if used is None:
@@ -172,15 +243,7 @@ class Fills:
             (key, fill.timestamp) for key, fill in self._open.items() if key not in ttls and self.has_value(key)
         ]
         new = {key for key in ttls if not self.has_value(key)}
-        # For each marker, the fill that takes its new TTL along, and the TTLs of its values.
-        outlasting: dict[str, tuple[_Fill, set[float | None]]] = {}
-        for key in self._staged:
-            for marker in (*policy.path.markers, *(markers.tag_key(tag) for tag, _ in self._stamps[key])):
-                outlasting.setdefault(marker, (self._open[key], set()))[1].add(ttls[key])
-        for marker, (fill, all_ttls) in outlasting.items():
-            with contextlib.suppress(CacheError):
-                for ttl in {max((ttl for ttl in all_ttls if ttl is not None), default=None)} | (all_ttls & {None}):
-                    await markers.outlast(self._driver, marker, ttl, fill)
+        await self._extend_markers()
         stored = set()
         for key, result in (await self.end()).items():
             if isinstance(result, Exception):
@@ -194,6 +257,19 @@ class Fills:
             await self.remove_older(key, timestamp)
         return stored, [key for key in ttls if key not in stored]
 
+    async def _extend_markers(self) -> None:
+        """Make the markers outlive the staged values. The first fill that has a marker takes its new TTL along."""
+        longest = max((ttl for ttl in self._ttls.values() if ttl is not None and ttl != math.inf), default=None)
+        extended: dict[float | None, set[str]] = {}
+        for key in self._staged:
+            ttl = self._ttls[key] if self._ttls[key] in (None, math.inf) else longest
+            done = extended.setdefault(ttl, set())
+            if new := [marker for marker in (*self._policy.path.markers, *self._stamps[key]) if marker not in done]:
+                done.update(new)
+                with contextlib.suppress(CacheError):
+                    await markers.outlast(self._driver, new, ttl, self._open[key])
+
     def _log(self, key: str, error: Exception) -> None:
+        self._unstorable.add(key)
         if singleflight_of(self._driver.cache).should_log(type(error)):
             log_raised(f"{quoted(key)} was computed but cannot be stored, so every call recomputes it", error)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .._core import Cache, CacheError, _Conversations
 from .._transactions.state import repeat_at_end, suspended
 from . import markers
+from .dependencies import invalidate_dependents
 from .singleflight import counting, singleflight_of
 
 if TYPE_CHECKING:
@@ -60,7 +61,8 @@ class FunctionResults:
         """Return the policy for a call with these tags."""
         if not self.has_marker:
             return self._policy._replace(path=path, tags=tags, function=self._prefix)
-        return self._policy._replace(path=path, tags=(*tags, self._tag(path)), on_new=self.add_to_count)
+        tags = (*tags, self._tag(path))
+        return self._policy._replace(path=path, tags=tags, function=self._prefix, on_new=self.add_to_count)
 
     def is_surely_valid(self, path: Path, timestamp: int) -> bool:
         """Return True if a hit needs no check by `is_valid`."""
@@ -104,7 +106,11 @@ class FunctionResults:
         before = cache.now()
         singleflight_of(cache).note_scan(self._prefix, before)
         cache._cancel_fills(prefix)
-        with suspended():
-            return await driver.in_thread(
-                lambda: cache.remove_many((key for key in cache if key.startswith(prefix)), before)
-            )
+        try:
+            with suspended():
+                return await driver.in_thread(
+                    lambda: cache.remove_many((key for key in cache if key.startswith(prefix)), before)
+                )
+        finally:
+            # The scan misses the results that have expired, but others may depend on them.
+            await invalidate_dependents(driver, prefix)

@@ -65,6 +65,8 @@ class Path(NamedTuple):
     is_writable: bool = True
     cleared: int = -1
     """The timestamp of the last clear of this namespace or an outer one."""
+    timestamps: tuple[int, ...] = ()
+    """Those of `markers`."""
 
 
 # The path of the keys outside all namespaces.
@@ -83,7 +85,7 @@ def marker_key(outer_prefix: str, name: str) -> str:
 
 async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, seen: Markers = ()) -> Path:
     """Return the path of the namespace with these names, outermost first. seen: the markers that the call has read."""
-    prefix, keys, remembered = "", [], singleflight_of(driver.cache).generations
+    prefix, keys, timestamps, remembered = "", [], [], singleflight_of(driver.cache).generations
     cleared, is_tracked = -1, purpose is Purpose.INVALIDATE and bool(open_for(driver.cache))
     for depth, name in enumerate(names):
         key = marker_key(prefix, name)
@@ -111,13 +113,14 @@ async def find_path(driver: Driver, names: tuple[str, ...], purpose: Purpose, se
             driver.cache._declare(name, is_function=False)
         prefix += f"{name}:{found[0]}:"
         keys.append(key)
+        timestamps.append(found[1])
         if found[1] > cleared and not str(found[0]).startswith(_FIRST):
             cleared = found[1]
         if is_tracked:
             note_namespace(driver.cache, prefix, cleared)
             clear_again = functools.partial(_clear_again, key, prefix, unless=found[0])
             clear_at_end(driver.cache, prefix, clear_again, replaces=False)
-    return Path(prefix, tuple(keys), cleared=cleared)
+    return Path(prefix, tuple(keys), cleared=cleared, timestamps=tuple(timestamps))
 
 
 class Guess(NamedTuple):

@@ -4,7 +4,7 @@
   hit, but stale        ->  one caller recomputes; the others get the stale value
   miss                  ->  one caller computes, per process and across processes (computation.py)
 
-The logic is written as coroutines over a `Driver`, so threads and tasks share it. With a thread they never suspend.
+The logic is written as coroutines over a `Driver`, so threads and tasks share it. runner.py runs them.
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written
 from . import single_trip
-from .computation import ABSENT, Computation, Raised, Wanted
+from .computation import ABSENT, Computation, Wanted
+from .dependencies import inheriting
 from .generations import ROOT, Path
 from .markers import tag_key
 from .policy import Policy, require_ttl, system_random
 from .refresh import may_outlive_request
+from .runner import Call, Raised
 from .singleflight import singleflight_of
 from .verify import verified
 
@@ -33,17 +35,6 @@ if TYPE_CHECKING:
     from .driver import Driver
 
 _MISS: Final = -1
-
-
-def unwrap(result: Any) -> Any:
-    """Return the value, or raise the exception if the result is a `Raised`."""
-    if type(result) is not Raised:
-        return result
-    try:
-        raise result.error
-    finally:
-        # Break the reference cycle between the exception, its traceback and this frame.
-        del result
 
 
 async def read(
@@ -84,7 +75,10 @@ async def resume(
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
     found, fill = (no_hit.found, None) if no_hit.found else await read(driver, key, copy, path, known_tags)
     is_hit = found[1] != _MISS and not has_written(driver.cache)
-    if is_hit and not options.get("verify") and options.get("stale") is options.get("refresh_ahead") is None:
+    serves_any_hit = options.get("stale") is options.get("refresh_ahead") is None
+    if is_hit and (outer := inheriting(driver.cache)) is not None:
+        await outer.add_hits(driver, {key: found}, path, None, may_change=not serves_any_hit)
+    if is_hit and serves_any_hit and not options.get("verify"):
         return found[0]
     try:
         require_ttl("get_or_compute", options)
@@ -179,10 +173,12 @@ async def resolve_many(
         found = await driver.get_many(list(names))
     except QuorumError:
         found = {}
+    if found and (outer := inheriting(driver.cache)) is not None:
+        await outer.add_hits(driver, found, policy.path, None, may_change=not policy.serves_any_hit)
     wanted = [one for key in names if (one := await _wanted(driver, key, policy, found.get(key))) is not None]
 
     async def compute(missing: list[str]) -> Mapping[str, Any]:
-        values = await driver.call(lambda: factory([names[key] for key in missing]))
+        values = await driver.call(Call(factory, [names[key] for key in missing]))
         if not isinstance(values, Mapping):
             raise TypeError(
                 f"the factory must return a mapping of keys, not {type(values).__name__}; nothing was stored"

@@ -20,7 +20,7 @@ from .._transactions.state import repeat_at_end, suspended
 from . import single_trip
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from .._core import _Fill
     from .driver import Driver
@@ -62,20 +62,24 @@ def ttl_outlasting(seconds: float) -> float:
     return ttl if ttl <= _TTL_SECONDS_MAX else math.inf
 
 
-async def outlast(driver: Driver, key: str, ttl: float | None, fill: _Fill | None = None) -> None:
-    """Make a marker outlive a value that is about to be stored with this TTL. None is the cache's default.
+def fits_stamp(key: str) -> bool:
+    """Return whether a value can store the key of a namespace's marker."""
+    return len(key.encode(errors="surrogatepass")) < _TAG_BYTES_MAX
 
-    fill: the value's. It may take the marker's new TTL along, which saves a round trip.
+
+async def outlast(driver: Driver, keys: Sequence[str], ttl: float | None, fill: _Fill | None = None) -> None:
+    """Make markers outlive a value that is about to be stored with this TTL. None is the cache's default.
+
+    fill: the value's. It may take the markers' new TTL along, which saves round trips.
     """
     seconds = (driver.cache._default_ttl or math.inf) if ttl is None else ttl
     extended = ttl_outlasting(seconds)
-    if fill is not None and fill.extend_marker(
-        key, extended if extended == math.inf else seconds + _MARGIN_SECONDS, extended
-    ):
-        return
-    remaining = await driver.ttl(key)
-    if remaining is not None and 0 <= remaining < seconds + _MARGIN_SECONDS:
-        await driver.touch(key, extended)
+    if fill is not None:
+        keys = fill.extend_markers(keys, extended if extended == math.inf else seconds + _MARGIN_SECONDS, extended)
+    for key in keys:
+        remaining = await driver.ttl(key)
+        if remaining is not None and 0 <= remaining < seconds + _MARGIN_SECONDS:
+            await driver.touch(key, extended)
 
 
 async def overwrite(driver: Driver, key: str, value: str, ttl: float = NEW_SECONDS) -> None:

@@ -17,36 +17,49 @@ if TYPE_CHECKING:
     import contextvars
     from collections.abc import Container
 
-# A nested computation takes about 12 Python frames. With this allowance for each, endless recursion gets our message
-# before it gets Python's. Nested tasks have no other limit.
+# A nested computation takes about 4 Python frames, and its factory may take more. With this allowance for each, endless
+# recursion gets our message before it gets Python's. Nested tasks have no other limit.
 _PYTHON_FRAMES_PER_LEVEL: Final = 20
 
-_ancestors: Final[contextvars.ContextVar[tuple[Frame, ...]]] = context_variable("dcc_ancestors", default=())
+_innermost: Final[contextvars.ContextVar[Frame | None]] = context_variable("dcc_frame", default=None)
 
 
 class Frame:
     """One call that may run a factory."""
 
-    __slots__ = ("_keys", "_owner", "_token", "ancestors", "is_reentrant", "needs")
+    __slots__ = ("_keys", "_owner", "_token", "is_reentrant", "needs", "parent")
 
     def __init__(self, owner: object) -> None:
         """owner: stands for the cache, without keeping it alive in the tasks that a factory starts."""
         self._owner = owner
-        # The keys that its factory is computing, or None if that is not running.
-        self._keys: Container[str] | None = None
+        # The keys that its factory is computing. It is empty while that is not running.
+        self._keys: Container[str] = ()
         # A task that a factory has started may outlive that factory.
-        known = _ancestors.get()
-        self.ancestors = tuple(frame for frame in known if frame._keys is not None) if known else ()
+        parent = _innermost.get()
+        while parent is not None and not parent._keys:
+            parent = parent.parent
+        self.parent: Frame | None = parent
         self.is_reentrant = False
         # The waiters of the calls that are nested in this one, as an ordered set. See singleflight.py.
         self.needs: dict[Any, None] = {}
 
+    def ancestors(self) -> tuple[Frame, ...]:
+        """Return the calls that this one is nested in, innermost first."""
+        found, frame = [], self.parent
+        while frame is not None:
+            found.append(frame)
+            frame = frame.parent
+        return tuple(found)
+
     def reenters(self, key: str) -> bool:
         """Return whether this call is nested in a computation of the key. Raises RecursionError if that has no end."""
-        if not any(frame._owner is self._owner and key in (frame._keys or ()) for frame in self.ancestors):
+        frame = self.parent
+        while frame is not None and not (key in frame._keys and frame._owner is self._owner):
+            frame = frame.parent
+        if frame is None:
             return False
         self.is_reentrant = True
-        depth = sum(frame.is_reentrant for frame in self.ancestors)
+        depth = sum(frame.is_reentrant for frame in self.ancestors())
         if depth >= sys.getrecursionlimit() // _PYTHON_FRAMES_PER_LEVEL:
             raise RecursionError(
                 f"computing {quoted(key)} needs {quoted(key)} itself, still after {depth} nested calls; nothing was "
@@ -60,11 +73,11 @@ class Frame:
         return self
 
     def __enter__(self) -> None:
-        self._token = _ancestors.set((*self.ancestors, self))
+        self._token = _innermost.set(self)
 
     def __exit__(self, *_: object) -> None:
-        token, self._keys = self._token, None
+        token, self._keys = self._token, ()
         del self._token
         # A task whose event loop is gone is finalized in another context.
         with contextlib.suppress(ValueError):
-            _ancestors.reset(token)
+            _innermost.reset(token)

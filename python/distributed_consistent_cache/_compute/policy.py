@@ -56,11 +56,13 @@ class Policy(NamedTuple):
     tags: tuple[str, ...] = ()
     # The share of hits that are recomputed and compared.
     verify: float = 0.0
+    # Whether the value depends on the results that its factory uses.
+    inherit: bool = True
     # For a batch: returns the tags of a key.
     tags_by_key: Callable[[str], Any] | None = None
     # The namespace that the keys are in.
     path: Path = Path()
-    # In the process: the key prefix of the memoized function, whose `invalidate_all` has no marker.
+    # The key prefix of the memoized function.
     function: str | None = None
     # Seconds after which a waiter takes over from a computation that has not ended. None for the default.
     takeover: float | None = None
@@ -79,6 +81,7 @@ class Policy(NamedTuple):
         negative_ttl: Any = None,
         tags: Any = (),
         verify: Any = 0.0,
+        inherit: Any = True,
     ) -> Policy:
         """Validate the arguments of `get_or_compute`. Raises TypeError or ValueError."""
         if on_error not in ("raise", "stale"):
@@ -98,6 +101,8 @@ class Policy(NamedTuple):
             isinstance(verify, bool) or not (hasattr(verify, "__float__") and 0 <= float(verify) <= 1)
         ):
             raise ValueError(f"verify is {quoted(verify)}, but must be a share of the hits, 0 to 1; nothing was done")
+        if not isinstance(inherit, bool):
+            raise TypeError(f"inherit must be a bool, not {type(inherit).__name__}; nothing was done")
         return cls(
             ttl if ttl is None or callable(ttl) else _seconds("ttl", ttl),
             0.0 if stale is None else min(_seconds("stale", stale), _STALE_SECONDS_MAX),
@@ -108,6 +113,7 @@ class Policy(NamedTuple):
             None if negative_ttl is None else _seconds("negative_ttl", negative_ttl),
             parse_tags(tags),
             float(verify or 0),
+            inherit,
         )
 
     @classmethod

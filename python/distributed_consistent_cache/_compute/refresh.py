@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache
 from .._keys.text import FROZEN_DICTS
+from .runner import Call
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -59,12 +60,6 @@ def may_hold(objects: Iterable[Any], matches: Callable[[Any], bool]) -> bool:
             return True
         pending.extend(_parts(held))
     return False
-
-
-class Call(functools.partial[Any]):
-    """One call of a memoized function."""
-
-    __slots__ = ()
 
 
 def is_resource(held: object) -> bool:

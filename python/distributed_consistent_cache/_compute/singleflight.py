@@ -66,12 +66,14 @@ class Outcome(NamedTuple):
     """The sequence number at its start. The value is up to date for every waiter that arrived earlier."""
     is_stored: bool
     """Whether the cache stored it, so that each follower can read its own copy."""
+    stamps: dict[str, int] | None = None
+    """What the value depends on, for a follower that is nested in a computation. None if it may be invalid."""
 
 
 class Waiter:
     """One call that has missed a key."""
 
-    __slots__ = ("arrived", "checked_at", "failures", "frame", "outcome", "queue", "takeover")
+    __slots__ = ("arrived", "checked_at", "failures", "frame", "has_followed", "outcome", "queue", "takeover")
 
     def __init__(self) -> None:
         self.arrived = next_sequence()
@@ -82,6 +84,7 @@ class Waiter:
         self.queue: dict[Waiter, None] = {}
         # Its call, if that may run a factory.
         self.frame: Frame | None = None
+        self.has_followed = False
         # The number of the takeover that it has claimed, or 0.
         self.takeover = 0
         # Of a leader: when a follower last checked whether the key has a value.
@@ -105,7 +108,7 @@ class Waiter:
 
     def _ancestors(self) -> tuple[Frame, ...]:
         """Return the computations that need this waiter's key."""
-        return () if self.frame is None else self.frame.ancestors
+        return () if self.frame is None else self.frame.ancestors()
 
 
 class SingleFlight:
@@ -135,6 +138,7 @@ class SingleFlight:
             waiter.queue[waiter] = None
             if waiter._leader() is waiter:
                 return True
+            waiter.has_followed = True
             for ancestor in waiter._ancestors():
                 ancestor.needs[waiter] = None
             return False
@@ -231,7 +235,7 @@ class SingleFlight:
     def leave(self, key: str, waiter: Waiter) -> None:
         """Remove a waiter. If it was the leader, wake the next one to take over."""
         with _lock:
-            for ancestor in waiter._ancestors():
+            for ancestor in waiter._ancestors() if waiter.has_followed else ():
                 ancestor.needs.pop(waiter, None)
             queue, was_leader = waiter.queue, waiter._leader() is waiter
             queue.pop(waiter, None)

@@ -1,4 +1,4 @@
-"""The `Driver` for threads: it blocks the calling thread, so its coroutines never suspend and need no event loop."""
+"""The `Driver` for threads: it blocks the calling thread, so its coroutines need no event loop."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import contextlib
 import contextvars
 import threading
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from .. import _green
 from . import django_db
 from .driver import Driver
+from .runner import Invocation
+from .runner import run_sync as run_sync
 from .singleflight import Waiter
 
 if TYPE_CHECKING:
@@ -56,7 +58,7 @@ class SyncDriver(Driver):
         return call()
 
     async def call(self, factory: Callable[[], Any]) -> Any:
-        value = factory()
+        value = await Invocation(factory)
         if isawaitable(value):
             if hasattr(value, "close"):
                 value.close()
@@ -98,12 +100,3 @@ class SyncDriver(Driver):
         except RuntimeError:
             return False
         return True
-
-
-def run_sync(coroutine: Coroutine[Any, Any, _Result]) -> _Result:
-    """Run a coroutine that never suspends, and return its result."""
-    try:
-        coroutine.send(None)
-    except StopIteration as stop:
-        return cast("_Result", stop.value)
-    raise AssertionError("the coroutine suspended")

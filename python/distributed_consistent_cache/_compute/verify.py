@@ -17,6 +17,7 @@ from .._core import CacheError
 from .._text import quoted, shown
 from .._threads import log_raised
 from .comparison import has_same_data
+from .dependencies import invalidate_dependents
 from .fills import Fills
 from .nesting import Frame
 from .singleflight import singleflight_of
@@ -53,7 +54,8 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
         token = _is_verifying.set(True)
         try:
             with Frame(singleflight_of(cache)).computing({key}), fills.reads:
-                fresh = await driver.call(factory)
+                with fills.dependencies.recording(cache):
+                    fresh = await driver.call(factory)
                 encoded = await driver.serialize(lambda: _encoded(cache, fresh))
         except Exception:  # noqa: BLE001 - a hit must not fail because it was sampled
             if _is_first(cache, name, "raised"):
@@ -86,6 +88,7 @@ async def verified(driver: Driver, key: str, factory: Callable[[], Any], policy:
         if (await fills.store())[1]:
             with contextlib.suppress(CacheError):
                 await driver.compare_and_remove(key, timestamp, None)
+        await invalidate_dependents(driver, key)
         return fresh
 
 

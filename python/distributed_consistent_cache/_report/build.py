@@ -149,8 +149,11 @@ def _group(
     name: GroupName, found: list[tuple[bytes, Group]], clears_ms: set[int], *, has_evicted: bool
 ) -> dict[str, Any]:
     counts: Counter[str] = Counter()
+    invalidated_by: Counter[str] = Counter()
     for _, group in found:
         counts.update(group.counts)
+        for dependency, count in group.invalidated_by.items():
+            invalidated_by[_DIGEST.sub("", dependency)] += count
     causes = explain(((process, group.trace) for process, group in found if group.trace is not None), clears_ms)
     misses = _misses(counts, causes)
     if not has_evicted and "evicted" in misses:
@@ -177,6 +180,7 @@ def _group(
         "name": _label(name),
         **name._asdict(),
         **_sum([totals]),
+        "invalidated_by": dict(invalidated_by.most_common(_TOP_KEYS)),
         "missed_keys": list({group.missed: None for _, group in reversed(found) if group.missed})[:4],
         "timings": {
             cause: causes.timings[cause]._asdict() for cause in ("evicted", "expired") if cause in causes.timings

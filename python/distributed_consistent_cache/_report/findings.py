@@ -108,6 +108,8 @@ def _describe(cause: str, group: Mapping[str, Any], keys: list[str]) -> tuple[st
             )
             return cause, f"because no process stores a value for the key{example}", action
     text = "because the value was invalidated before it was read again"
+    if dependency := next(iter(group["invalidated_by"]), None):
+        text += f", most often through {dependency}"
     return "frequent_invalidation", text, "Invalidate single keys or narrower tags, or stop caching it."
 
 

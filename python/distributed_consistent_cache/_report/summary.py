@@ -67,6 +67,8 @@ class Group(NamedTuple):
     # A key that was missed, or "".
     missed: str
     trace: Trace | None
+    # How often each dependency has invalidated a value, by its kind and name.
+    invalidated_by: dict[str, int]
 
 
 class Summary(NamedTuple):
@@ -117,7 +119,13 @@ def _group(found: Any, time_ms: int) -> Group:
     name = GroupName(_key(found["namespace"]), _text(found["function"]), _key(found["prefix"]))
     counts = Counter({_text(what): _whole(count) for what, count in _list(list(found["counts"].items()))})
     trace = None if found["trace"] is None else _trace(found["trace"], time_ms)
-    return Group(name, counts, _key(found["missed"]), trace)
+    # Workers of earlier releases publish no dependencies.
+    dependencies = _list(found.get("invalidated_by", []))
+    invalidated_by = {
+        _text(name) if kind == "function" else f"{_text(kind)} {_key(name)}": _whole(count)
+        for kind, name, count in dependencies
+    }
+    return Group(name, counts, _key(found["missed"]), trace, invalidated_by)
 
 
 def _trace(found: Any, time_ms: int) -> Trace:

@@ -76,11 +76,17 @@ def tables(report: Mapping[str, Any]) -> Iterator[Table]:
     ]
     hot = [one for one in report["hottest_keys"] if one["reads"] > 1]
     keys = [group for group in report["key_groups"] if not group["namespace"]]
+    dependencies = [
+        [group["name"], dependency, f"{count:,}"]
+        for group in (*report["functions"], *report["key_groups"])
+        for dependency, count in group["invalidated_by"].items()
+    ]
     every = [
         Table("Misses by cause", ["cause", "misses", "share"], causes),
         _groups("Memoized functions", "function", report["functions"]),
         _groups("Namespaces", "namespace", report["namespaces"]),
         _groups("Other keys, by prefix", "keys", keys),
+        Table("Invalidated through a dependency", ["result", "dependency", "misses"], dependencies),
         Table("Hottest keys", ["key", "reads"], [[one["key"], f"{one['reads']:,}"] for one in hot]),
         Table("Largest keys", ["key", "size"], [[one["key"], size(one["bytes"])] for one in report["largest_keys"]]),
         _servers(report),

@@ -15,9 +15,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from .._compute.async_driver import AsyncDriver
-from .._compute.get_or_compute import resolve, unwrap
-from .._compute.markers import tag_stamp
+from .._compute.dependencies import Dependencies
+from .._compute.fills import Fills
+from .._compute.get_or_compute import resolve
 from .._compute.policy import Policy
+from .._compute.runner import Raised, run_async
 from .._core import Cache, CacheError
 from ..aio import AsyncCache
 from ._http import Page, Request, by_name, not_modified_headers
@@ -41,19 +43,23 @@ _UNCACHEABLE_SECONDS: Final = 60.0
 _UNCACHEABLE_KEYS_MAX: Final = 10_000
 
 # The middleware stores a page itself, with the page's own TTL and tags.
-_COALESCE_ONLY: Final = Policy(ttl=lambda _: 0)
+_COALESCE_ONLY: Final = Policy(ttl=lambda _: 0, inherit=False)
+_STORE: Final = Policy(ttl=lambda page: max(0.0, Page(*page).stale_at - time.time()))
 
 
 class CacheMiddleware:
     """Caches the responses of an app that have an explicit expiry time.
 
-    cache: a `Cache` or an `AsyncCache`. body_max: bytes; longer responses are not stored. An unavailable cache fails no
+    cache: a `Cache` or an `AsyncCache`. body_max: bytes; longer responses are not stored. inherit: with True, whatever
+    invalidates a result that the app has used from this cache also invalidates the page. An unavailable cache fails no
     request: `failures` counts such calls by error type.
     """
 
-    def __init__(self, app: App, cache: Cache[Any] | AsyncCache[Any], *, body_max: int = 1_048_576) -> None:
+    def __init__(
+        self, app: App, cache: Cache[Any] | AsyncCache[Any], *, body_max: int = 1_048_576, inherit: bool = True
+    ) -> None:
         self.app, self.cache = app, cache if isinstance(cache, AsyncCache) else AsyncCache(cache)
-        self._body_max, self._driver = body_max, AsyncDriver(self.cache)
+        self._body_max, self._inherit, self._driver = body_max, inherit, AsyncDriver(self.cache)
         # Used only to count and log failures; it creates no cache.
         self._shared = Shared("", {})
         self.failures = self._shared.failures
@@ -104,7 +110,7 @@ class CacheMiddleware:
                 await call.task
         # Only now: after an error, an inner middleware may end a partial body normally and then raise.
         if call.page is not None and call.was_streamed:
-            await self._store(call.key, call.page, call.as_of)
+            await self._or_none(self._store_late(call, call.page))
 
     async def _answer(self, key: str, call: _Call, request: Request, send: Send) -> None:
         page, must_call_app = None, "no-cache" in request.cache_control or "authorization" in request.headers
@@ -128,8 +134,13 @@ class CacheMiddleware:
             # The request that this one waited for may have found the page uncacheable.
             return None if self._is_uncacheable(key) else await self._make(key, call)
 
-        made = await self._or_none(resolve(self._driver, key, make, _COALESCE_ONLY, None))
-        page = unwrap(made)
+        async def coalesce() -> tuple[Any]:
+            # In a tuple, so that the runner does not raise the app's exception among those of the cache.
+            return (await self._or_none(resolve(self._driver, key, make, _COALESCE_ONLY, None)),)
+
+        (page,) = await run_async(coalesce())
+        if type(page) is Raised:
+            raise page.error
         return None if page is None else _if_fresh(Page(*page))
 
     async def _make(self, key: str, call: _Call) -> Page | None:
@@ -137,11 +148,17 @@ class CacheMiddleware:
         if call.task is not None:
             return await call.decided
         # Take the timestamp before the app reads its data, so that any later invalidation wins.
-        page = await call.begin(key, self.cache.cache.now())
-        if page is not None:
-            self._uncacheable_until.pop(key, None)
-            await self._store(key, page, call.as_of)
-            return page
+        call.key, call.as_of = key, self.cache.cache.now()
+        async with Fills(self._driver, _STORE) as fills:
+            # A response that was uncacheable just now is not worth a lease, which other processes would wait for.
+            is_guarded = not self._is_uncacheable(key)
+            if is_guarded:
+                await self._or_none(fills.begin([key]))
+            page = await call.begin(Dependencies(inherits=self._inherit).recording(self.cache.cache))
+            if page is not None:
+                self._uncacheable_until.pop(key, None)
+                await self._or_none(self._store(call, page, fills) if is_guarded else self._store_late(call, page))
+                return page
         if len(self._uncacheable_until) >= _UNCACHEABLE_KEYS_MAX:
             self._uncacheable_until.clear()
         self._uncacheable_until[key] = time.monotonic() + _UNCACHEABLE_SECONDS
@@ -149,18 +166,19 @@ class CacheMiddleware:
 
     # ---- storing and invalidating pages
 
-    async def _store(self, key: str, page: Page, as_of: int) -> None:
-        """Store a page that was started at `as_of`, unless it is stale or one of its tags has been cleared since."""
-        found = [(tag, await self._or_none(self._stamp(tag, as_of))) for tag in page.tags]
-        stamps = [(tag, stamp) for tag, stamp in found if stamp is not None]
-        ttl = page.stale_at - time.time()
-        if len(stamps) == len(found) and ttl > 0:
-            await self._or_none(self.cache._put_tagged(key, tuple(page), as_of, ttl, stamps))
+    async def _store(self, call: _Call, page: Page, fills: Fills) -> None:
+        """Store a page, unless it is stale, or its key, a tag or a result in it was invalidated since the call began."""
+        fills.dependencies = call.dependencies
+        await fills.read_markers()
+        await fills.settle(page.tags)
+        await fills.stage({call.key: tuple(page)})
+        await fills.store()
 
-    async def _stamp(self, tag: str, as_of: int) -> int | None:
-        """Return the timestamp of a tag's entry, or None if the tag has been cleared since `as_of`."""
-        is_cleared, timestamp = await tag_stamp(self._driver, tag)
-        return None if timestamp < 0 or (is_cleared and timestamp >= as_of) else timestamp
+    async def _store_late(self, call: _Call, page: Page) -> None:
+        """Store a page that had no fill while the app ran. It loses to invalidations by their timestamps."""
+        async with Fills(self._driver, _STORE, since=call.as_of) as fills:
+            await fills.begin([call.key])
+            await self._store(call, page, fills)
 
     async def _send_and_invalidate(self, path: str, send: Send, message: Message) -> None:
         """Send the response to an unsafe request. If it succeeded, first invalidate the pages of its path."""
@@ -184,6 +202,8 @@ class _Call:
     streamed to the client.
     """
 
+    dependencies: Dependencies
+
     def __init__(self, app: App, scope: Message, receive: Receive, send: Send, request: Request, body_max: int) -> None:
         self._app, self._scope, self._receive, self._send = app, scope, receive, send
         self._request, self._body_max = request, body_max
@@ -205,9 +225,9 @@ class _Call:
         """Whether the response was streamed, so that its page was complete too late for waiting requests."""
         return not self._holds
 
-    async def begin(self, key: str, as_of: int) -> Page | None:
+    async def begin(self, dependencies: Dependencies) -> Page | None:
         """Start the app. Returns the complete page, or None as soon as the response is streamed or there is none."""
-        self.key, self.as_of, self._requested_at = key, as_of, time.time()
+        self.dependencies, self._requested_at = dependencies, time.time()
         # The app may keep running after its response.
         self.task = asyncio.create_task(self._run())
         try:
@@ -218,7 +238,7 @@ class _Call:
 
     async def _run(self) -> None:
         try:
-            with _without_bypass_extensions(self._scope):
+            with _without_bypass_extensions(self._scope), self.dependencies:
                 await self._app(self._scope, self._on_receive, self._on_message)
             if self.page is None:
                 # The app has abandoned its response. The server must see that it is incomplete.

@@ -18,9 +18,13 @@ use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::model::version::Kind;
-use crate::observe::explained::{Explanation, OwnerReport};
-use crate::store::Found;
+use crate::observe::explained::{Explanation, INVALIDATED, OwnerReport};
+use crate::store::tags::why_invalid;
+use crate::store::{Found, Store};
 use crate::telemetry::counters::Miss;
+use crate::values::layout::tags_of;
+use crate::values::lent::BorrowedValue;
+use crate::values::tags;
 
 /// Nodes receive the time at least this often, in milliseconds, which limits the precision of last-use times.
 const TOLD_MS: u64 = 100;
@@ -49,10 +53,23 @@ impl<R: Runtime> Cluster<R> {
         };
         let owners = nodes.into_iter().map(report).collect();
         let mut get = self.begin_read(key, None);
-        let answer = match self.ask_owners(&mut get, key, false, Wait::Blocking, &mut |_, _| ()) {
+        let mut stamps = Vec::new();
+        let mut keep = |_, lent: BorrowedValue<'_>| stamps = tags::read(tags_of(lent.value())).unwrap_or_default();
+        let answer = match self.ask_owners(&mut get, key, false, Wait::Blocking, &mut keep) {
             Some(answer) => answer,
-            None => self.read_again(&mut get, key, false, &mut |_, _| ()),
+            None => self.read_again(&mut get, key, false, &mut keep),
         };
+        let found = stamps.iter().map(|(marker, _)| self.marker_timestamp(marker, false));
+        if let (Answer::Hit(_), Some(sentence)) = (&answer, why_invalid(&stamps, found)) {
+            return Ok(Explanation {
+                partition,
+                owners,
+                answer: Ok(None),
+                reason: Some(INVALIDATED),
+                sentence,
+                near: None,
+            });
+        }
         let miss = (answer == Answer::Miss).then(|| self.why_missed(&get, key, partition));
         let answer = answer.found();
         let reason = if answer.is_err() { Some("quorum") } else { miss.map(Miss::name) };

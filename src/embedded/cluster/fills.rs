@@ -89,7 +89,7 @@ impl<R: Runtime> NodeFill<R> {
         if fills.writes(&self.key) != Some(self.writes) {
             return Ok(false);
         }
-        let outcome = cluster.write(put, None, None)?;
+        let outcome = cluster.write_fill(put)?;
         if outcome.newest && fills.writes(&self.key) != Some(self.writes + 1) {
             // Another write came between the check and this one, and may not have had the newer timestamp.
             cluster.write(Write::remove(put.key, put.version.timestamp).only(Condition::Copy), None, None)?;

@@ -19,6 +19,7 @@ impl<R: Runtime> Cluster<R> {
         each(raw(&self.background));
         each(raw(&self.unclaimed));
         each(self.fills.lock());
+        self.key_markers.locks(each);
         self.services.locks(each);
         self.recent.locks(each);
         self.counters.locks(each);

@@ -24,6 +24,7 @@ pub mod fills;
 mod forked;
 mod gauges;
 pub mod get;
+pub mod key_markers;
 mod many;
 mod membership;
 mod observe;
@@ -127,6 +128,7 @@ pub struct Cluster<R: Runtime> {
     events: Arc<Events>,
     told: crate::store::WarnOnce,
     fills: fills::Fills,
+    key_markers: key_markers::KeyMarkers,
 }
 
 impl<R: Runtime> Cluster<R> {
@@ -168,6 +170,7 @@ impl<R: Runtime> Cluster<R> {
             events: Arc::default(),
             told: crate::store::WarnOnce::default(),
             fills: fills::Fills::new(),
+            key_markers: key_markers::KeyMarkers::default(),
         };
         cluster.introduce(None, &cluster.view());
         cluster

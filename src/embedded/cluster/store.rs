@@ -12,6 +12,7 @@ use crate::model::hybrid_clock;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
 use crate::model::lifetime::{Lifetime, Ttl};
+use crate::model::marker;
 use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
 use crate::store::{Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce};
@@ -27,6 +28,13 @@ impl<R: Runtime> Store for Cluster<R> {
     fn read_many(&self, keys: &[Key<'_>], quorum: Option<Quorum>, visit: VisitMany<'_>) -> Vec<Found> {
         let answers = self.read_many(keys, quorum, Wait::Blocking, visit);
         answers.into_iter().map(Answer::found).collect()
+    }
+
+    fn marker_timestamp(&self, marker: &[u8], promote: bool) -> Option<Timestamp> {
+        match marker::key_hash_of(marker) {
+            Some(hash) => self.key_marker(hash, None),
+            None => Store::read(self, Key::new(marker).ok()?, promote, None, &mut |_, _| {}).ok()?,
+        }
     }
 
     fn write(&self, write: Write<'_>, quorum: Option<Quorum>) -> Result<Outcome, Error> {

@@ -34,6 +34,8 @@ pub struct Writing<'a> {
     /// The request that a busy node has yet to receive.
     pending: Step<'a>,
     restarts: u32,
+    /// It stores a computed value, which leaves the results that depend on its key valid.
+    is_fill: bool,
 }
 
 impl Writing<'_> {
@@ -94,12 +96,13 @@ impl<R: Runtime> Cluster<R> {
         }
         self.tell_time_of(&write);
         self.fills.note(&write);
+        self.key_markers.note_tag(&write);
         let mut put = Put::new(write, quorum.unwrap_or(self.config.writes()), &self.routes);
         if let Some(node) = via {
             self.check_live(&self.view(), node)?;
             put = put.through(node);
         }
-        Ok(Writing { put, pending: Step::Done, restarts: 0 })
+        Ok(Writing { put, pending: Step::Done, restarts: 0, is_fill: false })
     }
 
     /// The size of a write's entry, if it can ever fit on its owners.
@@ -210,6 +213,9 @@ impl<R: Runtime> Cluster<R> {
     fn end(&self, writing: &mut Writing<'_>) -> Result<Option<Outcome>, Error> {
         if !writing.put.is_outdated(&self.routes) || writing.restarts == RESTARTS_MAX {
             let ended = writing.put.outcome(&self.routes, || self.runtime.now_ms());
+            if !writing.is_fill && !matches!(ended, Ok(Outcome { newest: false, .. })) {
+                self.key_markers.note(&writing.put.write());
+            }
             self.count_write(&writing.put, &ended);
             return ended.map(Some);
         }
@@ -234,8 +240,13 @@ impl<R: Runtime> Cluster<R> {
     /// # Errors
     /// Those of [`Cluster::write`].
     pub fn write_copy(&self, write: Write<'_>, quorum: Quorum) -> Result<Outcome, Error> {
-        let Writing { put, pending, restarts } = self.begin(write.only(Condition::Copy), Some(quorum), None)?;
-        self.finish(Writing { put: put.as_copy(), pending, restarts })
+        let writing = self.begin(write.only(Condition::Copy), Some(quorum), None)?;
+        self.finish(Writing { put: writing.put.as_copy(), ..writing })
+    }
+
+    /// Stores a computed value.
+    pub(super) fn write_fill(&self, put: Write<'_>) -> Result<Outcome, Error> {
+        self.finish(Writing { is_fill: true, ..self.begin(put, None, None)? })
     }
 
     fn finish(&self, mut writing: Writing<'_>) -> Result<Outcome, Error> {

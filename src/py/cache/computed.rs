@@ -39,6 +39,9 @@ impl Cache {
     /// None. tags: names for invalidating values together; see `clear_tag`.
     /// copy: as in `get`.
     ///
+    /// inherit: with True, whatever invalidates a memoized or computed result
+    /// that the factory uses also invalidates this value. See also `add_tags`.
+    ///
     /// verify: the share of hits, such as 0.01, for which the caller runs the
     /// factory too and compares. This finds forgotten invalidations: a value
     /// that differs is replaced, logged, and counted in `stats().mismatches`.
@@ -54,9 +57,9 @@ impl Cache {
     ///
     /// >>> cache.get_or_compute("answer", lambda: 6 * 7, ttl=60)
     /// 42
-    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None, verify=None))]
+    #[pyo3(signature = (key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=Given(None), timeout=None, jitter=None, negative_ttl=None, tags=Given(None), copy=None, verify=None, inherit=None))]
     #[pyo3(
-        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None, verify=0.0)"
+        text_signature = "($self, key, factory, *, ttl, stale=None, refresh_ahead=None, on_error=\"raise\", timeout=None, jitter=0.0, negative_ttl=None, tags=(), copy=None, verify=0.0, inherit=True)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn get_or_compute<'py>(
@@ -73,6 +76,7 @@ impl Cache {
         tags: Given<'py>,
         copy: Option<&Bound<'py, PyAny>>,
         verify: Option<&Bound<'py, PyAny>>,
+        inherit: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let options = slf.get().read_options(None, copy)?;
         let read =
@@ -89,12 +93,15 @@ impl Cache {
                 ("tags", tags.0.as_ref()),
                 ("copy", copy),
                 ("verify", verify),
+                ("inherit", inherit),
             ];
             let policy = PyDict::new(slf.py());
             for (name, value) in arguments {
                 value.map_or(Ok(()), |value| policy.set_item(name, value))?;
             }
-            slf.as_any().run_method("_compute", (key, factory, no_hit, policy))
+            // Two calls in a row, so that a recursive factory has one Python frame less for each level.
+            let coroutine = slf.as_any().run_method("_compute", (key, factory, no_hit, policy))?;
+            slf.as_any().run_method("_run_computation", (coroutine,))
         };
         match key.cast::<PyString>().ok().and_then(|key| key.to_str().ok()) {
             Some(key) if !is_verified(verify) => read.find(slf, key.as_bytes(), compute),

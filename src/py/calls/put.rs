@@ -27,7 +27,6 @@ use crate::store::retry::Written;
 use crate::store::{Store, compare};
 use crate::system::block_on::block_on;
 use crate::telemetry::counters::Call;
-use crate::values::tags;
 
 /// A put with its arguments converted, and its value not yet serialized.
 struct Put<'a, 'py> {
@@ -139,23 +138,6 @@ impl Cache {
         let (key, only, ttl) = (convert::key(key)?, convert::expected(expected)?, convert::ttl(ttl)?);
         let (by_clock, timestamp) = compare::of_put(only, || store.now());
         Put { key, value, timestamp, by_clock, only, ttl, tags: Vec::new(), quorum, warns: by_clock }.run(slf, executor)
-    }
-
-    /// Writes a value with tags. Each tag is a name and the timestamp of
-    /// its marker entry, which invalidating the tag replaces.
-    #[pyo3(signature = (key, value, timestamp, ttl, tags, executor=None))]
-    fn _put_tagged(
-        slf: &Bound<'_, Self>,
-        key: &Bound<'_, PyAny>,
-        value: &Bound<'_, PyAny>,
-        timestamp: &Bound<'_, PyAny>,
-        ttl: Option<&Bound<'_, PyAny>>,
-        tags: Vec<(String, u64)>,
-        executor: Option<&LoopExecutor>,
-    ) -> Reply {
-        let put = Put::new(slf.get(), key, value, Some(timestamp), ttl, None)?;
-        let tags = tags::write(tags.iter().map(|(name, stamp)| (&**name, Timestamp::new(*stamp).unwrap_or_default())));
-        Put { tags, warns: false, ..put }.run(slf, executor)
     }
 
     /// See `put_many`.

@@ -34,7 +34,7 @@ use crate::values::{layout, tags};
 use table::{Content, Entry, Identity, Table};
 
 pub(super) use calls::{Atoms, Call};
-pub(super) use table::TagMarker;
+pub(super) use table::{Stamps, TagMarker};
 pub(super) use weigh::prepare;
 
 /// Hot values take at most one part in this many of the nodes' capacity, where they displace entries.
@@ -56,7 +56,7 @@ const COMMON_FROM_BYTES: usize = 16 << 10;
 const COMMON_TRIES: usize = 64;
 
 /// The markers of a value's tags, or `None` if it has none.
-pub(super) type Markers = Option<Arc<[TagMarker]>>;
+pub(super) type Markers = Option<Arc<Stamps>>;
 
 /// The result of [`HotValues::find`].
 pub(super) enum Heat {
@@ -242,7 +242,7 @@ impl HotValues {
         match content {
             Some((content, bytes)) => {
                 let marker_bytes = |marker: &TagMarker| size_of::<TagMarker>() + marker.key.len();
-                let tag_bytes: usize = markers.iter().flat_map(|all| all.iter().map(marker_bytes)).sum();
+                let tag_bytes: usize = markers.iter().flat_map(|all| all.markers.iter().map(marker_bytes)).sum();
                 let bytes = bytes + identity.bytes() + tag_bytes + ENTRY_OVERHEAD_BYTES;
                 self.insert(engine, (table, limit), Entry { identity, content, markers, bytes, is_used: true });
             }
@@ -334,5 +334,5 @@ const fn value_bytes_max(limit: usize) -> usize {
 fn markers_of(stored: Value<'_>) -> Markers {
     let tags = tags::read(layout::tags_of(stored)).filter(|tags| !tags.is_empty())?;
     let marker = |(key, expected): (Vec<u8>, _)| TagMarker { hash: KeyHash::of(&key), key: key.into(), expected };
-    Some(tags.into_iter().map(marker).collect())
+    Some(Arc::new(Stamps { markers: tags.into_iter().map(marker).collect(), checked: 0.into() }))
 }

@@ -6,6 +6,7 @@
 //! Nothing here drops a Python object: removed entries are returned to the caller, who drops them without the lock.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use hashbrown::HashTable;
 use pyo3::prelude::*;
@@ -48,8 +49,15 @@ pub(in crate::py) enum Content {
 /// The marker of one of a value's tags, and the timestamp that it must have.
 pub(in crate::py) struct TagMarker {
     pub(super) key: Box<[u8]>,
-    pub(super) hash: KeyHash,
+    pub(in crate::py) hash: KeyHash,
     pub(in crate::py) expected: Timestamp,
+}
+
+/// All markers of a value.
+pub(in crate::py) struct Stamps {
+    pub(in crate::py) markers: Box<[TagMarker]>,
+    /// Stands for the state of the engine in which they were last found unchanged, or is 0.
+    pub(in crate::py) checked: AtomicU64,
 }
 
 impl TagMarker {
@@ -112,7 +120,7 @@ impl Identity {
 pub(super) struct Entry {
     pub(super) identity: Identity,
     pub(super) content: Content,
-    pub(super) markers: Option<Arc<[TagMarker]>>,
+    pub(super) markers: Option<Arc<Stamps>>,
     /// What it takes outside the table's own allocation.
     pub(super) bytes: usize,
     /// CLOCK's reference bit.

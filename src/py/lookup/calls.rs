@@ -62,7 +62,7 @@ impl<'py> Reader<'_, 'py> {
         } else {
             let (hot, markers) = entry.take(self.py);
             drop(entry);
-            let is_current = markers.is_none_or(|markers| markers.iter().all(|marker| self.is_current(marker)));
+            let is_current = markers.is_none_or(|markers| self.are_current(&markers));
             match hot {
                 _ if !is_current => Stored::Invalidated,
                 FetchedValue::Object(object) => {

@@ -2,6 +2,7 @@
 //! `get_or_compute`, namespaces and memoized functions. It does no I/O, and keeps the GIL unless a node is busy.
 
 mod calls;
+mod stamps;
 
 use std::cell::Cell;
 use std::time::Instant;
@@ -14,7 +15,7 @@ use super::engine::Engine;
 use super::errors::raise;
 use super::green::wait_for;
 use super::handle::{Cache, miss};
-use super::hot::{Call, Heat, Markers, TagMarker};
+use super::hot::{Call, Heat, Markers};
 use super::pickle::decode::{FetchedValue, Unpacker, hit};
 use crate::embedded::cluster::get::Answer;
 use crate::embedded::runtime::{Runtime, Wait};
@@ -22,11 +23,12 @@ use crate::model::config::Quorum;
 use crate::model::key::Key;
 use crate::model::known::Read;
 use crate::model::lifetime::Lifetime;
+use crate::model::marker;
 use crate::model::version::Timestamp;
 use crate::near::Here;
 use crate::store::Store;
 use crate::store::Visit;
-use crate::store::tags::{all_markers_match, is_function_marker, stale_value_removal};
+use crate::store::tags::{all_markers_match, stale_value_removal};
 use crate::system::block_on::block_on;
 use crate::telemetry::counters::{self, Counters};
 use crate::values::lent::BorrowedValue;
@@ -227,11 +229,11 @@ impl<'c, 'py> Reader<'c, 'py> {
         (hot, markers): (FetchedValue, Markers),
         options: Options,
     ) -> PyResult<Lookup<'py>> {
-        let markers = markers.as_deref().unwrap_or_default();
-        if !markers.iter().all(|marker| self.is_current(marker)) {
+        if markers.as_ref().is_some_and(|stamps| !self.are_current(stamps)) {
             return Ok(self.discard(key, timestamp));
         }
-        if options.needs_function_tag && !markers.iter().any(|marker| is_function_marker(marker.key().bytes())) {
+        let mut markers = markers.iter().flat_map(|stamps| &stamps.markers);
+        if options.needs_function_tag && !markers.any(|of| marker::is_function(of.key().bytes())) {
             return Ok(Lookup::Unknown);
         }
         let value = match hot {
@@ -252,7 +254,7 @@ impl<'c, 'py> Reader<'c, 'py> {
     ) -> PyResult<Lookup<'py>> {
         let mut has_function_tag = false;
         let timestamp_of = |marker: &[u8]| {
-            has_function_tag |= is_function_marker(marker);
+            has_function_tag |= marker::is_function(marker);
             self.timestamp_of(Key::new(marker).ok()?)
         };
         if fetched.tagged().is_some_and(|value| !all_markers_match(value, timestamp_of)) {
@@ -279,25 +281,6 @@ impl<'c, 'py> Reader<'c, 'py> {
 
     fn unpacker(&self) -> Unpacker<'c> {
         Unpacker { codec: &self.cache.codec, library: self.engine.store() }
-    }
-
-    #[inline]
-    fn is_current(&self, marker: &TagMarker) -> bool {
-        self.timestamp_of(marker.key()) == Some(marker.expected)
-    }
-
-    /// The timestamp of a tag's marker. `None` if it is missing, unreadable, or not in the near cache.
-    #[inline(never)]
-    fn timestamp_of(&self, marker: Key<'_>) -> Option<Timestamp> {
-        match (self.read(marker, None, &mut |_, _| {}), self.engine) {
-            (Answer::Hit(timestamp), _) => Some(timestamp),
-            (Answer::Busy, Engine::Nodes(_)) => {
-                let store = self.engine.store();
-                self.now.set(0);
-                self.py.detach(|| store.read(marker, true, None, &mut |_, _| {})).ok()?
-            }
-            _ => None,
-        }
     }
 
     /// Handles a value whose tags do not match. Nodes remove it, so that every method misses. Servers are asked again.

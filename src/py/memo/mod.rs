@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   report("ada")  ->  its key, shop.report('ada')                ->  a fresh hit: the result
-//!                      from a hot value, plan.rs, or else `_text`      anything else: `_resume` in _memoize.py
+//!                      from a hot value, plan.rs, or else `_text`      anything else: `_resolve` in _memoize.py
 //! ```
 
 mod plan;
@@ -113,7 +113,9 @@ impl Memo {
         if !found.is_exact_instance_of::<NoHit>() {
             return Ok(found);
         }
-        slf.getattr(intern!(py, "_resume"))?.run((key, found, args, kwargs))
+        // Two calls in a row, so that a recursive function has one Python frame less for each level.
+        let coroutine = slf.getattr(intern!(py, "_resolve"))?.run((key, found, args, kwargs))?;
+        slf.getattr(intern!(py, "_run"))?.run((coroutine,))
     }
 }
 

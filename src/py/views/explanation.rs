@@ -85,7 +85,8 @@ pub(crate) struct Explanation {
     /// The timestamp that a get would return, or None for a miss.
     timestamp: Option<u64>,
     /// The reason for a miss: "never_seen", "removed", "expired", "evicted",
-    /// "superseded", "owner_down" or "not_synced"; on servers also
+    /// "invalidated" (by a dependency, which `sentence` names), "superseded",
+    /// "owner_down" or "not_synced"; on servers also
     /// "server_down", "cold" (needs resync) or "behind" (lagging); or "quorum"
     /// if too few replicas respond. None for a hit.
     reason: Option<&'static str>,

@@ -34,11 +34,12 @@ use crate::model::error::Error;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
+use crate::model::marker;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
 use leases::{LeaseRequest, Leased};
 pub use outcome::{
-    Fetch, Lookup, Other, ReadOutcome, Reads, Repaired, Replica, WriteOptions, WriteOutcome, foreign_key,
+    Fetch, Lookup, Other, ReadOutcome, Reads, Repaired, Replica, Unsettled, WriteOptions, WriteOutcome, foreign_key,
 };
 pub use problem::Problem;
 pub use roster::{Roster, ServerState};
@@ -136,6 +137,21 @@ pub trait Backend {
         writes: &[Write<'_>],
         options: &WriteOptions,
     ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>>;
+
+    /// [`Backend::write_many`] for a backend that cannot delete key markers along with its writes, and reports them instead.
+    fn write_and_find_markers(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        _unsettled: &mut Unsettled,
+    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+        self.write_many(writes, options)
+    }
+
+    /// The marker through which results depend on a key.
+    fn key_marker(&self, key: Key<'_>) -> Vec<u8> {
+        marker::of_key(key, if self.decides_on_server() { self.partition_of(key) } else { 0 })
+    }
 
     /// Replaces the header `held` with `renewed` without sending the value. True if every replica did so.
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool>;

@@ -101,6 +101,15 @@ pub struct WriteOptions {
     pub is_increment: bool,
 }
 
+/// What a fleet's writes leave to do for the results that depend on their keys.
+#[derive(Debug, Default)]
+pub struct Unsettled {
+    /// The key markers to remove.
+    pub markers: Vec<Vec<u8>>,
+    /// The indexes of the writes that replaced a computed result and found no marker. One may have been created meanwhile.
+    pub results: Vec<usize>,
+}
+
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteOutcome {

@@ -4,6 +4,7 @@ use super::WriteOptions;
 use crate::model::error::{Error, short};
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
+use crate::model::marker;
 use crate::model::value::Form;
 use crate::model::write::Write;
 use crate::remote::protocol::edit::{Change, Edit};
@@ -47,6 +48,12 @@ pub fn increment<'a>(
 /// Whether a write depends on an earlier read. A clear since that read then cancels the write.
 pub fn follows_read(write: &Write<'_>, options: &WriteOptions) -> bool {
     options.since_ms.is_some() || !options.guards.is_empty() || write.only.seen().is_some()
+}
+
+/// Whether a write invalidates the results that have used its key. A fill, a restore and a new TTL do not.
+pub fn invalidates(write: &Write<'_>, options: &WriteOptions) -> bool {
+    let is_new = options.guards.is_empty() && !options.as_copy && options.since_ms.is_none();
+    options.is_increment || is_new && marker::is_invalidation(write)
 }
 
 /// Raises a write's version above `stored` if they differ only in their TTL, so that the later TTL decision wins. Returns

@@ -10,10 +10,10 @@ use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
+use crate::model::marker;
 use crate::remote::backend::scan::cursor_progress;
 use crate::remote::backend::{Backend, ServerState};
 use crate::remote::protocol::slot::{SLOTS, Slot};
-use crate::store::tags::is_function_marker;
 
 /// So many keys are not in the order of their slots by chance.
 const ORDERED_KEYS_MIN: usize = 10;
@@ -56,7 +56,7 @@ impl<B: Backend> Client<B> {
                 }
                 let Some((mut names, next)) = self.backend.scan(server, cursor).await else { break };
                 // SCAN may return a key twice.
-                names.retain(|name| !is_function_marker(name) && seen.insert(KeyPrint::of(name)));
+                names.retain(|name| !marker::is_hidden(name) && seen.insert(KeyPrint::of(name)));
                 slots.extend(names.iter().filter_map(|name| Some(self.backend.partition_of(Key::new(name).ok()?))));
                 count.add(self.count_page(server, &names).await, 1.0);
                 cursor = next;

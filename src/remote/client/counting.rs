@@ -4,11 +4,11 @@ use super::Client;
 use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::known::{Known, Read};
+use crate::model::marker;
 use crate::model::value::Value;
 use crate::model::write::Write;
 use crate::near::{Here, Usage};
 use crate::remote::backend::{Backend, Lookup, WriteOutcome};
-use crate::store::tags::is_function_marker;
 use crate::store::{Found, Outcome, Visit};
 use crate::telemetry::profile::Sampled;
 use crate::values::lent::BorrowedValue;
@@ -85,7 +85,7 @@ impl<B: Backend> Client<B> {
         let first = self.backend.first_owner(write.key);
         let outcome =
             written.inspect_err(|_| self.counters.unanswered(first)).map_err(|error| self.backend.with_cause(error))?;
-        if !is_function_marker(write.key.bytes()) {
+        if !marker::is_hidden(write.key.bytes()) {
             self.counters.wrote(first, write.value.is_some(), outcome.newest);
         }
         if outcome.newest {
@@ -114,7 +114,7 @@ impl<B: Backend> Client<B> {
 fn usage(key: Key<'_>, promote: bool) -> Usage {
     match promote {
         false => Usage::Peek,
-        true if is_function_marker(key.bytes()) => Usage::Uncounted,
+        true if marker::is_hidden(key.bytes()) => Usage::Uncounted,
         true => Usage::Counted,
     }
 }

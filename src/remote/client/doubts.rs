@@ -4,11 +4,12 @@ use super::Client;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::was_of_clock;
 use crate::model::key::Key;
+use crate::model::marker;
 use crate::remote::backend::journal::Pending;
 use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::transport::Transport;
-use crate::store::tags::{is_tag_marker, stale_value_removal};
+use crate::store::tags::stale_value_removal;
 use crate::telemetry::counters::Miss;
 
 /// The longest wait for a quarantine: enough for two in a row.
@@ -29,7 +30,7 @@ fn header_of(outcome: &Result<ReadOutcome, Error>) -> Option<Header> {
 
 /// Whether a miss of this record only costs a computation.
 fn is_expendable(key: Key<'_>, header: Header) -> bool {
-    header.version.lifetime.is_of_result() || header.has_tags || is_tag_marker(key.bytes())
+    header.version.lifetime.is_of_result() || header.has_tags || key.bytes().starts_with(marker::TAG)
 }
 
 impl<B: Backend> Client<B> {
@@ -156,6 +157,10 @@ impl<B: Backend> Client<B> {
     /// Why a record must count as a miss, if it may be stale.
     fn doubt(&self, key: Key<'_>, header: Header) -> Option<Miss> {
         if self.backend.shared().journal.needs_clear() {
+            return Some(Miss::Removed);
+        }
+        // The retry of a key's write will delete its marker.
+        if marker::key_of(key.bytes()).is_some_and(|used| !self.backend.shared().journal.pending_of(used).is_empty()) {
             return Some(Miss::Removed);
         }
         self.is_quarantined(key, header).then_some(Miss::ServerDown)

@@ -8,11 +8,9 @@ use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::known::{Known, Read};
 use crate::model::value::Value;
-use crate::model::version::Timestamp;
 use crate::remote::backend::{Backend, Lookup};
 use crate::remote::protocol::record::{Header, Record};
 use crate::store::Found;
-use crate::store::tags::{stale_value_removal, tags_are_current};
 use crate::telemetry::counters::Miss;
 use crate::values::lent::{BorrowedValue, Entry, Kept, OwnedValue, entry};
 
@@ -54,12 +52,20 @@ impl<B: Backend> Client<B> {
     ) -> Vec<Result<Entry<K>, Error>> {
         let mut kept: Vec<Entry<K>> = keys.iter().map(|_| None).collect();
         let found = self.get_many_stored(keys, quorum, |at, read, lent| kept[at] = entry(read, lent), on_miss).await;
-        let mut all = Vec::with_capacity(keys.len());
-        for ((&key, found), kept) in keys.iter().zip(found).zip(kept) {
-            all.push(match found {
-                Ok(found) => Ok(self.unless_stale(key, found.and(kept)).await),
-                Err(error) => Err(error),
-            });
+        let mut all: Vec<_> = found.into_iter().zip(kept).map(|(found, kept)| Ok(found?.and(kept))).collect();
+        let (places, tagged): (Vec<_>, Vec<_>) = (0..keys.len())
+            .filter_map(|at| {
+                let (version, kept) = all[at].as_ref().ok()?.as_ref()?;
+                Some((at, (keys[at], version.timestamp, kept.tagged()?)))
+            })
+            .unzip();
+        if !tagged.is_empty() {
+            let are_current = Box::pin(self.keep_if_current(&tagged)).await;
+            places
+                .into_iter()
+                .zip(are_current)
+                .filter(|(_, is_current)| !is_current)
+                .for_each(|(at, _)| all[at] = Ok(None));
         }
         all
     }
@@ -68,7 +74,7 @@ impl<B: Backend> Client<B> {
         let (version, kept) = entry?;
         // Boxed, so that the future of every read does not have the size of a write's.
         if let Some(value) = kept.tagged()
-            && !Box::pin(self.keep_if_current(key, version.timestamp, value)).await
+            && Box::pin(self.keep_if_current(&[(key, version.timestamp, value)])).await != [true]
         {
             return None;
         }
@@ -121,19 +127,6 @@ impl<B: Backend> Client<B> {
         all.into_iter().map(|found| found.unwrap_or(Ok(None))).collect()
     }
 
-    /// Checks the tags of a value that was read with the timestamp `seen`, and removes the value if one was invalidated.
-    pub(in crate::remote) async fn keep_if_current(&self, key: Key<'_>, seen: Timestamp, stored: Value<'_>) -> bool {
-        let read = |marker: Vec<u8>| async move {
-            self.get_stored(Key::new(&marker).ok()?, true, None, |_, _| {}).await.ok()?
-        };
-        let is_current = tags_are_current(stored, read).await;
-        if !is_current {
-            self.profile.add(key, "invalidated", 1);
-            self.write_all(&[stale_value_removal(key, seen)], None).await;
-        }
-        is_current
-    }
-
     /// Whether a read would find a valid value. Does not affect the near cache's LRU order.
     ///
     /// # Errors
@@ -180,7 +173,7 @@ impl<B: Backend> Client<B> {
     /// A record, unless one of its tags was invalidated. It is removed then.
     pub(super) async fn unless_invalidated(&self, key: Key<'_>, record: Record<'static>) -> Option<Record<'static>> {
         let (seen, value) = (record.header.version.timestamp, Value::stored(&record.value, record.header.form));
-        (!record.header.has_tags || self.keep_if_current(key, seen, value).await).then_some(record)
+        (!record.header.has_tags || self.keep_if_current(&[(key, seen, value)]).await == [true]).then_some(record)
     }
 
     /// The header of a key's valid value. The value itself is read only if it has tags to check.

@@ -8,6 +8,7 @@
 pub mod check;
 pub mod count_keys;
 mod counting;
+pub mod dependencies;
 mod doubts;
 pub mod edits;
 mod epoch;
@@ -25,7 +26,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
+use super::backend::{Backend, Fetch, Lookup, ReadOutcome, Unsettled, WriteOptions, WriteOutcome, writes};
 use super::protocol::record::{Header, Record};
 use crate::model::config::Quorum;
 use crate::model::error::Error;
@@ -174,7 +175,16 @@ impl<B: Backend> Client<B> {
         options: &WriteOptions,
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
-        Ok(self.write_through(writes, options, || self.backend.write_many(writes, options)).await)
+        let mut unsettled = Unsettled::default();
+        let found = &mut unsettled;
+        let send = move || self.backend.write_and_find_markers(writes, options, { found });
+        let outcomes = self.write_through(writes, options, send).await;
+        self.remove_markers(&unsettled.markers).await;
+        if !unsettled.results.is_empty() {
+            let keys: Vec<_> = unsettled.results.iter().map(|&at| writes[at].key).collect();
+            Box::pin(self.invalidate_dependents(&keys)).await;
+        }
+        Ok(outcomes)
     }
 
     /// Runs `send`, which applies these writes, and keeps the journal and the near cache in step with its results.
@@ -217,6 +227,9 @@ impl<B: Backend> Client<B> {
         }
         // Also after an error: the write may have been applied.
         self.near().inspect(|near| writes.iter().for_each(|write| near.invalidate(write.key)));
+        for write in writes.iter().filter(|write| self.near().is_some() && writes::invalidates(write, options)) {
+            self.invalidate(Key::stored(&self.backend.key_marker(write.key)));
+        }
         options.extensions.iter().filter_map(|of| Key::new(&of.key).ok()).for_each(|marker| self.invalidate(marker));
         outcomes
     }

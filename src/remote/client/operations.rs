@@ -8,6 +8,7 @@ use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
 use crate::model::hybrid_clock;
 use crate::model::key::Key;
+use crate::model::marker;
 use crate::model::version::{Kind, Timestamp, Version};
 use crate::near::Sample;
 use crate::remote::backend::scan::Scan;
@@ -15,7 +16,6 @@ use crate::remote::backend::{Backend, Fetch, Lookup, Repaired, Replica};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::Header;
 use crate::store::RejectReason;
-use crate::store::tags::is_function_marker;
 
 impl<B: Backend> Client<B> {
     /// What every replica of a key holds.
@@ -91,7 +91,7 @@ impl<B: Backend> Client<B> {
         self.backend.ready().await?;
         let (mut scan, mut seen) = (Scan::new(&self.backend.roster()), HashSet::new());
         while let Some((_, names)) = scan.scan_next(&self.backend).await {
-            let is_new = |name: &&Vec<u8>| !is_function_marker(name) && seen.insert(KeyPrint::of(name));
+            let is_new = |name: &&Vec<u8>| !marker::is_hidden(name) && seen.insert(KeyPrint::of(name));
             let keys: Vec<_> = names.iter().filter(is_new).filter_map(|name| Key::new(name).ok()).collect();
             self.backend.ready().await?;
             let outcomes = self.read_checked(&keys, self.backend.read_many(&keys, Fetch::Header, None)).await;

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use super::Client;
 use crate::model::error::Error;
 use crate::model::key::Key;
+use crate::model::marker;
 use crate::model::node_set::NodeSet;
 use crate::model::value::Value;
 use crate::model::version::Timestamp;
@@ -36,7 +37,6 @@ use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
-use crate::store::tags::is_marker;
 
 /// Pending invalidations are repeated in batches of this size.
 const BATCH_KEYS: usize = 1_000;
@@ -79,7 +79,7 @@ impl<B: Backend> Client<B> {
                 let invalidation = match write.only.seen() {
                     Some(seen) => Invalidation::Remove(seen),
                     // A marker must change even if the put cannot overwrite it.
-                    None if write.by_clock && is_marker(write.key.bytes()) => {
+                    None if write.by_clock && marker::is_marker(write.key.bytes()) => {
                         self.invalidation_for(timestamp, true, None)
                     }
                     None => self.invalidation_for(timestamp, write.by_clock, digest),
@@ -205,6 +205,10 @@ impl<B: Backend> Client<B> {
                 (Some(Some(timestamp)), None) => removes.push((Write::remove(key, timestamp), pending)),
             }
         }
+        // A server that has lost a write has also lost the deletion of its key's marker, even if the key itself needs nothing.
+        let is_reachable = |key: &Key<'_>| !failing.contains(backend.first_owner(*key));
+        let used: Vec<_> =
+            keys.iter().copied().filter(|key| !key.bytes().starts_with(marker::TAG)).filter(is_reachable).collect();
         let mut rejected = Vec::new();
         for (all, since_ms) in [(removes, None), (puts, Some(since_ms))] {
             let (writes, batch): (Vec<_>, Vec<_>) = all.into_iter().unzip();
@@ -225,6 +229,9 @@ impl<B: Backend> Client<B> {
                     Err(_) => drop(failing.insert(backend.first_owner(write.key))),
                 }
             }
+        }
+        if !used.is_empty() {
+            Box::pin(self.invalidate_dependents(&used)).await;
         }
         let (keys, batch): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
         if keys.is_empty() {

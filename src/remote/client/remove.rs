@@ -72,7 +72,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Removes the current values of keys, each as [`Client::remove_by_clock`] does, with one message per server.
-    async fn remove_many_by_clock(
+    pub(super) async fn remove_many_by_clock(
         &self,
         keys: &[Key<'_>],
         quorum: Option<Quorum>,

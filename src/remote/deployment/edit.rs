@@ -111,7 +111,8 @@ impl<T: Transport> Deployment<T> {
     ) -> Result<Edited, Error> {
         let creates = creates.then_some(self.config.tombstone_ms);
         let request = writes::increment(counter, (self.now_ms(), self.last_clear()), creates, verified);
-        let Reply { server, response, .. } = self.after_reads(&[], request).await.1;
+        let requests = vec![request, Request::Delete(self.key_marker(counter.key).into())];
+        let Reply { server, response, .. } = self.route(requests, Mode::ReadsClear).await.swap_remove(0);
         match response {
             Ok(Response::Edited(edited)) => Ok(*edited),
             Ok(Response::Failed(error)) if error.says_full() => Err(writes::no_room(server, counter.key)),

@@ -14,6 +14,7 @@ use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::key::Key;
 use crate::model::write::{Condition, Write};
+use crate::remote::backend::invalidation::Invalidation;
 use crate::remote::backend::leases::{Extension, LeaseRequest};
 use crate::remote::backend::writes::{self, RETRIES_MAX};
 use crate::remote::backend::{Backend, ReadOutcome, WriteOptions, WriteOutcome, foreign_key, skew};
@@ -121,9 +122,13 @@ impl<T: Transport> Deployment<T> {
             all.push(writing);
         }
         let (mut unread, mut reads, mut ending) = (keys, Vec::new(), self.end_of_fills(writes, options));
+        let mut late = Vec::new();
         while all.iter().any(|writing| writing.result.is_none()) || !unread.is_empty() || !ending.is_empty() {
             let mut requests = self.put_requests(&mut all, now_ms, options);
             requests.splice(..0, unread.iter().map(|key| Request::Read(Cow::Borrowed(key.bytes()))));
+            let puts = requests.len() - unread.len();
+            let open = all.iter().filter(|writing| writing.result.is_none());
+            requests.extend(open.filter_map(|writing| self.marker_deletion(&writing.write, options)));
             requests.append(&mut ending);
             let mut replies = self.route(requests, Mode::ReadsClear).await;
             if !unread.is_empty() {
@@ -131,12 +136,37 @@ impl<T: Transport> Deployment<T> {
                 unread = &[];
             }
             let layout = self.layout.load();
+            let mut deletions = replies.split_off(puts).into_iter();
             for (writing, reply) in all.iter_mut().filter(|writing| writing.result.is_none()).zip(replies) {
+                let deletion = writes::invalidates(&writing.write, options).then(|| deletions.next()).flatten();
+                // A redirect may have delayed the write until after the deletion.
+                if deletion.is_some_and(|of| reply.is_migrating || reply.response.is_ok() && of.response.is_err()) {
+                    late.extend(self.marker_deletion(&writing.write, options));
+                }
                 writing.result = writing.judge(reply, &layout, now_ms, options);
                 self.shared.counts.retried(writing.result.is_none().into());
             }
         }
+        if !late.is_empty() {
+            Box::pin(self.delete_again(late)).await;
+        }
         (reads, all.iter_mut().filter_map(|writing| writing.result.take()).collect())
+    }
+
+    /// The request that invalidates the results that have used a write's key. It must follow the write.
+    fn marker_deletion(&self, write: &Write<'_>, options: &WriteOptions) -> Option<Request<'static>> {
+        writes::invalidates(write, options).then(|| Request::Delete(self.key_marker(write.key).into()))
+    }
+
+    /// Repeats the deletions of markers, and leaves those that fail to the journal.
+    async fn delete_again(&self, deletions: Vec<Request<'_>>) {
+        let replies = self.route(deletions.clone(), Mode::Plain).await;
+        for (deletion, reply) in deletions.iter().zip(replies) {
+            if let (Request::Delete(marker), Err(_)) = (deletion, reply.response) {
+                let invalidation = Invalidation::RemoveOther { written_ms: u64::MAX, known: None };
+                self.shared.journal.failed(marker, invalidation, None);
+            }
+        }
     }
 
     /// The requests that follow the values of fills. If one fails, a marker expires early, or a lease late.

@@ -11,6 +11,7 @@ mod batch;
 mod discovery;
 mod heartbeat;
 mod history;
+mod markers;
 mod membership;
 mod operations;
 mod read;
@@ -27,7 +28,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{
-    Backend, Fetch, Problem, ReadOutcome, Repaired, Replica, Roster, Shared, WriteOptions, WriteOutcome,
+    Backend, Fetch, Problem, ReadOutcome, Repaired, Replica, Roster, Shared, Unsettled, WriteOptions, WriteOutcome,
 };
 use super::protocol::edit::Edited;
 use super::protocol::member::MemberId;
@@ -171,7 +172,16 @@ impl<T: Transport> Backend for Fleet<T> {
         writes: &[Write<'_>],
         options: &WriteOptions,
     ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
-        self.write_replicas(writes, options)
+        self.write_replicas(writes, options, None)
+    }
+
+    fn write_and_find_markers(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        unsettled: &mut Unsettled,
+    ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+        self.write_replicas(writes, options, Some(unsettled))
     }
 
     fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> impl Future<Output = bool> {

@@ -94,7 +94,7 @@ impl<T: Transport> Fleet<T> {
             let options =
                 WriteOptions { quorum, as_copy: true, since_ms: Some(header.written_ms), ..Default::default() };
             // The deciding replica has the sum, so no error may say that nothing was written.
-            match self.write_replicas(&[sum], &options).await.pop() {
+            match self.write_replicas(&[sum], &options, None).await.pop() {
                 Some(Err(error @ Error::Quorum { .. })) => return Err(error),
                 Some(Err(_)) => return Err(Error::Quorum { required: 1, reached: 0 }),
                 _ => {}

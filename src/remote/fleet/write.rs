@@ -16,6 +16,7 @@ use smallvec::SmallVec;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
+use super::markers::MarkerSearch;
 use super::view::View;
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
@@ -23,7 +24,7 @@ use crate::model::node_set::NodeSet;
 use crate::model::write::{Condition, Write};
 use crate::remote::backend::leases::Guard;
 use crate::remote::backend::writes::{self, RETRIES_MAX};
-use crate::remote::backend::{Backend, WriteOptions, WriteOutcome, foreign_key};
+use crate::remote::backend::{Backend, Unsettled, WriteOptions, WriteOutcome, foreign_key};
 use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
@@ -300,11 +301,13 @@ pub(super) fn newest(one: Option<Header>, other: Header) -> Option<Header> {
 }
 
 impl<T: Transport> Fleet<T> {
-    /// Sends each write to all its owners, and leaves hints for those that miss it.
+    /// Sends each write to all its owners, and leaves hints for those that miss it. With `unsettled`, the first round also
+    /// looks for the markers of the keys.
     pub(super) async fn write_replicas(
         &self,
         writes: &[Write<'_>],
         options: &WriteOptions,
+        unsettled: Option<&mut Unsettled>,
     ) -> Vec<Result<WriteOutcome, Error>> {
         let now_ms = self.now_ms();
         let pending = |(index, &write)| PendingWrite::new(write, options.guards.get::<usize>(index).cloned(), now_ms);
@@ -317,7 +320,8 @@ impl<T: Transport> Fleet<T> {
             .iter_mut()
             .filter(|of| of.guard.as_ref().is_some_and(Guard::is_empty))
             .for_each(|pending| pending.refuse(false));
-        loop {
+        let mut search = MarkerSearch::default();
+        for round in 0_u32.. {
             let (view, mut fan_out) = (self.view(), FanOut::default());
             batch
                 .iter_mut()
@@ -326,7 +330,14 @@ impl<T: Transport> Fleet<T> {
             if fan_out.is_empty() {
                 break;
             }
+            if round == 0 && unsettled.is_some() {
+                search = self.search_markers(writes, options, &view, &mut fan_out);
+            }
             for reply in self.execute(fan_out).await {
+                if let Some(index) = reply.index.checked_sub(writes.len()) {
+                    search.on_reply(index, &reply);
+                    continue;
+                }
                 if let Some(Response::Put(PutResult::Cleared(cleared))) = reply.response {
                     self.note_clear(cleared);
                 }
@@ -337,6 +348,9 @@ impl<T: Transport> Fleet<T> {
         self.shared
             .counts
             .retried(batch.iter().map(|pending| u64::from(pending.tries) + u64::from(pending.silent)).sum());
+        if let Some(unsettled) = unsettled {
+            *unsettled = search.unsettled(|index| (!batch[index].accepted.is_empty()).then_some(batch[index].before));
+        }
         // If one owner accepted a write that another knows to be outdated, bring all of them to the newest version.
         self.undo_cancelled(&batch);
         let is_split = |pending: &&PendingWrite<'_>| pending.newer.is_some() && !pending.accepted.is_empty();

@@ -185,6 +185,8 @@ pub enum Request<'a> {
 
     /// Changes a record in place. [`Response::Edited`].
     Edit(Bytes<'a>, Box<Edit>),
+    /// Deployment: deletes a key marker, without a tombstone. [`Response::Done`].
+    Delete(Bytes<'a>),
     /// Deployment: the server's mode and role. [`Response::Hello`].
     Hello,
     /// Deployment: the server's clock. [`Response::Time`].
@@ -326,7 +328,7 @@ impl Request<'_> {
         match self {
             Self::Put(put) => !put.only.is_condition() && put.guard.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
-            Self::Guard(..) | Self::SetHistory(..) | Self::SetEpoch(..) => true,
+            Self::Guard(..) | Self::SetHistory(..) | Self::SetEpoch(..) | Self::Delete(_) => true,
             Self::Edit(_, edit) => !matches!(edit.change, Change::Increment { .. }),
             other => !other.is_write(),
         }
@@ -416,6 +418,7 @@ impl Request<'_> {
             Self::Memory => Request::Memory,
             Self::ReadClear(metadata) => Request::ReadClear(metadata),
             Self::ReadMarker(metadata) => Request::ReadMarker(metadata),
+            Self::Delete(key) => Request::Delete(own(key)),
             Self::Purge(key, cleared) => Request::Purge(own(key), cleared),
             Self::SetSweep(metadata, sweep) => Request::SetSweep(metadata, sweep),
             Self::ProbeWrite(metadata) => Request::ProbeWrite(metadata),

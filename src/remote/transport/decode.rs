@@ -60,6 +60,7 @@ impl Decoder<'_> {
                     responses[index] = Some(response.ok_or_else(unexpected)?);
                 }
             }
+            (Request::Delete(_), _) => carried.iter().for_each(|&index| responses[index] = Some(Response::Done)),
             (Request::Heartbeat(_), _) if self.info.run_id.is_none() => return Err(no_run()),
             // A cluster names its nodes by their network addresses, even when it is asked over a Unix socket.
             (Request::Slots, _) if self.transport.peers.only_local => {

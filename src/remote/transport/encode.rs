@@ -91,6 +91,15 @@ impl Encoder<'_> {
                     keys.take(count).for_each(|key| _ = self.into.argument_of(&self.keyspace.of(key)));
                     count
                 }
+                Request::Delete(_) => {
+                    let keys = chosen[from..].iter().map_while(|&index| match &batch.requests[index] {
+                        Request::Delete(key) => Some(key),
+                        _ => None,
+                    });
+                    let keys = keys.take(if self.is_single_key || batch.is_asking { 1 } else { RECORDS_MAX });
+                    self.into.command(b"DEL", keys.clone().count());
+                    keys.map(|key| _ = self.into.argument_of(&self.keyspace.of(key))).count()
+                }
                 other => {
                     self.one(other);
                     1

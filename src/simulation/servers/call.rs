@@ -5,10 +5,7 @@ use std::ops::Range;
 use crate::embedded::runtime::simulated::Chance;
 use crate::model::version::Version;
 
-/// The tag of all tagged values.
-pub(super) const TAG: &str = "tag";
-
-/// The key of that tag's marker. A put of it invalidates the tag.
+/// The marker of the tag that all tagged values have. A put of it invalidates the tag.
 pub(super) const MARKER: &[u8] = b"dcc:tag:tag";
 
 /// Longer than any clock is wrong.

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::call::{Call, Change, MARKER, MARKER_TTL_MS, Span, Started, TAG};
+use super::call::{Call, Change, MARKER, MARKER_TTL_MS, Span, Started};
 use super::listeners;
 use super::network::{Network, SimulatedTransport, Site};
 use crate::model::config::Config;
@@ -371,7 +371,7 @@ impl<S: Checked> Process<S> {
             value: (started.value.clone(), Form::Raw),
             timestamp: fill.start.timestamp,
             lifetime: self.client.lifetime_from_now(ttl(ttl_ms)).of_result(),
-            tags: tags::write(started.marker.iter().map(|(version, _)| (TAG, version.timestamp))),
+            tags: tags::write(started.marker.iter().map(|(version, _)| (MARKER, version.timestamp))),
         };
         let version = Some(computed.pack(key, &self.codec)?.write().version);
         let results = self.client.end_fills(&self.codec, vec![(fill, Some(computed))]).await;

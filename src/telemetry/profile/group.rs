@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use smallvec::SmallVec;
 
 use crate::model::hash::{digest, point};
+use crate::model::marker::Dependency;
 use crate::model::tokens;
 
 /// What follows "dcc:" in the keys that the library itself makes. They belong to no group.
@@ -30,6 +31,9 @@ const GENERATION_BYTES: usize = 16;
 const ID_BYTES_MIN: usize = 16;
 
 type Text = SmallVec<[u8; 64]>;
+
+/// The kind and the name of a dependency.
+pub(super) type Label = (&'static str, Vec<u8>);
 
 /// The group of one key.
 #[derive(Default)]
@@ -94,6 +98,21 @@ impl Names {
             group.prefix = prefix_of(key);
         }
         Some(group)
+    }
+
+    /// The kind of a dependency, and its name without ids. `None` for the function of the value itself.
+    pub(super) fn label_of(&self, dependency: Dependency<'_>) -> Option<Label> {
+        let (kind, name) = match dependency {
+            Dependency::Tag(tag) => ("tag", without_ids(tag)),
+            Dependency::Namespace(name) => ("namespace", without_ids(name)),
+            Dependency::Function(None) => return None,
+            Dependency::Key(key) | Dependency::Function(Some(key)) => match self.group_of(key, 0)? {
+                group if !group.function.is_empty() => ("function", group.function.into()),
+                group if !group.namespace.is_empty() => ("namespace", group.namespace),
+                _ => ("key", without_ids(head(key))),
+            },
+        };
+        Some((kind, name.to_vec()))
     }
 
     /// Splits `name:generation:rest`.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::counters::Miss;
 use crate::model::key::Key;
+use crate::model::marker::Dependency;
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::stripes::{STRIPES, Striped, stripe};
 use group::{Group, Names};
@@ -150,6 +151,15 @@ impl Profile {
     /// Adds to a count of the key's group.
     pub fn add(&self, key: Key<'_>, name: &'static str, amount: u64) {
         self.record_exactly(key, |tally, group| tally.group(group).add(name, amount));
+    }
+
+    /// Records a value that was found invalid, and which kind of dependency did that.
+    pub fn invalidated(&self, key: Key<'_>, by: Option<Dependency<'_>>) {
+        if self.is_enabled {
+            let state = &mut *self.state.lock();
+            let by = by.and_then(|by| state.names.label_of(by));
+            self.record(state, key, |tally, group| tally.group(group).add_invalidated(by));
+        }
     }
 
     /// Whether anything was counted since the last summary.

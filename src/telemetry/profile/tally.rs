@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-use super::group::Group;
+use super::group::{Group, Label};
 use super::trace::{self, Trace, TraceSummary};
 use crate::model::hash::digest;
 use crate::model::tokens;
@@ -24,6 +24,9 @@ const HOT_CANDIDATES_MAX: usize = 256;
 /// A summary has this many of the hottest keys, and of the largest.
 const TOP_KEYS: usize = 10;
 
+/// A group counts its invalidations for this many dependencies.
+const DEPENDENCIES_MAX: usize = 8;
+
 /// Longer keys and names are cut.
 const TEXT_BYTES_MAX: usize = 120;
 
@@ -36,6 +39,8 @@ pub(super) struct GroupTally {
     function: Box<[u8]>,
     prefix: Box<[u8]>,
     counts: Vec<(&'static str, u64)>,
+    /// The dependencies that have invalidated its values, and how often.
+    invalidated_by: Vec<(Label, u64)>,
     /// The latest key that was missed.
     missed: Vec<u8>,
     pub(super) trace: Trace,
@@ -46,6 +51,16 @@ impl GroupTally {
         match self.counts.iter_mut().find(|(known, _)| *known == name) {
             Some((_, count)) => *count = count.saturating_add(amount),
             None => self.counts.push((name, amount)),
+        }
+    }
+
+    pub(super) fn add_invalidated(&mut self, by: Option<Label>) {
+        self.add("invalidated", 1);
+        let Some(by) = by.map(|(kind, name)| (kind, cut(&name).to_vec())) else { return };
+        match self.invalidated_by.iter().position(|(known, _)| *known == by) {
+            Some(at) => self.invalidated_by[at].1 += 1,
+            None if self.invalidated_by.len() < DEPENDENCIES_MAX => self.invalidated_by.push((by, 1)),
+            None => {}
         }
     }
 
@@ -81,6 +96,7 @@ struct GroupSummary {
     function: String,
     prefix: String,
     counts: Counts,
+    invalidated_by: Vec<(&'static str, String, u64)>,
     missed: String,
     trace: Option<TraceSummary>,
 }
@@ -131,6 +147,7 @@ impl Tally {
         let is_crowded = self.groups.len() >= PREFIX_GROUPS_MAX;
         self.groups.retain(|_, group| {
             let is_minor = group.function.is_empty() && group.sum(|_| true) < trace::KEYS_MAX as u64;
+            group.invalidated_by.clear();
             let was_used = !std::mem::take(&mut group.counts).is_empty();
             (group.trace.roll_over(now_ms) || was_used) && !(is_crowded && is_minor)
         });
@@ -153,7 +170,12 @@ impl Tally {
         let all_changes = used.iter().map(|group| changes(group)).sum::<u64>().max(1);
         let summary = |group: &&GroupTally| {
             let keys = (PUBLISHED_TRACED_KEYS as u64 * changes(group) / all_changes) as usize;
+            let dependency = |((kind, name), count): &(Label, u64)| match *kind {
+                "function" => (*kind, String::from_utf8_lossy(name).into_owned(), *count),
+                _ => (*kind, text(name, digest(name)), *count),
+            };
             GroupSummary {
+                invalidated_by: group.invalidated_by.iter().map(dependency).collect(),
                 namespace: text(&group.namespace, digest(&group.namespace)),
                 function: String::from_utf8_lossy(&group.function).into_owned(),
                 prefix: text(&group.prefix, digest(&group.prefix)),

@@ -19,8 +19,10 @@ from django.db.models import Model, QuerySet
 from django.db.models.query import RawQuerySet
 from django.utils.module_loading import import_string
 
-from ..._compute.get_or_compute import resume, unwrap
+from ..._compute.dependencies import inheriting
+from ..._compute.get_or_compute import resume
 from ..._compute.refresh import may_hold
+from ..._compute.runner import run_async
 from ..._compute.sync_driver import SyncDriver, run_sync
 from ..._core import CacheError, SerializationError, _NoHit
 from ..._keys.key_function import expect_made_keys, record, recording
@@ -336,7 +338,7 @@ class Cache(BaseCache):
         found = cache._find_fresh(full_key, ttl, None, None, None)
         if type(found) is not _NoHit:
             return found
-        return unwrap(run_sync(_compute(SyncDriver(cache), full_key, factory, found, ttl)))
+        return run_sync(_compute(SyncDriver(cache), full_key, factory, found, ttl))
 
     async def aget_or_set(
         self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -348,7 +350,9 @@ class Cache(BaseCache):
         found = await self._read_async(full_key)
         cache = self._shared.async_cache()
         is_bypassed = ttl > 0 and cache is not None and has_written(cache.cache) and not own_put(cache.cache, full_key)
-        if found is not _MISSED and not is_bypassed:
+        # A computation around this call does not learn of a plain read.
+        is_nested = ttl > 0 and cache is not None and inheriting(cache.cache) and not own_put(cache.cache, full_key)
+        if found is not _MISSED and not (is_bypassed or is_nested):
             return found
         factory = default if callable(default) else lambda: default
         if ttl <= 0 or cache is None:
@@ -357,7 +361,7 @@ class Cache(BaseCache):
         found = cache.cache._find_fresh(full_key, ttl, None, None, None)
         if type(found) is not _NoHit:
             return found
-        return unwrap(await _compute(cache._driver(), full_key, factory, found, ttl))
+        return await run_async(_compute(cache._driver(), full_key, factory, found, ttl))
 
     # ---- the extensions of django-redis
 

@@ -13,7 +13,9 @@ impl Server {
             Request::Read(key) | Request::Head(key) | Request::Renew { key, .. } | Request::Purge(key, _) => {
                 memory.records.contains_key(&**key)
             }
-            Request::Guard(key, ..) | Request::Edit(key, _) => memory.records.contains_key(&**key),
+            Request::Guard(key, ..) | Request::Edit(key, _) | Request::Delete(key) => {
+                memory.records.contains_key(&**key)
+            }
             Request::Put(put) => memory.records.contains_key(&*put.key),
             Request::Lease { kind, .. } => memory.leases.contains_key(kind),
             Request::Clear(number, _)

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use crate::embedded::runtime::simulated::Chance;
 use crate::model::hash::KeyHash;
 use crate::model::version::Version;
+use crate::model::version::Timestamp;
 use crate::remote::fleet::topology::Topology;
 use crate::remote::protocol::durability::{EpochReport, Persistence, Replication};
 use crate::remote::protocol::member::{MemberId, Rank};
@@ -261,6 +262,7 @@ impl Server {
             Request::Mark(number) => self.memory.metadata_mut(number).epoch.watermark += 1,
             Request::Evictions => return Response::Number(Some(self.evictions)),
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
+            Request::Delete(key) => self.purge(&key, Header::clear(Timestamp::MAX, u64::MAX), now_us),
             Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
             Request::SetSweep(number, sweep) => self.memory.metadata_mut(number).sweep = Some(sweep),
             Request::ProbeWrite(number) => {

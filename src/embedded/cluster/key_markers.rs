@@ -1,0 +1,124 @@
+//! The markers of the keys that computations in this process have used: see [`marker`]. They are no entries, so they are
+//! neither counted, listed nor saved.
+//!
+//! Invariant: a put or a remove deletes its key's marker after it has reached the nodes, and a new marker never equals an old
+//! one. A marker may be evicted at any time, which only invalidates the results that depend on it.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+
+use super::Cluster;
+use crate::embedded::runtime::Runtime;
+use crate::model::hash::KeyHash;
+use crate::model::hybrid_clock;
+use crate::model::key::Key;
+use crate::model::marker;
+use crate::model::version::{Kind, Timestamp};
+use crate::model::write::{Condition, Write};
+use crate::system::lock::{Mutex, RawLock, raw};
+
+/// Threads that write different keys seldom wait for each other.
+const SHARDS: usize = 16;
+
+/// A generation has one marker for this many bytes of the cache's capacity. Both together take under a tenth of it.
+const CAPACITY_BYTES_PER_MARKER: u64 = 1024;
+
+/// Even a small cache can hold the markers of its largest result.
+const SHARD_MARKERS_MIN: usize = 128;
+
+/// Approximate LRU: a marker that is used moves to `young`. When that is full, it replaces `old`.
+#[derive(Default)]
+struct Shard {
+    young: HashMap<u64, Timestamp>,
+    old: HashMap<u64, Timestamp>,
+}
+
+/// The key markers of one cache.
+#[derive(Default)]
+pub struct KeyMarkers {
+    shards: [Mutex<Shard>; SHARDS],
+    /// Lets writes skip the lock in a program without nested computations.
+    is_used: AtomicBool,
+    changes: AtomicU64,
+    tag_cleared_us: AtomicU64,
+}
+
+impl KeyMarkers {
+    fn shard(&self, hash: KeyHash) -> &Mutex<Shard> {
+        &self.shards[hash.0 as usize % SHARDS]
+    }
+
+    /// Records a write that has ended, and is not a fill.
+    #[inline]
+    pub(super) fn note(&self, write: &Write<'_>) {
+        if self.is_used.load(SeqCst) && marker::is_invalidation(write) {
+            self.remove(write.key.hash());
+        }
+    }
+
+    /// Records a write that begins.
+    #[inline]
+    pub(super) fn note_tag(&self, write: &Write<'_>) {
+        if write.key.bytes().starts_with(marker::TAG) && write.only == Condition::Always {
+            self.tag_cleared_us.fetch_max(write.version.timestamp.get(), SeqCst);
+        }
+    }
+
+    /// Deletes the marker of a key.
+    #[inline(never)]
+    pub fn remove(&self, hash: KeyHash) {
+        let mut shard = self.shard(hash).lock();
+        if shard.young.remove(&hash.0).or_else(|| shard.old.remove(&hash.0)).is_some() {
+            self.changes.fetch_add(1, SeqCst);
+        }
+    }
+
+    /// A number that changes whenever a marker is deleted, or needs a read in order to stay.
+    #[inline]
+    pub fn changes(&self) -> u64 {
+        self.changes.load(SeqCst)
+    }
+
+    /// The timestamp of the last clear of any tag, or 0.
+    pub fn tag_cleared_us(&self) -> u64 {
+        self.tag_cleared_us.load(SeqCst)
+    }
+
+    pub(super) fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
+        self.shards.iter().for_each(|shard| each(raw(shard)));
+    }
+}
+
+impl<R: Runtime> Cluster<R> {
+    /// The markers of keys.
+    pub const fn key_markers(&self) -> &KeyMarkers {
+        &self.key_markers
+    }
+
+    /// The timestamp of a key's marker. A missing marker gets `new`.
+    pub fn key_marker(&self, hash: KeyHash, new: Option<Timestamp>) -> Option<Timestamp> {
+        let mut shard = self.key_markers.shard(hash).lock();
+        if let Some(&timestamp) = shard.young.get(&hash.0) {
+            return Some(timestamp);
+        }
+        let timestamp = shard.old.remove(&hash.0).or(new)?;
+        let capacity = self.config.bytes_of_a_node() * u64::from(self.config.nodes());
+        if shard.young.len() >= SHARD_MARKERS_MIN.max((capacity / CAPACITY_BYTES_PER_MARKER) as usize / SHARDS) {
+            shard.old = std::mem::take(&mut shard.young);
+            self.key_markers.changes.fetch_add(1, SeqCst);
+        }
+        shard.young.insert(hash.0, timestamp);
+        Some(timestamp)
+    }
+
+    /// The timestamp of a key's marker, which is created if needed. `None` if the key no longer has the value with the timestamp
+    /// `seen`: that write may have come before the marker.
+    pub fn mark_key(&self, key: Key<'_>, seen: Option<Timestamp>) -> Option<Timestamp> {
+        if !self.key_markers.is_used.load(SeqCst) {
+            self.key_markers.is_used.store(true, SeqCst);
+        }
+        let marked = self.key_marker(key.hash(), Some(hybrid_clock::now()))?;
+        let has = |seen| self.newest_known(key).is_some_and(|of| of.timestamp == seen && of.kind() == Kind::Put);
+        seen.is_none_or(has).then_some(marked)
+    }
+}
