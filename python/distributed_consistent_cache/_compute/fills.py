@@ -176,7 +176,7 @@ class Fills:
                     del self._stamps[key]
 
     async def _late_stamps(self, response_tags: list[str]) -> Stamps | None:
-        """Return the stamps of the tags that were added during the computation, or None if one may have been cleared."""
+        """Return the stamps of the tags that the factory has added, or None if one may have been cleared meanwhile."""
         cache, own = self._driver.cache, self._stamps.values()
         added = {tag for tag in list(self.dependencies.tags) if not all(markers.tag_key(tag) in of for of in own)}
         tags = sorted({*added, *map(markers.stored_tag, response_tags)})
@@ -191,7 +191,7 @@ class Fills:
         return {markers.tag_key(tag): known[tag][1] for tag in tags}
 
     async def stamps_to_pass_on(self, key: str) -> Stamps | None:
-        """Return what a user of the key's outcome depends on, or None if that may be invalid. Call it before `store`."""
+        """Return what a user of the key's outcome depends on, or None if it may be invalid. Call before `store`."""
         await self.settle()
         stamps = self._stamps.get(key)
         if stamps is None or key in self._staged or not self.is_from_snapshot(key):

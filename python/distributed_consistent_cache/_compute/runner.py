@@ -1,7 +1,7 @@
 """Runs the coroutines of this package, and calls their factories for them: a trampoline.
 
-A coroutine does not call a factory itself. It suspends, the runner calls the factory, and the coroutine resumes with the
-outcome. So the ten frames between a memoized call and its function are not on the stack while that function recurses.
+A coroutine does not call a factory itself. It suspends, the runner calls the factory, and the coroutine resumes with
+the outcome. So the ten frames between a memoized call and its function are off the stack while that function recurses.
 
 Invariant: the factory runs in the caller's thread, task and context, as if the coroutine had called it.
 """

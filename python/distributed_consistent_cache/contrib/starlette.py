@@ -167,7 +167,7 @@ class CacheMiddleware:
     # ---- storing and invalidating pages
 
     async def _store(self, call: _Call, page: Page, fills: Fills) -> None:
-        """Store a page, unless it is stale, or its key, a tag or a result in it was invalidated since the call began."""
+        """Store a page, unless it is stale, or its key, a tag or a result in it was invalidated meanwhile."""
         fills.dependencies = call.dependencies
         await fills.read_markers()
         await fills.settle(page.tags)

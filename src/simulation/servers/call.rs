@@ -27,11 +27,29 @@ pub enum Call {
     Increment { key: Vec<u8> },
     /// `get_or_compute`: reads the key, and fills it after a miss unless another client has the lease.
     Compute { key: Vec<u8>, compute_us: u64, ttl_ms: Option<u64>, is_tagged: bool },
+    /// `get_or_compute` of a result that uses others.
+    Nested(Nested),
     /// A guarded fill that computes even if the key has a value or another client has the lease, as a refresh may.
     Fill { key: Vec<u8>, compute_us: u64 },
     /// Clears the cache.
     Clear,
 }
+
+/// A call of the computation at some level above a row.
+#[derive(Clone, Debug)]
+pub struct Nested {
+    /// The key of the row.
+    pub row: Vec<u8>,
+    /// 0 for the row itself.
+    pub level: u8,
+    /// How long each level computes after its inner call.
+    pub compute_us: u64,
+    /// The row's TTL. The other levels have none.
+    pub ttl_ms: Option<u64>,
+}
+
+/// The version and the value of the row that a result contains.
+pub(super) type Row = (Version, Vec<u8>);
 
 impl Call {
     /// A put of a unique value with the clock's timestamp.
@@ -45,7 +63,7 @@ impl Call {
 pub enum Workload {
     /// Only those of the simulator's own plan. A seed that failed with them is kept as a test with them.
     Basic,
-    /// Also `get_or_compute`, tags, TTLs, `add`, `touch` and `incr`.
+    /// Also `get_or_compute`, tags, TTLs, `add`, `touch`, `incr` and nested computations.
     Full,
 }
 
@@ -81,8 +99,32 @@ impl Workload {
             }
             at_us += 1 + chance.below(pause_us);
         }
+        if has(7) && has(8) {
+            calls.extend(nested_calls(chance, clients, during_us));
+        }
         calls
     }
+}
+
+/// Computations at three levels above two rows, and puts and removes of those rows. One row has a TTL.
+fn nested_calls(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+    let (pause_us, writes_permille) = (pick(chance, &[40_000, 200_000]), pick(chance, &[30, 150]));
+    let (mut at_us, mut calls) = (during_us.start, Vec::new());
+    while at_us < during_us.end {
+        let (row, ttl_ms) = pick(chance, &[(b"row 0", None), (b"row 1", Some(700))]);
+        let (row, longest_us) = (row.to_vec(), pick(chance, &[1_000, 200_000]));
+        let call = match chance.permille(writes_permille) {
+            true if chance.permille(500) => Call::Remove { key: row, timestamp: None },
+            true => Call::put(&row, ttl_ms, false),
+            false => {
+                let (level, compute_us) = (chance.below(3) as u8, chance.below(longest_us));
+                Call::Nested(Nested { row, level, compute_us, ttl_ms })
+            }
+        };
+        calls.push((at_us, index(chance, clients), call));
+        at_us += 1 + chance.below(pause_us);
+    }
+    calls
 }
 
 /// Who made a call, and when.

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::call::{Change, Span, Started};
+use super::call::{Change, Row, Span, Started};
 use crate::model::version::Version;
 use crate::simulation::Violation;
 
@@ -35,6 +35,8 @@ pub(super) struct CommonOracle {
     changes: BTreeMap<Vec<u8>, Vec<(Started, u64)>>,
     counters: BTreeMap<Vec<u8>, Counter>,
     has_cleared: bool,
+    /// The row in each nested result, whose value is its index here.
+    rows: Vec<Row>,
 }
 
 impl CommonOracle {
@@ -69,6 +71,17 @@ impl CommonOracle {
     /// The marker that a value was computed with, if it is tagged.
     pub(super) fn marker_of(&self, key: &[u8], value: &[u8]) -> Option<(Version, Vec<u8>)> {
         self.changes.get(key)?.iter().find(|(of, _)| of.value == value)?.0.marker.clone()
+    }
+
+    /// The value of a new result that contains this row.
+    pub(super) fn value_with(&mut self, row: Row) -> Vec<u8> {
+        self.rows.push(row);
+        (self.rows.len() - 1).to_be_bytes().to_vec()
+    }
+
+    /// The row that a result contains.
+    pub(super) fn row_in(&self, value: &[u8]) -> Row {
+        self.rows[usize::from_be_bytes(value.try_into().expect("the value of a nested result"))].clone()
     }
 
     /// The next increment of a counter. `None` if its amounts are used up.

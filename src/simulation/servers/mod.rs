@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   call.rs, workload.rs       the calls of the application, and how a client runs them
+//!   nesting.rs                 computations that use the results of others
 //!   world.rs, tasks.rs         the event loop, and the clients' tasks
 //!   network.rs, listeners.rs   the clients' transport, and their invalidation streams
 //!   model/                     one server, with a model of each Lua script
@@ -19,6 +20,7 @@ pub mod direct;
 pub mod fleet;
 mod listeners;
 pub mod model;
+mod nesting;
 mod network;
 mod tasks;
 mod tracking;

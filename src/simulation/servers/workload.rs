@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::call::{Call, Change, MARKER, MARKER_TTL_MS, Span, Started};
+use super::call::{Call, Change, MARKER, MARKER_TTL_MS, Row, Span, Started};
 use super::listeners;
 use super::network::{Network, SimulatedTransport, Site};
 use crate::model::config::Config;
@@ -80,6 +80,11 @@ pub(super) trait Checked: Site {
     /// A read of these keys from the servers has ended.
     fn check_duration(_network: &mut Network<Self>, _span: Span, _keys: &[&[u8]]) {}
 
+    /// Whether the oracle lets a read return a value that only a fill has replaced.
+    fn allows_refills() -> bool {
+        false
+    }
+
     /// Whether nothing has happened so far that may lose a write.
     fn is_undisturbed(network: &Network<Self>) -> bool;
 }
@@ -89,7 +94,7 @@ pub(super) struct Process<S: Checked> {
     pub(super) number: usize,
     pub(super) client: Client<S::Backend>,
     pub(super) network: Rc<RefCell<Network<S>>>,
-    codec: ValueCodec,
+    pub(super) codec: ValueCodec,
 }
 
 impl<S: Checked> Process<S> {
@@ -163,6 +168,7 @@ impl<S: Checked> Process<S> {
                     self.compute(key, fill, compute_us, None, None).await?;
                 }
             }
+            Call::Nested(call) => _ = self.call_nested(&call, call.level).await?,
             Call::Clear => {
                 let started = self.begin(self.started(Change::Clear, None, None));
                 self.end(&started, self.client.clear().await.map(|()| true).into());
@@ -220,7 +226,7 @@ impl<S: Checked> Process<S> {
         }
     }
 
-    fn hit(&self, key: Key<'_>, version: Version, stored: Value<'_>) -> Seen {
+    pub(super) fn hit(&self, key: Key<'_>, version: Version, stored: Value<'_>) -> Seen {
         match self.codec.unpack(key, version, stored, &NoDictionaries) {
             Ok((bytes, form)) => Seen::Hit { version, value: Value::stored(&bytes, form).whole().into_owned() },
             // The oracles reject it as a value that was never put.
@@ -344,15 +350,16 @@ impl<S: Checked> Process<S> {
         Ok(self.get(key).await)
     }
 
-    /// Computes the value of a fill, and ends the fill. With the tag's `marker`, the value has that tag.
-    async fn compute(
+    /// Computes the value of a fill, and ends the fill. With the tag's `marker`, the value has that tag. Returns
+    /// the version and the value if they were stored.
+    pub(super) async fn compute(
         &self,
         key: Key<'_>,
         mut fill: Fill,
         compute_us: u64,
         ttl_ms: Option<u64>,
         marker: Option<(Version, Vec<u8>)>,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Row>, Error> {
         let started = self.begin(Started { marker, ..self.started(Change::Fill, Some(key.bytes()), ttl_ms) });
         let left_us = self.network.borrow().faults_end_us.saturating_add(RECOVERY_US).saturating_sub(started.began_us);
         self.backend().transport().wait(compute_us.min(left_us), || false).await;
@@ -375,8 +382,10 @@ impl<S: Checked> Process<S> {
         };
         let version = Some(computed.pack(key, &self.codec)?.write().version);
         let results = self.client.end_fills(&self.codec, vec![(fill, Some(computed))]).await;
-        self.end(&started, Ended { result: results.and_then(|mut results| results.remove(0)), version, reached: 0 });
-        Ok(())
+        let result = results.and_then(|mut results| results.remove(0));
+        let stored = version.filter(|_| matches!(result, Ok(true))).map(|version| (version, started.value.clone()));
+        self.end(&started, Ended { result, version, reached: 0 });
+        Ok(stored)
     }
 }
 

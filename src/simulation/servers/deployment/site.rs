@@ -117,6 +117,10 @@ impl Checked for Nodes {
         network.oracle.check_duration(span, keys);
     }
 
+    fn allows_refills() -> bool {
+        true
+    }
+
     fn is_undisturbed(network: &Network<Self>) -> bool {
         network.oracle.is_undisturbed()
     }

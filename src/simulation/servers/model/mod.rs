@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use crate::embedded::runtime::simulated::Chance;
 use crate::model::hash::KeyHash;
-use crate::model::version::Version;
 use crate::model::version::Timestamp;
+use crate::model::version::Version;
 use crate::remote::fleet::topology::Topology;
 use crate::remote::protocol::durability::{EpochReport, Persistence, Replication};
 use crate::remote::protocol::member::{MemberId, Rank};
