@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import itertools
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -38,6 +39,8 @@ def rows(setup: Setup) -> Rows:
     for place, open_cache in places.items():
         yield Row(f"namespace `get`{place}", partial(_namespace, open_cache), ratio_max(1.3))
         yield Row(f"`get_or_compute` hit{place}", partial(_get_or_compute, open_cache), ratio_max(1.3))
+        yield Row(f"memoized, 100 dependencies{place}", partial(_dependencies, open_cache), ratio_max(20))
+        yield Row(f"memoized recursion, ten times as deep{place}", partial(_recursion, open_cache), ratio_max(15))
         yield Row(f"memoized, two tags and `stale`{place}", partial(_tags_and_stale, open_cache), ratio_max(1.5))
 
 
@@ -83,6 +86,36 @@ def _tags_and_stale(open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
         }
         with _memoized(decorators, CALLS[0], SHORT) as sides:
             yield sides
+
+
+@contextlib.contextmanager
+def _dependencies(open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
+    with open_cache() as cache:
+        computed = []
+
+        @cache.memoize(ttl=TTL_SECONDS)
+        def price(product: int) -> int:
+            return product
+
+        @cache.memoize(ttl=TTL_SECONDS)
+        def page(products: int) -> str:
+            computed.append(sum(map(price, range(products))))
+            return SHORT
+
+        yield {THIS: timed("f(100)", f=page), "without": timed("f(0)", f=page)}
+        assert len(computed) == 2, "the page was not always a hit"
+
+
+@contextlib.contextmanager
+def _recursion(open_cache: Callable[[], Cache[Any]]) -> Iterator[Sides]:
+    with open_cache() as cache:
+
+        @cache.memoize(ttl=TTL_SECONDS)
+        def fibonacci(n: int, run: int) -> int:
+            return n if n < 2 else fibonacci(n - 1, run) + fibonacci(n - 2, run)
+
+        names: dict[str, Any] = {"f": fibonacci, "runs": itertools.count()}
+        yield {THIS: timed("f(200, next(runs))", **names), "depth 20": timed("f(20, next(runs))", **names)}
 
 
 @contextlib.contextmanager

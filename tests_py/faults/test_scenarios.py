@@ -40,6 +40,12 @@ def test_results_stay_hits_after_a_failover_to_a_replica_that_is_in_sync():
     check("in-sync-sentinel")
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize("name", ["nested-untracked", "nested-full"])
+def test_no_old_row_is_read_through_three_levels_of_results(name):
+    check(name)
+
+
 @outside.needs("django_redis")
 @pytest.mark.parametrize(
     ("name", "cause"),

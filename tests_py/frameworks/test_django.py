@@ -171,3 +171,17 @@ def test_the_workers_of_the_example_share_what_one_has_made(tmp_path: Path) -> N
     with runs([sys.executable, *command.split()], tmp_path) as output:
         helpers.wait_until(several_have_answered, seconds=60)
         assert len({answer["report"]["made_by"] for answer in answers}) == 1, output.read_text()
+
+
+@pytest.mark.parametrize("was_cached", [False, True])
+def test_get_or_set_depends_on_a_nested_one(cache: Cache, was_cached: bool) -> None:
+    async def price() -> Any:
+        return await cache.aget_or_set("price", lambda: 3)
+
+    for page in (lambda: cache.get_or_set("price", lambda: 3), price):
+        if was_cached:
+            cache.set("price", 3)
+        assert (asyncio.run(cache.aget_or_set("page", page)) if page is price else cache.get_or_set("page", page)) == 3
+        assert cache.get("page") == 3
+        cache.delete("price")
+        assert cache.get("page") is None

@@ -348,3 +348,38 @@ def test_what_is_added_to_the_headers_for_one_visitor_reaches_no_other() -> None
 
     asyncio.run(main())
     assert sent == [1] * 4
+
+
+@pytest.mark.parametrize("how", ["buffered", "streamed", "no-cache", "not inherited"])
+def test_page_is_invalidated_with_a_result_that_it_has_used(cache: Cache, how: str) -> None:
+    prices = iter("345")
+
+    async def answer(_: Request) -> Response:
+        price = await AsyncCache(cache).get_or_compute("price", lambda: next(prices), ttl=600)
+        return StreamingResponse(iter([price]), headers=GOOD) if how == "streamed" else Response(price, headers=GOOD)
+
+    with serving(answer, cache, inherit=how != "not inherited") as client:
+        assert client.get("/", headers={"Cache-Control": "no-cache"} if how == "no-cache" else {}).text == "3"
+        wait_until(lambda: "age" in client.get("/").headers)
+        cache.remove("price")
+        assert client.get("/").text == ("3" if how == "not inherited" else "4")
+
+
+@outside.needs("server")
+def test_page_is_a_guarded_fill_and_marked_as_a_computed_result() -> None:
+    server, said = servers.Server(), Said()
+
+    async def answer(request: Request) -> Response:
+        if not said.calls:
+            # As if the page was removed, and its tombstone evicted.
+            server.ask("DEL", *server.ask("KEYS", "dcc:page*"))
+        return await said.answer(request)
+
+    try:
+        with Cache.connect(server.url, unsigned=True, timeout=20) as cache, serving(answer, cache) as client:
+            assert [client.get("/", params=GOOD).text for _ in range(3)] == ["1", "2", "2"]
+            [key] = server.ask("KEYS", "dcc:page*")
+            # The top bit of the lifetime, which follows the 10 bytes of the mark and the timestamp.
+            assert server.ask("GETBIT", key, 80) == 1
+    finally:
+        server.kill()

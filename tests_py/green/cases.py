@@ -97,6 +97,23 @@ def one_computes(cache):
     assert sorted(together(*[lambda: cache.incr("count")] * 100)) == [*range(1, 101)]
 
 
+def nested_results(cache):
+    """Each greenlet's page depends on its own price only, although their computations interleave."""
+
+    @cache.memoize(ttl=60)
+    def price(product):
+        green.sleep(0.01)
+        return product
+
+    @cache.memoize(ttl=60)
+    def page(product):
+        return price(product)
+
+    assert together(*(lambda product=product: page(product) for product in range(10))) == [*range(10)]
+    price.invalidate(3)
+    assert [product for product in range(10) if page.key_for(product) not in cache] == [3]
+
+
 def hung_computation_is_taken_over(cache):
     patience = importlib.import_module("distributed_consistent_cache._compute.patience")
     before, patience._TAKEOVER_SECONDS, results = patience._TAKEOVER_SECONDS, 0.1, []
@@ -151,7 +168,7 @@ def events(cache):
 
 
 def everything(cache):
-    computing = one_computes, hung_computation_is_taken_over
+    computing = one_computes, nested_results, hung_computation_is_taken_over
     for case in (calls_yield, *computing, killed_write_completes, connecting_yields, fork, events):
         cache.clear()
         case(cache)

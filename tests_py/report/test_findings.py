@@ -79,3 +79,22 @@ def test_healthy_application_has_no_finding(run_application):
     report = run_application("healthy", 2700)
     assert report["findings"] == []
     assert report["hit_rate"] > 0.9
+
+
+def test_report_names_the_dependency_that_invalidates_a_result(server, connect, report, dccache):
+    cache = connect(server.url)
+    price = cache.memoize(ttl=60)(abs)
+
+    @cache.memoize(ttl=60)
+    def page(product):
+        return price(product)
+
+    for _ in range(101):
+        page(1), price.invalidate(1)
+
+    def dependencies():
+        return {name: count for one in report(server.url)["functions"] for name, count in one["invalidated_by"].items()}
+
+    poll(lambda: dependencies() == {"builtins.abs": 100}, "the summary")
+    assert any("most often through builtins.abs" in finding["text"] for finding in report(server.url)["findings"])
+    assert "Invalidated through a dependency" in dccache("report", "--server", server.url)

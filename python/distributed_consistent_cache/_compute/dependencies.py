@@ -34,6 +34,8 @@ _LOG: Final = logging.getLogger("distributed_consistent_cache")
 
 # The timestamp of each marker, by its key. The markers of an inner result follow that of its key, as `explain` expects.
 Stamps: TypeAlias = dict[str, int]
+# The key, the timestamp and the stamps of an inner result that was found.
+_Hit: TypeAlias = tuple[str, int, list[tuple[str, int]]]
 
 # The most stamps that a result inherits. Each takes about 50 bytes, and a marker on a server.
 STAMPS_MAX: Final = 2_500
@@ -89,8 +91,8 @@ class Dependencies:
         # The stored names of the tags from `add_tags`.
         self.tags: dict[str, None] = {}
         self.is_spoiled = self.is_over_limit = False
-        # The hits that are yet to be confirmed: key, timestamp and stamps.
-        self._hits: list[tuple[str, int, Iterable[tuple[str, int]]]] = []
+        # The hits that are yet to be confirmed.
+        self._hits: list[_Hit] = []
         self._seen: set[tuple[str, int]] = set()
         # Set while the factory runs. A task that outlives it finds None, and does not keep the cache alive.
         self._cache: Cache[Any] | None = None
@@ -192,7 +194,8 @@ class Dependencies:
             described = await driver.native(driver.cache._stamps_of, [key for key, _ in new])
         except CacheError:
             described = [None] * len(new)
-        urgent, is_local = [], not _Conversations.are_for(driver.cache)
+        urgent: list[_Hit] = []
+        is_local = not _Conversations.are_for(driver.cache)
         for (key, timestamp), found in zip(new, described, strict=True):
             if found is None or found[0] != timestamp:
                 self.is_spoiled = True
@@ -202,7 +205,7 @@ class Dependencies:
         await self._confirm(driver, urgent)
         self._seen.update(new)
 
-    async def _confirm(self, driver: Driver, hits: list[tuple[str, int, Iterable[tuple[str, int]]]]) -> None:
+    async def _confirm(self, driver: Driver, hits: list[_Hit]) -> None:
         marked = await self._mark(driver, [(key, timestamp) for key, timestamp, _ in hits]) if hits else []
         if marked is None:
             self.is_spoiled = True

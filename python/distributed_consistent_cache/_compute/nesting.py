@@ -15,7 +15,7 @@ from .._text import quoted
 
 if TYPE_CHECKING:
     import contextvars
-    from collections.abc import Container
+    from collections.abc import Collection
 
 # A nested computation takes about 4 Python frames, and its factory may take more. With this allowance for each, endless
 # recursion gets our message before it gets Python's. Nested tasks have no other limit.
@@ -33,7 +33,7 @@ class Frame:
         """owner: stands for the cache, without keeping it alive in the tasks that a factory starts."""
         self._owner = owner
         # The keys that its factory is computing. It is empty while that is not running.
-        self._keys: Container[str] = ()
+        self._keys: Collection[str] = ()
         # A task that a factory has started may outlive that factory.
         parent = _innermost.get()
         while parent is not None and not parent._keys:
@@ -67,7 +67,7 @@ class Frame:
             )
         return True
 
-    def computing(self, keys: Container[str]) -> Self:
+    def computing(self, keys: Collection[str]) -> Self:
         """Return the context manager in which to run the factory of these keys."""
         self._keys = keys
         return self

@@ -36,6 +36,8 @@ class Invocation:
 
     __slots__ = ("args", "error", "function", "kwargs", "value")
 
+    function: Callable[..., Any]
+    args: tuple[Any, ...]
     value: Any
 
     def __init__(self, factory: Callable[[], Any]) -> None:
@@ -66,11 +68,13 @@ def _unwrap(result: Any) -> Any:
 
 def run_sync(coroutine: Coroutine[Any, Any, _Result | Raised]) -> _Result:
     """Run a coroutine that suspends only for its factories. Returns its result, or raises that if it is a `Raised`."""
+    # In a list, because the result may hold an exception, which this frame must not keep.
+    results = []
     while True:
         try:
             call = coroutine.send(None)
         except StopIteration as stop:
-            results = [stop.value]
+            results.append(stop.value)
             break
         assert type(call) is Invocation, "the coroutine suspended"
         try:
@@ -83,13 +87,15 @@ def run_sync(coroutine: Coroutine[Any, Any, _Result | Raised]) -> _Result:
 @types.coroutine
 def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
     """Like `run_sync`, in a task. It awaits the result of a factory if that is awaitable."""
-    # An argument of the next step may be an exception, which this frame must not keep.
-    step, arguments = cast("Callable[[Any], Any]", coroutine.send), [None]
+    # In lists, because both may hold an exception, which this frame must not keep.
+    arguments: list[Any] = [None]
+    results = []
+    step: Callable[[Any], Any] = coroutine.send
     while True:
         try:
             call = step(arguments.pop())
         except StopIteration as stop:
-            results = [stop.value]
+            results.append(stop.value)
             break
         step = coroutine.send
         if type(call) is Invocation:
@@ -109,5 +115,5 @@ def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
             coroutine.close()
             raise
         except BaseException as error:  # noqa: BLE001 - raised again in the coroutine
-            step, arguments = coroutine.throw, cast("list[Any]", [error])
+            step, arguments = coroutine.throw, [error]
     return _unwrap(results.pop())

@@ -15,6 +15,7 @@ from faults.load import Load
 from faults.oracle import STALENESS, Oracle
 from faults.proxy import Proxy
 from faults.report import Report
+from faults.workloads.nested_rows import LEVELS
 from faults.workloads.rows import KINDS, READ_RATES, WRITERS
 from topologies import HOST, NEVER_MS, Cluster, Node, Sentinels, poll
 
@@ -51,6 +52,14 @@ def _server(*lines):
 def calm(note):
     """No fault and free memory."""
     with _server() as server:
+        yield server.url, lambda number: None
+
+
+@contextlib.contextmanager
+def untracked(note):
+    """No fault, but the server denies CLIENT TRACKING, so near copies are outdated for up to a second."""
+    with _server() as server:
+        server.ask("ACL", "SETUSER", "default", "-client|tracking")
         yield server.url, lambda number: None
 
 
@@ -231,9 +240,12 @@ def fleet(note):
         yield " ".join(member.url for member in members), fault
 
 
-def run(set_up, faults, settings, *, life=None, keeps_results=False):
+def run(set_up, faults, settings, *, life=None, keeps_results=False, is_nested=False):
     """faults: their number in a short run. life: of the writers. keeps_results: the cache must stay warm."""
     chance, workload = random.Random(settings.seed), "plain_rows:PlainRows" if settings.is_plain else "rows:Rows"
+    readers = {"threads": False, "tasks": not settings.is_plain}
+    if is_nested and not settings.is_plain:
+        workload, readers = "nested_rows:NestedRows", dict(zip(LEVELS, (False, True, False), strict=True))
     with Load(settings.seed) as load, set_up(load.note) as (url, fault):
         add = partial(load.add, workload=workload, url=url, **OPTIONS)
         with Cache.connect(url, timeout=20, **OPTIONS) as cache:
@@ -241,7 +253,7 @@ def run(set_up, faults, settings, *, life=None, keeps_results=False):
         for name in WRITERS:
             add(name, workers=1, rate=20, life=None if settings.is_plain else life)
         # A worker skips turns while it computes, so the readers aim higher.
-        for name, is_async in (("threads", False), ("tasks", not settings.is_plain)):
+        for name, is_async in readers.items():
             add(name, workers=64, rate=1.5 * sum(READ_RATES), is_async=is_async)
         load.start()
         earliest_end = time.monotonic() + SECONDS_MIN
@@ -303,4 +315,10 @@ SCENARIOS = {
         for name, set_up in (LOSSY | USUAL).items()
         for life in ("exiting", "aged")
     },
+    "nested": partial(run, calm, 3, is_nested=True),
+    "nested-untracked": partial(run, untracked, 3, is_nested=True),
+    "nested-full": partial(run, partial(full, "allkeys-lru"), 3, is_nested=True),
+    "nested-restarts": partial(run, restarts, 2, is_nested=True),
+    "nested-cluster": partial(run, *LOSSY["lagging-cluster"], is_nested=True),
+    "nested-fleet": partial(run, fleet, 2, is_nested=True),
 }

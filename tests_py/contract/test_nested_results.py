@@ -1,0 +1,351 @@
+"""What invalidates an inner result invalidates every result that has used it, and expiry does not."""
+
+import asyncio
+import collections
+import contextlib
+import contextvars
+import logging
+import threading
+
+import pytest
+
+from distributed_consistent_cache import AsyncCache, ManualClock
+from distributed_consistent_cache._compute import dependencies
+from helpers import wait_until
+
+
+class Shop:
+    """A page that uses a section, which uses a price. `way` names how the price is cached and invalidated."""
+
+    def __init__(self, cache, way, *, is_async=False, ttl=600):
+        self.prices, self.computed = collections.defaultdict(lambda: 3), collections.Counter()
+        view = AsyncCache(cache) if is_async else cache
+        space, sync_space = view.namespace("shop").namespace("eu"), cache.namespace("shop").namespace("eu")
+
+        def load(product):
+            return self.prices[product]
+
+        async def load_async(product):
+            return load(product)
+
+        price = cache.memoize(ttl=ttl, tags=lambda product: [f"product:{product}"])(load_async if is_async else load)
+
+        def by_key(where):
+            return lambda product: where.get_or_compute(product, lambda: load(product), ttl=ttl)
+
+        def in_batch(product):
+            return view.get_or_compute_many([product], lambda keys: {key: load(key) for key in keys}, ttl=ttl)
+
+        self.price, invalidate = {
+            "invalidate": (price, price.invalidate),
+            "refresh": (price, price.refresh),
+            "invalidate_all": (price, lambda _: price.invalidate_all()),
+            "clear_tag": (price, lambda product: cache.clear_tag(f"product:{product}")),
+            "remove": (by_key(view), cache.remove),
+            "remove_many": (in_batch, lambda product: cache.remove_many([product])),
+            "pop": (by_key(view), cache.pop),
+            "put": (by_key(view), lambda product: cache.put(product, 4)),
+            "put_many": (by_key(view), lambda product: cache.put_many({product: 4})),
+            "namespace remove": (by_key(space), sync_space.remove),
+            "namespace clear": (by_key(space), lambda _: sync_space.clear()),
+            "outer namespace clear": (by_key(space), lambda _: cache.namespace("shop").clear()),
+        }[way]
+        self._invalidate = invalidate
+
+        def section(product):
+            return self.price(product)
+
+        def page(product):
+            self.computed[product] += 1
+            return self.section(product)
+
+        async def section_async(product):
+            return await section(product)
+
+        async def page_async(product):
+            return await page(product)
+
+        self.section = cache.memoize(ttl=3600)(section_async if is_async else section)
+        self._page = cache.memoize(ttl=3600)(page_async if is_async else page)
+
+    def page(self, product):
+        result = run(self._page(product))
+        return result[product] if isinstance(result, dict) else result
+
+    def change(self, product):
+        self.prices[product] = 4
+        run(self._invalidate(product))
+
+
+def run(result):
+    return asyncio.run(result) if asyncio.iscoroutine(result) else result
+
+
+WAYS = [
+    *("invalidate", "refresh", "invalidate_all", "clear_tag", "remove", "remove_many", "pop", "put", "put_many"),
+    *("namespace remove", "namespace clear", "outer namespace clear"),
+]
+OF_ALL_PRODUCTS = {"invalidate_all", "namespace clear", "outer namespace clear"}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("way", WAYS)
+def test_invalidating_the_innermost_result_invalidates_the_page(cache, way, is_async):
+    shop = Shop(cache, way, is_async=is_async)
+    # The page finds nothing cached, the price, or the section.
+    run(shop.price("rum")), run(shop.section("gin"))
+    for product in ("tea", "rum", "gin"):
+        assert [shop.page(product), shop.page("other")] == [3, 3]
+        # Often enough for a hot value, whose markers are checked another way.
+        assert {shop.page(product) for _ in range(8)} == {3}
+        assert shop.computed[product] == 1
+        shop.change(product)
+        assert [shop.page(product), shop.page(product), shop.computed[product]] == [4, 4, 2]
+    assert way in OF_ALL_PRODUCTS or shop.computed["other"] == 1
+
+
+@pytest.mark.parametrize("way", ["invalidate", "invalidate_all", "put", "namespace remove"])
+def test_page_outlives_its_inner_result_which_can_still_invalidate_it(make_cache, way):
+    clock = ManualClock()
+    shop = Shop(make_cache(clock=clock), way, ttl=5)
+    shop.price("tea"), shop.page("tea")
+    for _ in range(2):
+        clock.advance(100)
+        assert (shop.page("tea"), shop.price("tea"), shop.page("tea"), shop.computed["tea"]) == (3, 3, 3, 1)
+    clock.advance(100)
+    shop.change("tea")
+    assert shop.page("tea") == 4
+
+
+def test_page_of_100_results_that_expire_during_its_computation_is_computed_once(make_cache):
+    clock = ManualClock()
+    cache, pages = make_cache(clock=clock), []
+    row = cache.memoize(ttl=2)(abs)
+
+    @cache.memoize(ttl=3600)
+    def page():
+        pages.append(sum(map(row, range(100))))
+        clock.advance(30)
+        return sum(map(row, range(100)))
+
+    list(map(row, range(50)))
+    for _ in range(5):
+        assert page() == 4950
+        clock.advance(30)
+    assert len(pages) == 1
+
+
+def test_refresh_to_the_same_value_leaves_the_page(cache):
+    shop = Shop(cache, "refresh")
+    shop.page("tea"), shop.price.refresh("tea"), shop.page("tea")
+    assert shop.computed["tea"] == 1
+
+
+def test_inherit_false_keeps_only_the_own_key_and_tags(cache):
+    def page():
+        cache.add_tags("late")
+        return cache.get_or_compute("price", lambda: 3, ttl=60, tags=["inner"])
+
+    cache.clear_tag("late")
+    cache.get_or_compute("page", page, ttl=60, inherit=False)
+    cache.remove("price"), cache.clear_tag("inner")
+    assert "page" in cache
+    cache.clear_tag("late")
+    assert "page" not in cache
+    with pytest.raises(TypeError, match="inherit must be a bool"):
+        cache.memoize(ttl=60, inherit="no")
+
+
+@pytest.mark.parametrize("was_cached", [False, True])
+def test_page_is_not_served_if_its_inner_result_was_invalidated_meanwhile(cache, was_cached):
+    def page():
+        price = cache.get_or_compute("price", lambda: 3, ttl=600)
+        cache.remove("price")
+        return price
+
+    if was_cached:
+        cache.get_or_compute("price", lambda: 3, ttl=600)
+    assert cache.get_or_compute("page", page, ttl=60) == 3
+    assert "page" not in cache
+
+
+@pytest.mark.parametrize("outcome", ["raises", "is not stored", "cannot be stored"])
+@pytest.mark.parametrize("way", ["key", "tag", "deeper key"])
+def test_page_depends_on_an_inner_call_that_stores_nothing(cache, outcome, way):
+    def price():
+        cache.get_or_compute("rate", lambda: 1, ttl=60)
+        if outcome == "raises":
+            raise LookupError
+        return threading.Lock() if outcome == "cannot be stored" else None
+
+    def page():
+        with contextlib.suppress(LookupError):
+            cache.get_or_compute("price", price, ttl=lambda value: 60 if value else 0, tags=["prices"])
+        return "no price"
+
+    cache.get_or_compute("page", page, ttl=60)
+    assert "page" in cache
+    cache.clear_tag("prices") if way == "tag" else cache.remove("price" if way == "key" else "rate")
+    assert "page" not in cache
+
+
+@pytest.mark.parametrize("ttl", [60, lambda _: 0], ids=["stored", "shared"])
+def test_page_depends_on_a_result_that_it_has_waited_for(cache, ttl):
+    began, may_end = threading.Event(), threading.Event()
+
+    def price():
+        began.set()
+        assert may_end.wait(60)
+        return cache.get_or_compute("rate", lambda: 3, ttl=60)
+
+    def call_price():
+        return cache.get_or_compute("price", price, ttl=ttl, timeout=60)
+
+    threads = [threading.Thread(target=call_price)]
+    threads[0].start()
+    assert began.wait(60)
+    for key in ("page", "other page"):
+        threads.append(threading.Thread(target=cache.get_or_compute, args=(key, call_price), kwargs={"ttl": 60}))
+        threads[-1].start()
+    wait_until(lambda: cache.stats().compute_waits == 2)
+    may_end.set()
+    for thread in threads:
+        thread.join()
+    assert len(cache.get_many(["page", "other page"])) == 2
+    cache.remove("rate")
+    assert not cache.get_many(["page", "other page"])
+
+
+def test_results_of_a_batch_depend_on_what_its_factory_has_used(cache):
+    def pages(keys):
+        return dict.fromkeys(keys, cache.get_or_compute("price", lambda: 3, ttl=60))
+
+    cache.get_or_compute_many(["a", "b"], pages, ttl=60)
+    assert len(cache.get_many(["a", "b"])) == 2
+    cache.remove("price")
+    assert not cache.get_many(["a", "b"])
+
+
+def test_long_inner_key_invalidates_only_its_own_page(cache):
+    keys = ["é" * 300 + end for end in "ab"]
+    for key in keys:
+        cache.get_or_compute(key[-1], lambda key=key: cache.get_or_compute(key, int, ttl=60), ttl=60)
+    cache.remove(keys[0])
+    assert list(cache.get_many(["a", "b"])) == ["b"]
+
+
+def test_added_tag_invalidates_the_result_and_its_users(cache):
+    def price():
+        cache.add_tags("brand:acme")
+        return 3
+
+    cache.add_tags("ignored outside a computation")
+    # On servers, the first computation only creates the tag's marker.
+    for _ in range(2):
+        cache.get_or_compute("page", lambda: cache.get_or_compute("price", price, ttl=60), ttl=60)
+    assert len(cache.get_many(["page", "price"])) == 2
+    cache.clear_tag("brand:acme")
+    assert not cache.get_many(["page", "price"])
+    with pytest.raises(TypeError, match="tag must be a str"):
+        cache.add_tags(["a list"])
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_result_is_not_stored_if_a_tag_was_cleared_before_it_was_added(cache, is_evicted):
+    def price():
+        cache.clear_tag("brand:acme")
+        if is_evicted:
+            cache.remove("dcc:tag:brand:acme")
+        cache.add_tags("brand:acme")
+        return 3
+
+    assert cache.get_or_compute("page", lambda: cache.get_or_compute("price", price, ttl=60), ttl=60) == 3
+    assert not cache.get_many(["page", "price"])
+
+
+def test_only_calls_in_the_context_of_a_running_computation_are_followed(cache, make_cache):
+    other, contexts = make_cache(), []
+
+    def use(key, of=cache):
+        of.get_or_compute(key, int, ttl=60)
+
+    def page():
+        contexts.append(contextvars.copy_context())
+        with_context = threading.Thread(target=contextvars.copy_context().run, args=(use, "followed"))
+        for thread in (with_context, threading.Thread(target=use, args=("thread",))):
+            thread.start(), thread.join()
+        use("other cache", other), cache.get("plain")
+
+    cache.get_or_compute("page", page, ttl=60)
+    contexts[0].run(use, "too late")
+    cache.remove_many(["thread", "other cache", "plain", "too late"]), other.remove("other cache")
+    assert "page" in cache
+    cache.remove("followed")
+    assert "page" not in cache
+
+
+def test_key_markers_are_not_listed_or_counted(cache):
+    cache.get_or_compute("page", lambda: cache.get_or_compute("price", int, ttl=60), ttl=60)
+    assert (sorted(cache), len(cache), cache.stats().puts) == (["page", "price"], 2, 2)
+
+
+@pytest.mark.parametrize(
+    ("way", "named"),
+    [
+        ("invalidate", "load"),
+        ("invalidate_all", "load"),
+        ("clear_tag", 'the tag "product:tea"'),
+        ("put", 'depends on "tea"'),
+        ("namespace clear", 'the namespace "eu"'),
+    ],
+)
+def test_explain_names_the_dependency(cache, way, named):
+    shop = Shop(cache, way)
+    shop.page("tea")
+    key = shop._page.key_for("tea")
+    assert cache.explain(key).hit
+    shop.change("tea")
+    explained = cache.explain(key)
+    assert (explained.hit, explained.reason) == (False, "invalidated")
+    assert named in explained.sentence
+
+
+def test_result_with_too_many_dependencies_keeps_its_own_tags_and_is_logged_once(cache, caplog, monkeypatch):
+    monkeypatch.setattr(dependencies, "STAMPS_MAX", 10)
+
+    def page():
+        return [cache.get_or_compute(f"row:{row}", int, ttl=60) for row in range(11)]
+
+    with caplog.at_level(logging.WARNING):
+        for key in "ab":
+            cache.get_or_compute(key, page, ttl=60, tags=["pages"])
+    assert caplog.text.count("more cached results than it can depend on") == 1
+    cache.remove("row:0")
+    assert len(cache.get_many(["a", "b"])) == 2
+    cache.clear_tag("pages")
+    assert not cache.get_many(["a", "b"])
+
+
+@pytest.mark.parametrize("kind", ["memoize", "async memoize", "get_or_compute", "async get_or_compute", "namespace"])
+def test_recursion_reaches_depth_200(cache, kind):
+    @cache.memoize(ttl=60)
+    def memoized(n):
+        return n if n < 2 else memoized(n - 1) + memoized(n - 2)
+
+    @cache.memoize(ttl=60)
+    async def awaited(n):
+        return n if n < 2 else await awaited(n - 1) + await awaited(n - 2)
+
+    view, async_cache = cache.namespace("numbers") if kind == "namespace" else cache, AsyncCache(cache)
+
+    def by_key(n):
+        return view.get_or_compute(str(n), lambda: n if n < 2 else by_key(n - 1) + by_key(n - 2), ttl=60)
+
+    def awaited_by_key(n):
+        async def factory():
+            return n if n < 2 else await awaited_by_key(n - 1) + await awaited_by_key(n - 2)
+
+        return async_cache.get_or_compute(str(n), factory, ttl=60)
+
+    fibonacci = {"memoize": memoized, "async memoize": awaited, "async get_or_compute": awaited_by_key}
+    assert run(fibonacci.get(kind, by_key)(200)) == 280571172992510140037611932413038677189525
