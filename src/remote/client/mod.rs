@@ -176,9 +176,8 @@ impl<B: Backend> Client<B> {
     ) -> Result<Vec<Result<WriteOutcome, Error>>, Error> {
         self.backend.ready().await?;
         let mut unsettled = Unsettled::default();
-        let found = &mut unsettled;
-        let send = move || self.backend.write_and_find_markers(writes, options, { found });
-        let outcomes = self.write_through(writes, options, send).await;
+        let send = self.backend.write_and_find_markers(writes, options, &mut unsettled);
+        let outcomes = self.write_through(writes, options, || send).await;
         self.remove_markers(&unsettled.markers).await;
         if !unsettled.results.is_empty() {
             let keys: Vec<_> = unsettled.results.iter().map(|&at| writes[at].key).collect();
