@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{
-    Backend, Fetch, ReadOutcome, Reads, Repaired, Replica, Roster, ServerState, Shared, WriteOptions, WriteOutcome,
+    Backend, Fetch, ReadOutcome, Reads, Repaired, Replica, Roster, ServerState, Shared, Unsettled, WriteOptions,
+    WriteOutcome,
 };
 use super::deployment::Deployment;
 use super::fleet::Fleet;
@@ -248,6 +249,15 @@ impl Backend for Selection {
 
     async fn write_many(&self, writes: &[Write<'_>], options: &WriteOptions) -> Vec<Result<WriteOutcome, Error>> {
         chosen!(self, backend => backend.write_many(writes, options).await)
+    }
+
+    async fn write_and_find_markers(
+        &self,
+        writes: &[Write<'_>],
+        options: &WriteOptions,
+        unsettled: &mut Unsettled,
+    ) -> Vec<Result<WriteOutcome, Error>> {
+        chosen!(self, backend => backend.write_and_find_markers(writes, options, unsettled).await)
     }
 
     async fn touch(&self, key: Key<'_>, held: Header, renewed: Header) -> bool {
