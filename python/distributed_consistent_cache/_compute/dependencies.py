@@ -41,8 +41,9 @@ _Hit: TypeAlias = tuple[str, int, list[tuple[str, int]]]
 STAMPS_MAX: Final = 2_500
 # In a recursion every level stores the stamps of all levels below it, so the total is quadratic in this bound.
 _RECURSIVE_STAMPS_MAX: Final = 128
-# Computations that are nested more deeply count as a recursion.
-_DEPTH_MAX: Final = 16
+# From this depth of nesting on, the bound is lower still, so that the time of a recursion stays linear in its depth.
+_DEEP: Final = 64
+_DEEP_STAMPS_MAX: Final = 48
 # Each result of a batch stores the stamps of the whole batch. This bounds their sum.
 _BATCH_STAMPS_MAX: Final = 40_000
 
@@ -107,7 +108,7 @@ class Dependencies:
             self._depth = self._outer._depth + 1
         else:
             self._outer = None
-        limit = _RECURSIVE_STAMPS_MAX if self._depth >= _DEPTH_MAX else STAMPS_MAX
+        limit = _DEEP_STAMPS_MAX if self._depth >= _DEEP else STAMPS_MAX
         self._limit = min(limit, _BATCH_STAMPS_MAX // results)
         return self
 
