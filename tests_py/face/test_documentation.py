@@ -55,7 +55,8 @@ def test_a_method_has_the_arguments_that_the_types_say(cls: Any, name: str) -> N
     overloads = [node for node in stub.body if isinstance(node, ast.FunctionDef) and node.name == name]
     assert overloads
     for written in overloads:
-        arguments = [*written.args.posonlyargs, *written.args.args, *written.args.kwonlyargs]
+        variable = [written.args.vararg] if written.args.vararg else []
+        arguments = [*written.args.posonlyargs, *written.args.args, *variable, *written.args.kwonlyargs]
         arguments += [written.args.kwarg] if written.args.kwarg else []
         assert parameters == [argument.arg for argument in arguments if argument.arg not in ("self", "cls")]
 
