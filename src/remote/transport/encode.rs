@@ -7,9 +7,8 @@ use smallvec::SmallVec;
 use crate::model::version::Timestamp;
 use crate::model::write::Condition;
 use crate::remote::protocol::edit::{Change, Claim, Edit};
-use crate::remote::protocol::keyspace::{Keyspace, METADATA_PATTERN};
+use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::MemberId;
-use crate::remote::protocol::monitoring::Monitoring;
 use crate::remote::protocol::record::{DIGEST, HEADER_BYTES, Header, MARK, STAMP};
 use crate::remote::protocol::request::{HINTS_MAX, LeaseKind, PutRequest, Request, Subject};
 use crate::remote::protocol::script::Script;
@@ -27,11 +26,8 @@ const READS_MIN: usize = 32;
 const RECORDS_BYTES_MAX: usize = 512 << 10;
 
 /// The page sizes of `SCAN` and of reading hints.
-const KEYS_PER_PAGE: i64 = 1_000;
+pub(super) const KEYS_PER_PAGE: i64 = 1_000;
 const HINTS_PER_PAGE: i64 = 500;
-
-/// A page of summaries must not make a small server evict entries.
-const SUMMARIES_PER_PAGE: i64 = 32;
 
 /// The longest TTL that is sent to a server: 100 years.
 const KEEP_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
@@ -310,33 +306,6 @@ impl Encoder<'_> {
             Request::Monitor(request) => self.for_monitoring(request),
             other => self.for_deployment(other),
         }
-    }
-
-    fn for_monitoring(&mut self, request: &Monitoring) {
-        let (keyspace, into, text) = (self.keyspace, &mut *self.into, |number: &u64| number.to_string().into_bytes());
-        match request {
-            Monitoring::Publish(period, process, summary) => into
-                .command(b"HSET", 3)
-                .argument(&keyspace.summaries(*period))
-                .argument(&text(process))
-                .argument(summary),
-            Monitoring::Expire(period, ms) => {
-                into.command(b"PEXPIRE", 2).argument(&keyspace.summaries(*period)).argument(&text(ms))
-            }
-            Monitoring::HasSummary(period, process) => {
-                into.command(b"HEXISTS", 2).argument(&keyspace.summaries(*period)).argument(&text(process))
-            }
-            Monitoring::Summaries(period, cursor) => {
-                let command = into.command(b"HSCAN", 4).argument(&keyspace.summaries(*period)).argument(&text(cursor));
-                command.argument(b"COUNT").number(SUMMARIES_PER_PAGE)
-            }
-            Monitoring::MetadataKeys(cursor) => {
-                let command = into.command(b"SCAN", 5).argument(&text(cursor));
-                command.argument(b"MATCH").argument(METADATA_PATTERN).argument(b"COUNT").number(KEYS_PER_PAGE)
-            }
-            Monitoring::Info(section) => into.command(b"INFO", 1).argument(section.as_bytes()),
-            Monitoring::RecordBytes(key) => into.command(b"STRLEN", 1).argument_of(&keyspace.of(key)),
-        };
     }
 
     /// The requests that only a deployment sends.

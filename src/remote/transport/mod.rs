@@ -12,6 +12,7 @@
 mod decode;
 mod denials;
 mod encode;
+mod encode_monitoring;
 mod exchange;
 mod in_flight;
 mod info;
