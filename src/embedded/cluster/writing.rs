@@ -214,7 +214,7 @@ impl<R: Runtime> Cluster<R> {
         if !writing.put.is_outdated(&self.routes) || writing.restarts == RESTARTS_MAX {
             let ended = writing.put.outcome(&self.routes, || self.runtime.now_ms());
             if !writing.is_fill && !matches!(ended, Ok(Outcome { newest: false, .. })) {
-                self.key_markers.note(&writing.put.write());
+                self.key_markers.note(writing.put.write());
             }
             self.count_write(&writing.put, &ended);
             return ended.map(Some);
