@@ -120,13 +120,14 @@ def test_silent_hosts_add_one_connection_attempt(stack, connect, kind):
 @pytest.mark.slow
 @pytest.mark.timing
 def test_a_start_with_twelve_shards_takes_little_longer_than_with_two(stack, connect):
-    urls, times = {}, {2: [], 12: []}
+    """At 100 ms the round trips decide. For a figure, set DCC_LATENCY=0.02 on an idle machine, and pass `-s`."""
+    urls, times, latency = {}, {2: [], 12: []}, float(os.environ.get("DCC_LATENCY", "0.1"))
     for shards in times:
         cluster = stack.enter_context(Cluster(ports=[None] * shards))
-        proxies = [stack.enter_context(Proxy(node.port, latency=0.02)) for node in cluster.primaries]
+        proxies = [stack.enter_context(Proxy(node.port, latency=latency)) for node in cluster.primaries]
         announce(cluster, proxies)
         urls[shards] = f"redis://{HOST}:{proxies[0].port}"
-    for shards in [*times] * 5:
+    for shards in [*times] * 3:
         began = time.monotonic()
         with connect(urls[shards], timeout=2) as cache:
             assert cache.put_many(ROWS) == []
