@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -29,18 +30,17 @@ STEPS = [(OLD, OLD), (NEW, OLD), (NEW, NEW), (NEW, OLD), (OLD, OLD)]
 class Gunicorn:
     """A worker behind the load balancer."""
 
-    def __init__(self, build, socket, variables):
-        self.build, self._socket = build, socket
-        options = ["--threads", "4", "--bind", f"unix:{socket}", "--no-control-socket", "--log-level", "error"]
+    def __init__(self, build, path, variables):
+        self.build, self._path = build, path
+        options = ["--threads", "4", "--bind", f"unix:{path}", "--no-control-socket", "--log-level", "error"]
         command = [sys.executable, "-m", "gunicorn", *options, "--keep-alive", "0", "releases.site_app"]
         self._process = subprocess.Popen(command, env=environment(build, **variables))
-        self._transport = httpx.HTTPTransport(uds=str(socket))
+        self._transport = httpx.HTTPTransport(uds=str(path))
         self.requests = 0
 
     def wait_until_ready(self):
-        wait_until(self._socket.exists, seconds=90)
+        wait_until(lambda: _listens(self._path), seconds=90)
         client = httpx.Client(transport=self._transport, timeout=90)
-        wait_until(lambda: _is_up(client), seconds=90)
         assert Path(client.get("http://site/build").json()["file"]).is_relative_to(self.build)
 
     def handle(self, request):
@@ -54,10 +54,10 @@ class Gunicorn:
         self._transport.close()
 
 
-def _is_up(client):
-    with contextlib.suppress(httpx.ConnectError):
-        return client.get("http://site/build")
-    return False
+def _listens(path):
+    # httpx leaks the socket of a refused connection.
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0
 
 
 class Balancer(httpx.BaseTransport):
