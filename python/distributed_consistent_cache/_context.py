@@ -16,6 +16,7 @@ from typing import Final, Generic, TypeVar, cast
 T = TypeVar("T")
 
 _probe: Final[ContextVar[object]] = ContextVar("dcc_probe")
+_owner_probe: Final[ContextVar[None]] = ContextVar("dcc_owner_probe")
 
 
 def _is_in_initial_context() -> bool:
@@ -26,6 +27,24 @@ def _is_in_initial_context() -> bool:
         return initial is not None and initial.get(_probe) is mark
     finally:
         _probe.reset(token)
+
+
+class Ownership:
+    """Tells the context that has made an object from the contexts that were copied from it."""
+
+    __slots__ = ("_token",)
+
+    def __init__(self) -> None:
+        self._token = _owner_probe.set(None)
+
+    def is_own(self) -> bool:
+        """Return whether the current context made it. A token works only in that context."""
+        try:
+            _owner_probe.reset(self._token)
+        except (ValueError, RuntimeError):
+            return False
+        self._token = _owner_probe.set(None)
+        return True
 
 
 class _Uninherited(Generic[T]):

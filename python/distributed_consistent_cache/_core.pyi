@@ -462,6 +462,10 @@ class Cache(Generic[_Value]):
     False, reads may return the same object, which is faster; callers must
     then not modify it. `get`, `get_or_compute` and `memoize` can override it.
 
+    guard_sets: with True, a `set` or `add` that follows a miss of `get_value`
+    in the same thread or task stores nothing and returns False if another has
+    deleted the key since that miss. Give it to the deleting caches too.
+
     Here and in every method, an object with __index__ counts as an int and
     one with __float__ as a float. A bool is neither.
 
@@ -492,6 +496,7 @@ class Cache(Generic[_Value]):
         default_ttl: _Seconds | None = None,
         clock: ManualClock | None = None,
         copy: bool = True,
+        guard_sets: bool = False,
     ) -> Self: ...
     def put(
         self,
@@ -699,7 +704,8 @@ class Cache(Generic[_Value]):
         """Store a value: `put` with the cache's clock as the timestamp.
 
         ttl: seconds until the value expires, as in `put`; None for the cache's
-        default_ttl. Returns and raises as `put` does.
+        default_ttl. Returns and raises as `put` does. With `guard_sets`, it
+        also returns False if it has lost to a delete: see the class.
 
         >>> cache.set("greeting", "hello", 60)
         True
@@ -803,6 +809,18 @@ class Cache(Generic[_Value]):
         >>> cache.get_or_compute("price:7", lambda: 12, ttl=60, tags=["shop"])
         12
         >>> cache.clear_tag("shop"), cache.get("price:7")
+        (None, (None, -1))
+        """
+    def clear_tags(self, tags: Iterable[str]) -> None:
+        """Invalidate all computed values with any of these tags.
+
+        It has the effect of `clear_tag` for each, in few round trips. Raises
+        TypeError for a tag that is not a str, and nothing was done. Raises the
+        errors of `put_many`; the call may then be repeated.
+
+        >>> cache.get_or_compute("price:8", lambda: 15, ttl=60, tags=["tea"])
+        15
+        >>> cache.clear_tags(["tea", "coffee"]), cache.get("price:8")
         (None, (None, -1))
         """
     def compare_and_put(
@@ -1023,7 +1041,8 @@ class Cache(Generic[_Value]):
         """Reads keys and applies "add", "touch" or "remove" to each. Returns for
         each whether that was done, and the value and timestamp that it
         met. An unreadable value is its SerializationError. After a
-        successful add, the timestamp is the new one.
+        successful add, the timestamp is the new one. The value of a remove is
+        None, or the `releases` of `_record_deletes`.
         """
     def _count_recording(self, change: int, recording: Callable[[], object]) -> None:
         """Counts a computation that begins (1) or ends (-1). While one runs,
@@ -1055,6 +1074,33 @@ class Cache(Generic[_Value]):
         the list has the timestamp of its last write, or -1, and whether that
         was a remove. Expired values count.
         """
+    def _put_after_misses(
+        self,
+        items: list[tuple[str, Any, int]],
+        ttl: _Seconds | None,
+        is_add: bool,
+        executor: _Conversations | None = None,
+    ) -> Any:
+        """Sets or adds values. Each item is a key, a value and the timestamp of
+        the key's miss. Returns for each "stored", "lost" after a delete since
+        the miss, "present" if an add met a value, or "unguarded" if the
+        caller must make the plain call.
+        """
+    def _deleted_since(
+        self, keys: list[str], misses: list[int], is_add: bool, executor: _Conversations | None = None
+    ) -> Any:
+        """Returns for each key whether a set or an add would lose, after a miss
+        with the timestamp in `misses`.
+        """
+    def _record_deletes(self, keys: list[str], releases: list[bool], executor: _Conversations | None = None) -> Any:
+        """Records that keys are about to be deleted, and for each whether that
+        releases a lock. Returns True.
+        """
+    @property
+    def _guards_sets(self) -> bool:
+        """The cache's `guard_sets` argument."""
+    def _note_clear(self) -> None:
+        """Keep the caller's sets from losing to its own `clear`."""
     def _ttl_clock_ms(self) -> int:
         """The time by which TTLs are measured, in milliseconds since 1970."""
     def _get_or_begin_fill(self, key: str, markers: list[str], executor: _Conversations | None = None) -> Any:
@@ -1096,7 +1142,7 @@ class Cache(Generic[_Value]):
     def _encoded(self, value: Any) -> bytes:
         """Returns a value as the serializer encodes it."""
     def _count(self, key: str, name: str) -> None:
-        """Increments the `get_or_compute` counter with this name."""
+        """Increments the counter with this name."""
     def touch(self, key: str, ttl: _Seconds | None) -> bool:
         """Gives a key a new TTL that starts now. Its value and timestamp do
         not change.
@@ -1576,6 +1622,7 @@ class Cache(Generic[_Value]):
         copy: bool = True,
         report_interval: _Seconds | None = 10.0,
         report_keys: bool = True,
+        guard_sets: bool = False,
     ) -> Cache[Any]:
         """Connect to running Valkey or Redis servers. All processes that connect
         with the same prefix share one cache.
@@ -1629,7 +1676,8 @@ class Cache(Generic[_Value]):
         keys, key prefixes and the names of namespaces.
 
         write_quorum, read_quorum, default_ttl, serializer, decode, compression,
-        signing_key, clock, copy: see the class; "zstd-dict" means "zstd" here.
+        signing_key, clock, copy, guard_sets: see the class; "zstd-dict" means
+        "zstd" here.
 
         Unpickling a value from a network can run arbitrary code. So pass
         signing_key, decode="plain", a serializer or unsigned=True, unless all
@@ -1951,6 +1999,11 @@ class NodeStats:
         error.
         """
     @property
+    def sets_lost(self) -> int:
+        """Guarded sets and adds that were not stored, because their key was
+        deleted since the miss before them.
+        """
+    @property
     def verified(self) -> int:
         """Hits that `verify` has recomputed and compared."""
     @property
@@ -2056,6 +2109,11 @@ class Stats:
     def fills_lost(self) -> int:
         """Computed values that were not stored, because of a newer write or an
         error.
+        """
+    @property
+    def sets_lost(self) -> int:
+        """Guarded sets and adds that were not stored, because their key was
+        deleted since the miss before them.
         """
     @property
     def verified(self) -> int:

@@ -9,8 +9,10 @@ import pickle  # noqa: F401 - the native module needs it for its first put
 from typing import TYPE_CHECKING, Any, Never
 
 # Import everything now, not on first use: a fork while another thread imports leaves that module locked in the child.
+from . import _recent
 from ._compute import cas, dependencies, markers
 from ._compute.get_or_compute import resolve_many, resume
+from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache
@@ -32,13 +34,16 @@ def set(  # noqa: A001 - the name that other caches use
     """Store a value: `put` with the cache's clock as the timestamp.
 
     ttl: seconds until the value expires, as in `put`; None for the cache's
-    default_ttl. Returns and raises as `put` does.
+    default_ttl. Returns and raises as `put` does. With `guard_sets`, it
+    also returns False if it has lost to a delete: see the class.
 
     >>> cache.set("greeting", "hello", 60)
     True
     """
     if unknown:
         raise unexpected_keyword("set", unknown)
+    if self._guards_sets:
+        return run_sync(GuardedCalls(SyncDriver(self)).set(key, value, ttl))
     return self.put(key, value, ttl=ttl)
 
 
@@ -49,7 +54,10 @@ def get_value(self: Cache[Any], key: str, default: Any = None) -> Any:
     >>> cache.get_value("user:1"), cache.get_value("user:2", "unknown")
     ({'name': 'Ada'}, 'unknown')
     """
-    return self.get(key, default)[0]
+    found = self.get(key, default)
+    if self._guards_sets:
+        _recent.note_read(self, (), key, is_found=found[1] >= 0)
+    return found[0]
 
 
 def delete(self: Cache[Any], key: str) -> bool:
@@ -59,7 +67,12 @@ def delete(self: Cache[Any], key: str) -> bool:
     >>> cache.delete("user:1"), cache.delete("user:1")
     (True, False)
     """
-    return self.remove(key)
+    return run_sync(GuardedCalls(SyncDriver(self)).delete(key)) if self._guards_sets else self.remove(key)
+
+
+def _note_clear(self: Cache[Any]) -> None:
+    """Keep the caller's sets from losing to its own `clear`."""
+    _recent.forget_all(self)
 
 
 def _compute(self: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
@@ -111,6 +124,8 @@ def add(
     >>> cache.add("first", "Ada"), cache.add("first", "Bob")
     (True, False)
     """
+    if self._guards_sets:
+        return run_sync(GuardedCalls(SyncDriver(self)).add(key, value, ttl, write_quorum))
     return run_sync(cas.add(SyncDriver(self), key, value, ttl, write_quorum))
 
 
@@ -285,6 +300,21 @@ def add_tags(self: Cache[Any], *tags: str) -> None:
         computation.tags.update(dict.fromkeys(names))
 
 
+def clear_tags(self: Cache[Any], tags: Iterable[str]) -> None:
+    """Invalidate all computed values with any of these tags.
+
+    It has the effect of `clear_tag` for each, in few round trips. Raises
+    TypeError for a tag that is not a str, and nothing was done. Raises the
+    errors of `put_many`; the call may then be repeated.
+
+    >>> cache.get_or_compute("price:8", lambda: 15, ttl=60, tags=["tea"])
+    15
+    >>> cache.clear_tags(["tea", "coffee"]), cache.get("price:8")
+    (None, (None, -1))
+    """
+    run_sync(markers.invalidate_tags(SyncDriver(self), tags))
+
+
 def mapping(self: Cache[Any], *, ttl: _Seconds | None = None) -> CacheMapping[Any]:
     """Return a dict-like view of the cache: a `MutableMapping` from str.
 
@@ -312,7 +342,7 @@ _set_attribute.__name__ = "__setattr__"
 
 _METHODS: tuple[Callable[..., Any], ...] = (
     *(set, get_value, delete, _compute, get_or_compute_many, memoize, mapping, clear_tag, add_tags),
-    *(add, replace, incr, pop, get_and_touch, _set_attribute),
+    *(add, replace, incr, pop, get_and_touch, clear_tags, _note_clear, _set_attribute),
 )
 for _method in _METHODS:
     setattr(Cache, _method.__name__, _method)

@@ -11,8 +11,10 @@ import functools
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
 
+from . import _recent
 from ._compute import cas, markers
 from ._compute.get_or_compute import resolve_many, resume
+from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import NEVER_FRESH, Policy
 from ._compute.runner import run_async
 from ._core import Cache, CacheError, SerializationError, _Conversations, _NoHit
@@ -133,6 +135,8 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.set`."""
         if unknown:
             raise unexpected_keyword("set", unknown)
+        if self.cache._guards_sets:
+            return await GuardedCalls(self._driver()).set(key, value, ttl)
         return await self.put(key, value, ttl=ttl)
 
     @overload
@@ -141,11 +145,14 @@ class AsyncCache(Generic[_Value]):
     async def get_value(self, key: str, default: _Default) -> _Value | _Default: ...
     async def get_value(self, key: str, default: Any = None) -> Any:
         """See `Cache.get_value`."""
-        return (await self.get(key, default))[0]
+        found = await self.get(key, default)
+        if self.cache._guards_sets:
+            _recent.note_read(self.cache, (), key, is_found=found[1] >= 0)
+        return found[0]
 
     async def delete(self, key: str) -> bool:
         """See `Cache.delete`."""
-        return await self.remove(key)
+        return await (GuardedCalls(self._driver()).delete(key) if self.cache._guards_sets else self.remove(key))
 
     @overload
     async def get(
@@ -332,6 +339,10 @@ class AsyncCache(Generic[_Value]):
         """See `Cache.clear_tag`."""
         await markers.invalidate(self._driver(), markers.tag_key(tag))
 
+    async def clear_tags(self, tags: Iterable[str]) -> None:
+        """See `Cache.clear_tags`."""
+        await markers.invalidate_tags(self._driver(), tags)
+
     if TYPE_CHECKING:
         # Added by namespace.py, which builds on this class.
         def namespace(self, name: str) -> AsyncNamespace[_Value]:
@@ -365,6 +376,8 @@ class AsyncCache(Generic[_Value]):
         self, key: str, value: _Value, ttl: _Seconds | None = None, *, write_quorum: _Quorum | None = None
     ) -> bool:
         """See `Cache.add`."""
+        if self.cache._guards_sets:
+            return await GuardedCalls(self._driver()).add(key, value, ttl, write_quorum)
         return await cas.add(self._driver(), key, value, ttl, write_quorum)
 
     async def replace(
@@ -458,6 +471,7 @@ class AsyncCache(Generic[_Value]):
         finally:
             # The thread has recorded it only in its copy of the context.
             view.note_deleted(self.cache, [""], are_prefixes=True)
+            _recent.forget_all(self.cache)
 
     async def count(self) -> int:
         """Return the number of live keys, as `len` of a `Cache` does."""

@@ -11,10 +11,14 @@ import functools
 import inspect
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
-from . import _verbs  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
+from . import (
+    _recent,
+    _verbs,  # noqa: F401 - adds the methods of `Cache` that a namespace forwards to
+)
 from ._compute import generations, markers
 from ._compute.generations import Guess, Markers, Path, Purpose, find_path
 from ._compute.get_or_compute import resolve_many, resume
+from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy, require_ttl
 from ._compute.runner import run_async
 from ._compute.sync_driver import SyncDriver, run_sync
@@ -57,6 +61,9 @@ _FORWARDED: Final = {
     **dict.fromkeys(("put", "put_many", "set"), Purpose.INVALIDATE),
     **dict.fromkeys(("remove", "remove_many", "delete", "pop", "compare_and_remove"), Purpose.INVALIDATE),
 }
+
+# With `guard_sets`, these are not forwarded, because a miss must count for the key under any prefix.
+_GUARDED: Final = frozenset(("set", "add", "delete"))
 
 # The name of the first argument and how it gets the prefix, where that is not one key.
 _BULK_ARGUMENTS: Final = {
@@ -142,6 +149,15 @@ class _NamespaceBase(_Scope):
         """See `Cache.add_tags`."""
         self._root.add_tags(*tags)
 
+    def clear_tags(self, tags: Iterable[str]) -> Any:
+        """See `Cache.clear_tags`."""
+        return self._root.clear_tags(tags)
+
+    def _value_of(self, key: str, found: tuple[Any, int]) -> Any:
+        if self._driver.cache._guards_sets:
+            _recent.note_read(self._driver.cache, self._names, key, is_found=found[1] >= 0)
+        return found[0]
+
     def memoize(self, *args: Any, **kwargs: Any) -> Any:
         """See `Cache.memoize`."""
         return memoizer(self._driver.cache, self._names, *args, **kwargs)
@@ -190,7 +206,7 @@ class _SyncNamespace(_NamespaceBase):
 
     def get_value(self, key: str, default: Any = None) -> Any:
         """See `Cache.get_value`."""
-        return self.get(key, default)[0]
+        return self._value_of(key, self.get(key, default))
 
     def path(self) -> str:
         """Return its full key prefix, including those of outer namespaces."""
@@ -261,7 +277,7 @@ class _AsyncNamespace(_NamespaceBase):
 
     async def get_value(self, key: str, default: Any = None) -> Any:
         """See `Cache.get_value`."""
-        return (await self.get(key, default))[0]
+        return self._value_of(key, await self.get(key, default))
 
     async def prefix(self, *, only_reads: bool = False) -> str:
         """See `Namespace.prefix`."""
@@ -319,6 +335,8 @@ def _without_prefix(method: str, prefix: str, result: Any) -> Any:
 
 def _sync_method(name: str) -> Any:
     def call(self: _SyncNamespace, /, *given: Any, **kwargs: Any) -> Any:
+        if name in _GUARDED and self._driver.cache._guards_sets:
+            return run_sync(getattr(GuardedCalls(self._driver, self._names), name)(*given, **kwargs))
         prefix = run_sync(self._prefix_call(name, args := list(given), kwargs))
         return _without_prefix(name, prefix, getattr(self._root, name)(*args, **kwargs))
 
@@ -327,6 +345,8 @@ def _sync_method(name: str) -> Any:
 
 def _async_method(name: str) -> Any:
     async def call(self: _AsyncNamespace, /, *given: Any, **kwargs: Any) -> Any:
+        if name in _GUARDED and self._driver.cache._guards_sets:
+            return await getattr(GuardedCalls(self._driver, self._names), name)(*given, **kwargs)
         prefix = await self._prefix_call(name, args := list(given), kwargs)
         return _without_prefix(name, prefix, await getattr(self._root, name)(*args, **kwargs))
 

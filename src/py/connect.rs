@@ -62,6 +62,7 @@ pub(super) struct Arguments<'a, 'py> {
     pub(super) credentials: Option<&'a Bound<'py, PyAny>>,
     pub(super) on_data_loss: Option<&'a Bound<'py, PyAny>>,
     pub(super) copy: Option<&'a Bound<'py, PyAny>>,
+    pub(super) guard_sets: Option<&'a Bound<'py, PyAny>>,
     pub(super) report_interval: Given<'py>,
     pub(super) report_keys: Option<&'a Bound<'py, PyAny>>,
     /// See [`Options::only_looks`].
@@ -73,6 +74,7 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     let format = Format::new(given.serializer, given.decode)?;
     let config = values_of(&given)?;
     let copies = given.copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
+    let guards_sets = given.guard_sets.map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
     let (unsigned, credentials) = (given.unsigned, given.credentials);
     // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
     let targets = urls.iter().map(|url| parse_urls(url)).collect::<Result<Vec<_>, _>>().map(|lists| lists.concat());
@@ -88,8 +90,8 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
         targets = targets.into_iter().map(|target| target.with_credentials(refresher.provider())).collect();
     }
     let servers = connecting(py, |should_continue| Servers::connect_to(targets, options, should_continue))?;
-    let cache =
-        Cache::of(py, Engine::Servers(servers.map_err(raise)?), format, Arc::new(ValueCodec::new(&config)), copies)?;
+    let (engine, codec) = (Engine::Servers(servers.map_err(raise)?), Arc::new(ValueCodec::new(&config)));
+    let cache = Cache::of(py, engine, format, codec, copies, guards_sets)?;
     if let Some(refresher) = refresher {
         cache.background()?.credentials.get_or_init(|| refresher);
     }

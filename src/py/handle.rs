@@ -92,6 +92,10 @@ use crate::values::lent::Entry;
 /// False, reads may return the same object, which is faster; callers must
 /// then not modify it. `get`, `get_or_compute` and `memoize` can override it.
 ///
+/// guard_sets: with True, a `set` or `add` that follows a miss of `get_value`
+/// in the same thread or task stores nothing and returns False if another has
+/// deleted the key since that miss. Give it to the deleting caches too.
+///
 /// Here and in every method, an object with __index__ counts as an int and
 /// one with __float__ as a float. A bool is neither.
 ///
@@ -114,6 +118,8 @@ pub(super) struct Cache {
     pub(super) hot: Arc<HotValues>,
     /// The `copy` argument.
     pub(super) copies: bool,
+    /// The `guard_sets` argument.
+    pub(super) guards_sets: bool,
     /// The preallocated result of most misses: `(None, -1)`.
     pub(super) miss: Py<PyTuple>,
     /// The fork generation in which it was last used.
@@ -162,6 +168,7 @@ impl Cache {
         format: Format,
         codec: Arc<ValueCodec>,
         copies: bool,
+        guards_sets: bool,
     ) -> PyResult<Self> {
         let miss = miss(py, py.None().bind(py))?.unbind();
         let hot = Arc::new(HotValues::new(&engine));
@@ -173,6 +180,7 @@ impl Cache {
             codec,
             hot,
             copies,
+            guards_sets,
             miss,
             generation,
             background,

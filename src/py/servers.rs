@@ -49,6 +49,7 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         credentials: None,
         on_data_loss: None,
         copy: None,
+        guard_sets: None,
         report_interval: Given(None),
         report_keys: None,
         read_only: true,

@@ -5,6 +5,7 @@
 
 pub mod compare;
 pub mod fill;
+pub mod guarded_set;
 pub mod retry;
 pub mod tags;
 

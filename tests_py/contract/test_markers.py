@@ -127,6 +127,25 @@ def test_invalidate_all_spares_other_functions_and_namespaces(cache):
         assert calls == [invalidated]
 
 
+def test_clear_tags_invalidates_the_results_of_those_tags(cache, style):
+    tags = ["first", "second", "x" * 300, "kept"]
+    for tag in tags:
+        cache.get_or_compute(tag, lambda: 1, ttl=60, tags=[tag])
+    view = style.of(cache).namespace("any")
+    for wrong in ("kept", ["kept", 7]):
+        with pytest.raises(TypeError, match="must be a"):
+            style.run(view.clear_tags(wrong))
+    style.run(view.clear_tags([]))
+    style.run(view.clear_tags(iter([*tags[:3], "first", "unused"])))
+    assert list(cache.get_many(tags)) == ["kept"]
+
+    def clear_meanwhile():
+        cache.clear_tags(["first"])
+
+    cache.get_or_compute("late", clear_meanwhile, ttl=60, tags=["first"])
+    assert "late" not in cache
+
+
 def test_tag_that_is_not_a_str_is_refused(cache):
     with pytest.raises(TypeError, match="tag must be a str"):
         cache.clear_tag(7)

@@ -8,7 +8,7 @@ import time
 import traceback
 
 from faults.report import Settings
-from faults.scenarios import SCENARIOS, invalidation
+from faults.scenarios import SCENARIOS, get_then_set, invalidation
 
 
 def main() -> int:
@@ -20,7 +20,7 @@ def main() -> int:
     parser.add_argument("--plain", action="store_true", help="use plain GET, SET and DEL, which must fail")
     parser.add_argument("--verbose", action="store_true", help="print the clients' log messages")
     options = parser.parse_args()
-    known = invalidation.SCENARIOS if options.plain else SCENARIOS
+    known = invalidation.SCENARIOS | get_then_set.SCENARIOS if options.plain else SCENARIOS
     if unknown := set(options.scenario) - set(known):
         parser.error(f"unknown scenario: {', '.join(sorted(unknown))}. Choose from {', '.join(known)}")
 

@@ -46,6 +46,11 @@ def test_no_old_row_is_read_through_three_levels_of_results(name):
     check(name)
 
 
+@pytest.mark.timing
+def test_no_old_row_is_read_after_djangos_get_then_set():
+    check("get-set-stalls")
+
+
 @outside.needs("django_redis")
 @pytest.mark.parametrize(
     ("name", "cause"),

@@ -75,6 +75,7 @@ CALLS = {
     "touch nothing": (lambda cache, key: None, lambda cache, key: cache.touch(key, 60), False),
     "incr": (lambda cache, key: cache.incr(key, 4), lambda cache, key: cache.incr(key), 5),
     "incr nothing": (lambda cache, key: None, lambda cache, key: cache.incr(key), 1),
+    "clear_tags": (lambda cache, key: None, lambda cache, key: cache.clear_tags(many(key)), None),
     "remove_many": (
         lambda cache, key: cache.put_many(dict.fromkeys(many(key), 1)),
         lambda cache, key: cache.remove_many(many(key)),
@@ -147,6 +148,13 @@ DJANGO_CALLS = {
     ),
     "add": (lambda cache, key: None, lambda key: ("add", key, 1), True),
     "add in vain": (lambda cache, key: cache.set(key, 1), lambda key: ("add", key, 2), False),
+    "set after a miss": (lambda cache, key: (cache.delete(key), cache.get(key)), lambda key: ("set", key, 1), True),
+    "add after a miss": (lambda cache, key: cache.get(key), lambda key: ("add", key, 1), True),
+    "set_many after misses": (
+        lambda cache, key: cache.get_many(many(key)),
+        lambda key: ("set_many", dict.fromkeys(many(key), 1)),
+        [],
+    ),
     "touch": (lambda cache, key: cache.set(key, 1), lambda key: ("touch", key, 60), True),
     "incr": (lambda cache, key: cache.set(key, 1) and cache.incr(key), lambda key: ("incr", key), 3),
 }

@@ -3,7 +3,8 @@
     PYTHONPATH=tests_py python -m transactions.differential --first-seed 0 --seeds 100
 
 Three threads take turns. Each has a database connection, and begins, writes in, commits and rolls back transactions.
-Without tracking, the calls go to `RedisCache` as they are. With it, they go through `reference.py`.
+Without tracking, the calls go to `RedisCache` as they are. With it, they go through `reference.py`. Unless
+`guard_sets` is off, `guarded_reference.py` first takes out the sets that raced with a delete.
 """
 
 import argparse
@@ -23,17 +24,18 @@ from django.db import connection, transaction
 
 import servers
 
+from .guarded_reference import Guarded
 from .reference import RESULTS, Reference
 
 CONTEXTS, STEPS = 3, 150
 KEYS = ["a", "b", "c"]
 TIMEOUTS = [1000, 1000, 5000, None, None, 0]
-ALIASES = ("plain", "tracked", "tracked without a near cache")
+ALIASES = ("unguarded", "plain", "tracked", "tracked without a near cache")
 
 
 def configure(server, database):
     ours = {"BACKEND": "distributed_consistent_cache.contrib.django.Cache", "LOCATION": server.url}
-    options = [{}, {"track_transactions": True}, {"track_transactions": True, "near": None}]
+    options = [{"guard_sets": False}, {}, {"track_transactions": True}, {"track_transactions": True, "near": None}]
     entries = {
         alias: ours | {"OPTIONS": {"prefix": f"{number}:", "timeout": 60, **options[number]}}
         for number, alias in enumerate(ALIASES)
@@ -99,9 +101,16 @@ class Context:
 
 
 def compare(seed, alias, contexts, reference):
-    rng, is_tracked, steps = random.Random(seed), alias != "plain", []
+    rng, is_tracked, steps = random.Random(seed), alias.startswith("tracked"), []
     caches[alias].clear()
     reference.cache.clear()
+    for context in contexts:
+        context.run(caches[alias].close)
+
+    def call_theirs(number, name, *args):
+        return getattr(reference, name)(number, *args) if is_tracked else getattr(reference.cache, name)(*args)
+
+    run_theirs = call_theirs if alias == "unguarded" else Guarded(reference, call_theirs).run
 
     def check(what, ours, theirs):
         shown = "\n".join(map(str, steps))
@@ -124,10 +133,9 @@ def compare(seed, alias, contexts, reference):
             name, *args = draw_call(rng, may_clear=not (is_tracked and context.atomic))
             steps.append((number, name, *args))
             ours = context.call(alias, name, args, is_async=rng.random() < 0.2)
-            if is_tracked:
-                theirs = outcome(getattr(reference, name), number, *args)
-            else:
-                theirs = outcome(getattr(reference.cache, name), *args)
+            theirs = outcome(run_theirs, number, name, *args)
+            if name == "set_many":
+                ours, theirs = sorted(ours), sorted(theirs)
             if name in ("delete_many", "clear") or (not is_tracked and (name == "set" or args[1:] == [None])):
                 reference.differences[RESULTS] += 1
             else:

@@ -4,7 +4,7 @@ import itertools
 
 from .databases import READ, WRITE
 
-INVALIDATIONS = ("invalidate", "invalidate_all", "clear_tag", "namespace")
+INVALIDATIONS = ("invalidate", "invalidate_all", "clear_tag", "clear_tags", "namespace")
 _versions = itertools.count()
 
 
@@ -21,6 +21,7 @@ def memoized_read(cache, how="invalidate"):
         "invalidate": lambda: read.invalidate(None),
         "invalidate_all": read.invalidate_all,
         "clear_tag": lambda: cache.clear_tag(name),
+        "clear_tags": lambda: cache.clear_tags(["another", name]),
         "namespace": owner.clear,
     }[how]
 

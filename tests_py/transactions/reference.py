@@ -37,6 +37,7 @@ class Reference:
         self.deletes = collections.defaultdict(dict)
         # The keys that `add` has stored since their last delete.
         self.locks = set()
+        self.on_repeated_delete = lambda context, key: None
 
     def ttl(self, key, version=None):
         seconds = self.redis.ttl(self.cache.make_key(key, version))
@@ -55,6 +56,7 @@ class Reference:
         for key in transaction.deleted if is_committed and transaction.has_written else ():
             self.differences[REPEATED] += self.cache.delete(key) and key not in transaction.deferred
             self._note_deleted(context, key)
+            self.on_repeated_delete(context, key)
         for key in transaction.deferred:
             if is_committed:
                 self.cache.set(key, self.cache.get(key, version=private), self.ttl(key, private))
@@ -90,6 +92,10 @@ class Reference:
         times = itertools.chain(self.deletes[key].items(), self.deletes[None].items())
         return max((tick for context, tick in times if contexts(context)), default=-1)
 
+    def deletes_after(self, context, key):
+        """Return the time after which another context's delete beats a set in this one's transaction."""
+        return max(self.open[context].began, self._last_delete(key, lambda other: other == context))
+
     # ---- Django's methods
 
     def get(self, context, key, default=None):
@@ -111,8 +117,7 @@ class Reference:
             transaction.deferred.add(key)
             self.cache.set(key, value, timeout, self._private(context))
             return True
-        own = self._last_delete(key, lambda other: other == context)
-        if transaction and self._last_delete(key, lambda other: other != context) > max(transaction.began, own):
+        if transaction and self._last_delete(key, lambda other: other != context) > self.deletes_after(context, key):
             self.differences[LOST] += 1
             return False
         self.cache.set(key, value, timeout)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import outside
 
-from . import reference
+from . import guarded_reference, reference
 
 TESTS = Path(__file__).parent.parent
 
@@ -21,5 +21,6 @@ def test_every_difference_from_djangos_redis_backend_is_in_the_manual():
     differences = json.loads(done.stdout)
     page = (TESTS.parent / "docs" / "django.md").read_text()
     listed = set(re.findall(r"^\| \*\*(.+?)\*\*", page, re.MULTILINE))
-    assert set(differences.pop("plain")) == {reference.RESULTS}
+    assert set(differences.pop("unguarded")) == {reference.RESULTS}
+    assert set(differences.pop("plain")) == {reference.RESULTS, guarded_reference.RACED}
     assert [set(seen) for seen in differences.values()] == [listed, listed]

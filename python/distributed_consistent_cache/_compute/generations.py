@@ -17,6 +17,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from uuid import uuid4
 
+from .. import _recent
 from .._core import CacheError, ClosedError, NoLiveNodeError, QuorumError, SerializationError
 from .._transactions.state import open_for
 from .._transactions.view import clear_at_end, note_clear, note_deleted, note_namespace
@@ -203,6 +204,7 @@ async def clear(driver: Driver, names: tuple[str, ...]) -> None:
     start, generation = f"{outer.prefix}{names[-1]}:", new_generation()
     prefix = f"{start}{generation}:"
     note_clear(driver.cache, start)
+    _recent.forget_all(driver.cache, names)
     clear_at_end(driver.cache, prefix, functools.partial(_clear_again, key, prefix))
     try:
         await markers.overwrite(driver, key, generation)

@@ -11,12 +11,13 @@ last value.
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import math
 from typing import TYPE_CHECKING, Final
 
 from .._core import CacheError, SerializationError
-from .._transactions.state import repeat_at_end, suspended
+from .._transactions.state import open_for, repeat_at_end, suspended
 from . import single_trip
 
 if TYPE_CHECKING:
@@ -94,6 +95,19 @@ async def invalidate(driver: Driver, key: str, ttl: float = NEW_SECONDS) -> None
     """Clear the marker of a tag or function now, and again when the caller's transaction ends."""
     repeat_at_end(driver.cache, key, lambda driver: overwrite(driver, key, CLEARED, ttl))
     await overwrite(driver, key, CLEARED, ttl)
+
+
+async def invalidate_tags(driver: Driver, tags: Iterable[str]) -> None:
+    """See `Cache.clear_tags`."""
+    if isinstance(tags, (str, bytes)):
+        raise TypeError("tags must be an iterable of str, not one string; nothing was done. For one, use clear_tag")
+    keys = list(dict.fromkeys(map(tag_key, tags)))
+    for key in keys if open_for(driver.cache) else ():
+        repeat_at_end(driver.cache, key, functools.partial(overwrite, key=key, value=CLEARED))
+    with suspended():
+        rejected = await driver.forward("put_many", dict.fromkeys(keys, CLEARED), ttl=NEW_SECONDS)
+    for key in rejected:
+        await overwrite(driver, key, CLEARED)
 
 
 async def tag_stamp(driver: Driver, tag: str) -> tuple[bool, int]:

@@ -7,9 +7,10 @@ and writes on a condition.
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from .._core import Cache, _Conversations
+from .._core import Cache, CacheError, _Conversations
 from .._subclasses import overrides
 from .._transactions import writes
 from .._transactions.state import has_written, is_tracking
@@ -78,17 +79,27 @@ async def touch(driver: Driver, key: str, ttl: Any) -> Met | None:
     return None if met is None else met[0]
 
 
-async def remove(driver: Driver, keys: Collection[str]) -> list[Met] | None:
-    """Remove keys."""
+async def record_deletes(driver: Driver, keys: list[str], releases: list[bool]) -> None:
+    """Write the delete records that guarded sets lose to, on any engine. Errors are left to the remove that follows."""
+    with contextlib.suppress(CacheError, TypeError, ValueError):
+        for part, kinds in zip(in_parts(keys), in_parts(releases), strict=True):
+            await driver.native(driver.cache._record_deletes, part, kinds)
+
+
+async def remove(
+    driver: Driver, keys: Collection[str], releases: list[bool] | None = None, *, decodes: bool = True
+) -> list[Met] | None:
+    """Remove keys. With `releases`, it also does what `record_deletes` does."""
     cache = driver.cache
     if len(keys) > _KEYS_MAX:
         return None
     if not is_tracking(cache):
-        met: list[Met] | None = await driver.on_server(cache._read_and_apply, list(keys), "remove", None, None, True)
+        arguments = list(keys), "remove", releases, None, decodes
+        met: list[Met] | None = await driver.on_server(cache._read_and_apply, *arguments)
         return met
     if not _Conversations.are_for(cache) or cache._is_fleet or any(is_hidden(cache, key) for key in keys):
         return None
-    return (await writes.remove(driver, keys, None, lambda: remove(driver, keys)))[0]
+    return (await writes.remove(driver, keys, None, lambda: remove(driver, keys, releases, decodes=decodes)))[0]
 
 
 def may_begin_fill(cache: Cache[Any], key: str) -> bool:

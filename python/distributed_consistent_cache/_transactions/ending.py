@@ -12,6 +12,8 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from .. import _recent
+from .._compute import single_trip
 from .._compute.sync_driver import SyncDriver, run_sync
 from .._core import CacheError, ClosedError, SerializationError, ValueTooLargeError
 from .._threads import log_raised
@@ -85,11 +87,14 @@ class Ending:
         """Record the repeats as the caller's own deletes. Call it in the caller's context, after `run`."""
         if self._removed:
             view.note_deleted(self.cache, self._removed)
+            _recent.forget_misses(self.cache, (), self._removed)
         if self._cleared:
+            _recent.forget_all(self.cache)
             view.note_deleted(self.cache, self._cleared, are_prefixes=True)
 
     async def _remove_again(self, driver: Driver) -> None:
         records = [history.record_key(Event.DELETED, key) for key in self._removed]
+        await single_trip.record_deletes(driver, self._removed, [False] * len(self._removed))
         await driver.remove_many([*records, *self._removed])
 
     async def _clear_again(self, prefix: str, clear: Clear, driver: Driver) -> None:
@@ -131,6 +136,8 @@ class Ending:
         """Store a value over any other, even one filled during the commit. Only a later delete or commit beats it."""
         # A hook of the commit may have made the put after the transaction was dated.
         key, dated = put.key, max(self._dated or self.cache.now(), put.timestamp)
+        if was_deleted:
+            await single_trip.record_deletes(driver, [key], [False])
         with contextlib.suppress(CacheError):
             for event in (Event.COMMITTED, Event.DELETED) if was_deleted else (Event.COMMITTED,):
                 await driver.remove(history.record_key(event, key), dated)

@@ -57,8 +57,7 @@ async def record(driver: Driver, event: Event, keys: Iterable[str]) -> None:
 
 async def _last_writes(driver: Driver, keys: list[str]) -> tuple[list[LastWrite], int]:
     """Return the last write of each key, and the timestamp of the last clear."""
-    cache = driver.cache
-    writes, cleared = await driver.on_server(cache._last_writes, keys) or cache._last_writes(keys)
+    writes, cleared = await driver.native(driver.cache._last_writes, keys)
     return [LastWrite(*write) for write in writes], cleared
 
 

@@ -11,13 +11,13 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import OrderedDict
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from .._context import context_variable
+from .._context import Ownership, context_variable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+    from contextvars import ContextVar
 
     from .._core import Cache
 
@@ -56,23 +56,12 @@ class DeleteLog:
         return copy
 
 
-_probe: Final[ContextVar[None]] = ContextVar("dcc_deletes_probe")
-
-
-class _Logs:
+class _Logs(Ownership):
     """The logs of one context, by the cache's `id`. Contexts that were copied from it only read them."""
 
     def __init__(self, by_cache: dict[int, DeleteLog]) -> None:
-        self.by_cache, self._token = by_cache, _probe.set(None)
-
-    def is_own(self) -> bool:
-        """Return whether the current context made it. A token works only in that context."""
-        try:
-            _probe.reset(self._token)
-        except (ValueError, RuntimeError):
-            return False
-        self._token = _probe.set(None)
-        return True
+        super().__init__()
+        self.by_cache = by_cache
 
 
 @dataclasses.dataclass(slots=True, eq=False)

@@ -45,6 +45,13 @@ def as_ttl(timeout: float | timedelta | None) -> float:
     return math.inf if seconds is None or seconds > TTL_MAX_SECONDS else seconds
 
 
+def check_guard_sets(given: object) -> bool:
+    """Return a backend's option `guard_sets`. Raises TypeError unless it is a bool."""
+    if not isinstance(given, bool):
+        raise TypeError(f"guard_sets must be True or False, not {type(given).__name__}")
+    return given
+
+
 def kind_of(location: str | Iterable[str]) -> Kind:
     """Return where the entries of a location are stored."""
     if not isinstance(location, str):
@@ -109,6 +116,10 @@ class Shared:
     def cache(self) -> Cache[Any]:
         """Return the cache. Raises CacheError if it cannot be created, ValueError or TypeError for a bad option."""
         return self._cache or self._get_or_create()
+
+    def cache_if_open(self) -> Cache[Any] | None:
+        """Return the cache, or None if it has not been created."""
+        return self._cache
 
     def async_cache(self) -> AsyncCache[Any] | None:
         """Return the `AsyncCache`, or None if `open_async_cache` has not created it yet."""

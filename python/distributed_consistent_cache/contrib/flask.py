@@ -10,6 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from flask import request_tearing_down
+
+from .. import _recent
 from ._shared import signing_keys, wants_key
 from .cachelib import Cache
 
@@ -29,4 +32,6 @@ def cache(app: Flask, config: dict[str, Any], args: list[Any], options: dict[str
         # Flask lists the oldest key first.
         older = reversed(app.config.get("SECRET_KEY_FALLBACKS") or [])
         options["signing_key"] = signing_keys((app.secret_key, *older))
+    # A thread serves one request after another.
+    request_tearing_down.connect(_recent.reset, weak=False)
     return Cache(*args, **options)

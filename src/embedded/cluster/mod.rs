@@ -24,6 +24,7 @@ pub mod fills;
 mod forked;
 mod gauges;
 pub mod get;
+mod guarded_set;
 pub mod key_markers;
 mod many;
 mod membership;

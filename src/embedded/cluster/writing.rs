@@ -20,6 +20,7 @@ use crate::model::key::Key;
 use crate::model::value::{Form, Value};
 use crate::model::version::{Kind, Version};
 use crate::model::write::{Condition, Write};
+use crate::store::guarded_set::is_delete_record;
 use crate::store::{Outcome, Store};
 use crate::system::shortage;
 use crate::values::layout;
@@ -261,6 +262,7 @@ impl<R: Runtime> Cluster<R> {
     fn count_write(&self, put: &Put<'_>, ended: &Result<Outcome, Error>) {
         let first = self.routes.owner(put.partition(), 0).map_or(0, |owner| owner.node);
         match ended {
+            Ok(_) if put.write().only == Condition::Copy && is_delete_record(put.write().key.bytes()) => {}
             Ok(outcome) => {
                 self.counters.wrote(first, put.version().kind() == Kind::Put, outcome.newest);
                 if outcome.newest {

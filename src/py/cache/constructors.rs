@@ -33,9 +33,9 @@ fn may_be_urls(given: &Bound<'_, PyAny>) -> bool {
 #[pymethods]
 impl Cache {
     #[new]
-    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None, copy=None))]
+    #[pyo3(signature = (nodes=None, replicas=None, node_capacity=None, *, write_quorum=None, read_quorum=None, gossip_interval=Given(None), serializer=None, decode=None, compression=Given(None), signing_key=Given(None), default_ttl=None, clock=None, copy=None, guard_sets=None))]
     #[pyo3(
-        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True)"
+        text_signature = "(nodes=3, replicas=None, node_capacity=\"1MiB\", *, write_quorum=\"all\", read_quorum=\"one\", gossip_interval=0.1, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, default_ttl=None, clock=None, copy=True, guard_sets=False)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn new(
@@ -53,6 +53,7 @@ impl Cache {
         default_ttl: Option<&Bound<'_, PyAny>>,
         clock: Option<&Bound<'_, PyAny>>,
         copy: Option<&Bound<'_, PyAny>>,
+        guard_sets: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         if nodes.is_some_and(may_be_urls) {
             return Err(PyTypeError::new_err(
@@ -90,12 +91,13 @@ impl Cache {
             config = config.default_ttl(Some(ttl)).map_err(raise)?;
         }
         let copies = copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
+        let guards_sets = guard_sets.map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
         shortage::check(Need::Node).map_err(raise)?;
         let codec = Arc::new(ValueCodec::new(&config));
         let clock = timestamps::given_clock(clock)?;
         let nodes = clock.as_ref().map_or_else(Embedded::default, Embedded::in_time_of);
         let cluster = Arc::new(Cluster::new(config, nodes));
-        Self::of(py, Engine::Nodes(cluster), format, codec, copies)
+        Self::of(py, Engine::Nodes(cluster), format, codec, copies, guards_sets)
     }
 
     /// Connect to running Valkey or Redis servers. All processes that connect
@@ -150,7 +152,8 @@ impl Cache {
     /// keys, key prefixes and the names of namespaces.
     ///
     /// write_quorum, read_quorum, default_ttl, serializer, decode, compression,
-    /// signing_key, clock, copy: see the class; "zstd-dict" means "zstd" here.
+    /// signing_key, clock, copy, guard_sets: see the class; "zstd-dict" means
+    /// "zstd" here.
     ///
     /// Unpickling a value from a network can run arbitrary code. So pass
     /// signing_key, decode="plain", a serializer or unsigned=True, unless all
@@ -161,9 +164,9 @@ impl Cache {
     /// Unless connect_timeout is None, it also raises what `credentials`
     /// raises. In all these cases nothing was written.
     #[staticmethod]
-    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None))]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None, guard_sets=None))]
     #[pyo3(
-        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True)"
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn connect(
@@ -191,6 +194,7 @@ impl Cache {
         copy: Option<&Bound<'_, PyAny>>,
         report_interval: Given<'_>,
         report_keys: Option<&Bound<'_, PyAny>>,
+        guard_sets: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         let arguments = Arguments {
             replicas,
@@ -215,6 +219,7 @@ impl Cache {
             copy,
             report_interval,
             report_keys,
+            guard_sets,
             read_only: false,
         };
         connect(py, urls, arguments)

@@ -11,6 +11,7 @@ use crate::py::engine::Engine;
 use crate::py::errors::raise;
 use crate::py::handle::Cache;
 use crate::py::keys::KeyIterator;
+use crate::py::runtime::unwinding::Run;
 use crate::store::Store;
 
 #[pymethods]
@@ -105,9 +106,11 @@ impl Cache {
     ///
     /// Raises as `remove` does.
     #[pyo3(signature = (timestamp=None))]
-    fn clear(&self, py: Python<'_>, timestamp: Option<&Bound<'_, PyAny>>) -> PyResult<Option<u64>> {
-        let (timestamp, engine) = (timestamp.map(convert::timestamp_of_clear).transpose()?, self.engine()?);
-        self.drop_hot();
+    fn clear(slf: &Bound<'_, Self>, timestamp: Option<&Bound<'_, PyAny>>) -> PyResult<Option<u64>> {
+        let (py, cache) = (slf.py(), slf.get());
+        let (timestamp, engine) = (timestamp.map(convert::timestamp_of_clear).transpose()?, cache.engine()?);
+        slf.as_any().run_method("_note_clear", ())?;
+        cache.drop_hot();
         match (timestamp, engine) {
             (Some(timestamp), _) => keys::clear_older(py, engine.store(), timestamp).map(|count| Some(count as u64)),
             (None, Engine::Nodes(cluster)) => py.detach(|| cluster.clear_and_count()).map(Some).map_err(raise),

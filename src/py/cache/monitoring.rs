@@ -201,7 +201,7 @@ impl Cache {
         Ok(self.codec.stats().into())
     }
 
-    /// Increments the `get_or_compute` counter with this name.
+    /// Increments the counter with this name.
     fn _count(&self, key: &Bound<'_, PyAny>, name: &str) -> PyResult<()> {
         let (store, key) = (self.engine()?.store(), convert::key(key)?);
         store.counters().count(store.first_owner(key), |of| match name {
@@ -209,6 +209,7 @@ impl Cache {
             "compute_waits" => &of.compute_waits,
             "stale_answers" => &of.stale_answers,
             "refreshes" => &of.refreshes,
+            "sets_lost" => &of.sets_lost,
             "verified" => &of.verified,
             "mismatches" => &of.mismatches,
             _ => &of.fills_lost,

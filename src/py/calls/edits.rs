@@ -7,6 +7,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use super::caller::{Caller, Reply, on_nodes};
+use super::guarded_set::deletions_of;
 use crate::model::key::Key;
 use crate::model::known::{Known, Read};
 use crate::model::value::Value;
@@ -103,7 +104,8 @@ impl Cache {
     /// Reads keys and applies "add", "touch" or "remove" to each. Returns for
     /// each whether that was done, and the value and timestamp that it
     /// met. An unreadable value is its SerializationError. After a
-    /// successful add, the timestamp is the new one.
+    /// successful add, the timestamp is the new one. The value of a remove is
+    /// None, or the `releases` of `_record_deletes`.
     #[pyo3(signature = (keys, verb, value, ttl, decodes, executor=None))]
     fn _read_and_apply(
         slf: &Bound<'_, Self>,
@@ -128,6 +130,10 @@ impl Cache {
                 (Verb::Add(value.bytes().to_vec(), value.form(), ttl), None)
             }
             "touch" => (Verb::Touch(ttl), None),
+            "remove" if !value.is_none() => {
+                let deletions = deletions_of(&value.extract::<Vec<bool>>()?);
+                (Verb::Delete { deletions, reads: decodes }, Timed::begin(&servers, Call::Remove))
+            }
             "remove" => (Verb::Remove, Timed::begin(&servers, Call::Remove)),
             _ => return Err(PyValueError::new_err("verb must be \"add\", \"touch\" or \"remove\"; nothing was done")),
         };

@@ -5,6 +5,7 @@ mod batches;
 pub(super) mod caller;
 mod edits;
 mod get;
+mod guarded_set;
 pub(super) mod nodes;
 mod put;
 mod remove;

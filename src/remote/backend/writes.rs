@@ -10,6 +10,7 @@ use crate::model::write::Write;
 use crate::remote::protocol::edit::{Change, Edit};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::Request;
+use crate::store::guarded_set::{RECORD_MS, is_delete_record};
 use crate::values::layout::tags_of;
 use crate::wire::{ServerError, ServerErrorKind};
 
@@ -28,6 +29,11 @@ pub fn header_of(write: &Write<'_>, written_ms: u64) -> Header {
 /// The time that a write is dated with: not before `now_ms`, and after the latest clear. A rewrite keeps its original time.
 pub fn written_ms(now_ms: u64, cleared: Option<Header>, options: &WriteOptions) -> u64 {
     options.since_ms.unwrap_or(now_ms.max(cleared.map_or(0, |cleared| cleared.written_ms + 1)))
+}
+
+/// The tombstone TTL of a key, where `configured_ms` is the cache's.
+pub fn tombstone_ms(key: Key<'_>, configured_ms: u64) -> u64 {
+    if is_delete_record(key.bytes()) { RECORD_MS } else { configured_ms }
 }
 
 /// The request that adds the number in `counter` to the key's counter, at a time and after a clear. With a tombstone TTL in `creates`,

@@ -101,6 +101,17 @@ impl<B: Backend> Client<B> {
         waiting.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
     }
 
+    /// Waits for the end of the quarantine of these keys' servers. Returns whether there was one.
+    pub(super) async fn wait_for_replays(&self, keys: &[Key<'_>]) -> bool {
+        let (backend, until_us) = (&self.backend, self.backend.now_us() + WAIT_MAX_US);
+        let waits = || keys.iter().any(|&key| self.has_suspect_owner(key, None));
+        let was_quarantined = waits();
+        while waits() && backend.now_us() < until_us && !backend.shared().is_closed() {
+            backend.transport().sleep(WAIT_STEP_MS).await;
+        }
+        was_quarantined
+    }
+
     /// Turns hits that may be stale into misses, without waiting.
     pub(super) fn hide_doubtful(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
         self.apply_pending(&self.pending_of(keys), outcomes);
@@ -167,11 +178,16 @@ impl<B: Backend> Client<B> {
     }
 
     fn is_quarantined(&self, key: Key<'_>, header: Header) -> bool {
-        let (backend, history) = (&self.backend, &self.backend.shared().history);
+        let backend = &self.backend;
         // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.
         let is_dated = was_of_clock(header.version.timestamp)
             || backend.last_clear().is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
-        let (partition, header) = (backend.partition_of(key), is_dated.then_some(header));
+        self.has_suspect_owner(key, is_dated.then_some(header))
+    }
+
+    fn has_suspect_owner(&self, key: Key<'_>, header: Option<Header>) -> bool {
+        let (backend, history) = (&self.backend, &self.backend.shared().history);
+        let partition = backend.partition_of(key);
         let is_suspect = |&server: &_| history.is_suspect(server, Some(partition), header, backend.now_us());
         backend.owners_of(partition).iter().any(is_suspect)
     }

@@ -16,6 +16,7 @@ use crate::model::version::Timestamp;
 use crate::model::write::{Condition, Write};
 use crate::remote::backend::{Backend, Lookup, ReadOutcome, WriteOptions, WriteOutcome};
 use crate::remote::protocol::record::{Header, Record};
+use crate::store::guarded_set::{Deletion, record_writes};
 use crate::values::{Packed, ValueCodec, counter};
 
 /// How often `incr` tries to turn a value into a counter while others replace it or clear the cache.
@@ -29,6 +30,13 @@ pub enum Verb {
     Touch(Ttl),
     /// Removes the value.
     Remove,
+    /// Removes the value, after writing its delete record.
+    Delete {
+        /// Why each key is deleted.
+        deletions: Vec<Deletion>,
+        /// Whether the caller needs the values that it met.
+        reads: bool,
+    },
 }
 
 /// What a [`Verb`] did to one key.
@@ -131,15 +139,22 @@ impl<B: Backend> Client<B> {
             (reads, done) = (read, vec![is_touched]);
         } else {
             let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
-            let writes: Vec<_> = packed.iter().map(Packed::write).collect();
-            let options = WriteOptions { removes_current: matches!(verb, Verb::Remove), ..WriteOptions::default() };
+            let (records, to_read) = match verb {
+                Verb::Delete { deletions, reads } => {
+                    (self.record_keys(keys, deletions), if *reads { keys } else { &[] })
+                }
+                _ => (Vec::new(), keys),
+            };
+            let mut writes = record_writes(&records, stamp)?;
+            writes.extend(packed.iter().map(Packed::write));
+            let options = WriteOptions { removes_current: !matches!(verb, Verb::Add(..)), ..WriteOptions::default() };
             let send = async {
                 let written;
-                (reads, written) = self.backend.read_and_write(keys, &writes, &options).await;
+                (reads, written) = self.backend.read_and_write(to_read, &writes, &options).await;
                 written
             };
             let written = self.write_through(&writes, &options, || send).await;
-            for (write, written) in writes.iter().zip(written) {
+            for (write, written) in writes.iter().zip(written).skip(records.len()) {
                 let outcome = self.count_write(write, written)?;
                 done.push(outcome.newest && (outcome.was_live || write.value.is_some()));
             }
@@ -149,9 +164,10 @@ impl<B: Backend> Client<B> {
         }
         self.remove_before_epoch(keys, &mut reads).await;
         let mut all = Vec::with_capacity(keys.len());
-        for ((&key, read), is_done) in keys.iter().zip(reads).zip(done) {
-            let before = match read {
-                Ok(ReadOutcome { lookup: Lookup::Hit(record), .. }) => self.unless_invalidated(key, record).await,
+        let mut reads = reads.into_iter();
+        for (&key, is_done) in keys.iter().zip(done) {
+            let before = match reads.next() {
+                Some(Ok(ReadOutcome { lookup: Lookup::Hit(record), .. })) => self.unless_invalidated(key, record).await,
                 _ => None,
             };
             let added = (is_done && matches!(verb, Verb::Add(..))).then_some(stamp);

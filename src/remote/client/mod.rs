@@ -15,6 +15,7 @@ mod epoch;
 mod exit;
 pub mod fill;
 pub mod get;
+mod guarded_set;
 mod operations;
 pub(super) mod put;
 mod recency;
@@ -24,6 +25,7 @@ mod tick;
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::backend::{Backend, Fetch, Lookup, ReadOutcome, Unsettled, WriteOptions, WriteOutcome, writes};
@@ -46,12 +48,15 @@ pub struct Client<B> {
     pub(super) default_ttl: Option<Duration>,
     pub(super) counters: Counters,
     pub(super) profile: Profile,
+    /// Whether the application uses guarded sets, which need a delete record for each repeated remove too.
+    pub(super) records_deletes: AtomicBool,
 }
 
 impl<B: Backend> Client<B> {
     /// A client without a default TTL, which collects no summary.
     pub fn new(backend: B) -> Self {
-        Self { backend, default_ttl: None, counters: Counters::new(0), profile: Profile::new(false) }
+        let (counters, profile) = (Counters::new(0), Profile::new(false));
+        Self { backend, default_ttl: None, counters, profile, records_deletes: AtomicBool::new(false) }
     }
 
     /// The expiry of a write that is made now.

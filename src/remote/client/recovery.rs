@@ -215,6 +215,9 @@ impl<B: Backend> Client<B> {
             if writes.is_empty() {
                 continue;
             }
+            if since_ms.is_none() {
+                self.repeat_records(&writes).await;
+            }
             let results = backend.write_many(&writes, &WriteOptions { since_ms, ..WriteOptions::default() }).await;
             for ((write, pending), result) in writes.iter().zip(batch).zip(results) {
                 self.invalidate(write.key);

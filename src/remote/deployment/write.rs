@@ -189,14 +189,15 @@ impl<T: Transport> Deployment<T> {
         let request = |writing: &mut Writing<'a>| {
             let (write, header) = (writing.write, writes::header_of(&writing.write, written_ms));
             writing.header = header;
+            let tombstone_ms = writes::tombstone_ms(write.key, self.config.tombstone_ms);
             let is_copy = !write.only.is_condition() && (options.as_copy || options.since_ms.is_some());
             Request::Put(PutRequest {
                 key: Cow::Borrowed(write.key.bytes()),
                 record: Record { header, value: Cow::Borrowed(write.value.map_or(&[], |value| value.bytes())) },
-                keep_ms: header.keep_ms(now_ms, self.config.tombstone_ms).map(|ms| ms.max(1)),
+                keep_ms: header.keep_ms(now_ms, tombstone_ms).map(|ms| ms.max(1)),
                 only: if is_copy { Condition::Copy } else { write.only },
                 guard: writing.guard,
-                removes_current: options.removes_current,
+                removes_current: options.removes_current && write.only != Condition::Copy,
                 by_clock: write.by_clock && !is_slow(write.key),
                 cleared: layout.cleared,
                 uses_metadata: false,

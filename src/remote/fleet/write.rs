@@ -145,11 +145,12 @@ impl<'a> PendingWrite<'a> {
         };
         // Once one owner has accepted the write, the others must not reject its timestamp.
         let is_checked = self.write.by_clock && self.accepted.is_empty();
+        let tombstone_ms = writes::tombstone_ms(self.write.key, view.topology.remember_ms);
         for server in targets {
             let put = PutRequest {
                 key: Cow::Borrowed(self.write.key.bytes()),
                 record: Record { header, value: Cow::Borrowed(self.write.value.map_or(&[], |value| value.bytes())) },
-                keep_ms: header.keep_ms(self.now_ms, view.topology.remember_ms).map(|ms| ms.max(1)),
+                keep_ms: header.keep_ms(self.now_ms, tombstone_ms).map(|ms| ms.max(1)),
                 only,
                 guard: self.guard_of(server).filter(|_| self.stage == Stage::Decide),
                 removes_current: false,

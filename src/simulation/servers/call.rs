@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use crate::embedded::runtime::simulated::Chance;
 use crate::model::version::Version;
+use crate::store::guarded_set::Deletion;
 
 /// The marker of the tag that all tagged values have. A put of it invalidates the tag.
 pub(super) const MARKER: &[u8] = b"dcc:tag:tag";
@@ -31,6 +32,10 @@ pub enum Call {
     Nested(Nested),
     /// A guarded fill that computes even if the key has a value or another client has the lease, as a refresh may.
     Fill { key: Vec<u8>, compute_us: u64 },
+    /// Reads the key, and after a miss and a computation makes a guarded set or add.
+    GetThenSet { key: Vec<u8>, compute_us: u64, is_add: bool },
+    /// A remove with a delete record.
+    Delete { key: Vec<u8>, deletion: Deletion },
     /// Clears the cache.
     Clear,
 }
@@ -63,7 +68,7 @@ impl Call {
 pub enum Workload {
     /// Only those of the simulator's own plan. A seed that failed with them is kept as a test with them.
     Basic,
-    /// Also `get_or_compute`, tags, TTLs, `add`, `touch`, `incr` and nested computations.
+    /// Also `get_or_compute`, tags, TTLs, `add`, `touch`, `incr`, guarded sets and nested computations.
     Full,
 }
 
@@ -101,6 +106,8 @@ impl Workload {
         }
         if has(7) && has(8) {
             calls.extend(nested_calls(chance, clients, during_us));
+        } else if has(60) && has(61) {
+            calls.extend(guarded_sets(chance, clients, during_us));
         }
         calls
     }
@@ -123,6 +130,23 @@ fn nested_calls(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> V
         };
         calls.push((at_us, index(chance, clients), call));
         at_us += 1 + chance.below(pause_us);
+    }
+    calls
+}
+
+/// Readers and deleters of two keys. Quick readers overtake slow ones, and some of those take more than a second.
+fn guarded_sets(chance: &mut Chance, clients: usize, during_us: Range<u64>) -> Vec<(u64, usize, Call)> {
+    let (mut calls, mut at_us) = (Vec::new(), during_us.start);
+    // A read, a computation and a set must all fit before the end of the run.
+    while at_us + 2_000_000 < during_us.end {
+        let (key, longest_us) = (format!("role {}", chance.below(2)).into_bytes(), pick(chance, &[5_000, 1_300_000]));
+        let call = match chance.below(8) {
+            0 | 1 => Call::Delete { key, deletion: Deletion::Invalidation },
+            2 => Call::Delete { key, deletion: Deletion::Release },
+            kind => Call::GetThenSet { key, compute_us: chance.below(longest_us), is_add: kind == 3 },
+        };
+        calls.push((at_us, index(chance, clients), call));
+        at_us += 1 + chance.below(200_000);
     }
     calls
 }

@@ -11,8 +11,9 @@
 use std::collections::BTreeMap;
 
 use super::call::{Change, Row, Span, Started};
-use crate::model::version::Version;
+use crate::model::version::{Timestamp, Version};
 use crate::simulation::Violation;
+use crate::store::guarded_set::Deletion;
 
 /// Sets of amounts, each as their sum.
 #[derive(Clone, Copy, Default)]
@@ -28,13 +29,23 @@ pub(super) struct Increment {
     acknowledged_before: i64,
 }
 
+/// A delete with a delete record. Its timestamps are its client's.
+pub(super) struct Delete {
+    pub(super) key: Vec<u8>,
+    pub(super) deletion: Deletion,
+    pub(super) began: Timestamp,
+    /// When it was acknowledged, also in virtual time.
+    pub(super) ended: Option<(Timestamp, u64)>,
+}
+
 #[derive(Default)]
 pub(super) struct CommonOracle {
     pub(super) violation: Option<Violation>,
     /// The changes of each key, each with the latest expiry time that it can have set. That is `u64::MAX` while it runs.
     changes: BTreeMap<Vec<u8>, Vec<(Started, u64)>>,
     counters: BTreeMap<Vec<u8>, Counter>,
-    has_cleared: bool,
+    pub(super) has_cleared: bool,
+    pub(super) deletes: Vec<Delete>,
     /// The row in each nested result, whose value is its index here.
     rows: Vec<Row>,
 }

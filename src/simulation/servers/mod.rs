@@ -8,6 +8,7 @@
 //!   network.rs, listeners.rs   the clients' transport, and their invalidation streams
 //!   model/                     one server, with a model of each Lua script
 //!   common_oracle.rs           the invariants S1 to S3, on TTLs and counters
+//!   guarded_sets.rs            get-then-set, and its invariants S4 and S5
 //!   direct.rs                  modelled servers without a network, for step-by-step tests
 //! ```
 //!
@@ -18,6 +19,7 @@ mod common_oracle;
 pub mod deployment;
 pub mod direct;
 pub mod fleet;
+mod guarded_sets;
 mod listeners;
 pub mod model;
 mod nesting;

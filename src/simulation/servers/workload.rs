@@ -115,6 +115,12 @@ impl<S: Checked> Process<S> {
         Span { client: self.number, began_us, ended_us: self.now_us() }
     }
 
+    /// Lets a computation take its time, which ends with the recovery after the last fault at the latest.
+    pub(super) async fn spend(&self, compute_us: u64) {
+        let left_us = self.network.borrow().faults_end_us.saturating_add(RECOVERY_US).saturating_sub(self.now_us());
+        self.backend().transport().wait(compute_us.min(left_us), || false).await;
+    }
+
     /// Stands in for the background thread.
     pub(super) async fn run_background(&self) {
         let (backend, mut last_repair_us) = (self.backend(), None);
@@ -169,6 +175,10 @@ impl<S: Checked> Process<S> {
                 }
             }
             Call::Nested(call) => _ = self.call_nested(&call, call.level).await?,
+            Call::GetThenSet { key, compute_us, is_add } => {
+                self.get_then_set(Key::new(&key)?, compute_us, is_add).await?
+            }
+            Call::Delete { key, deletion } => self.delete(Key::new(&key)?, deletion).await?,
             Call::Clear => {
                 let started = self.begin(self.started(Change::Clear, None, None));
                 self.end(&started, self.client.clear().await.map(|()| true).into());
@@ -361,8 +371,7 @@ impl<S: Checked> Process<S> {
         marker: Option<(Version, Vec<u8>)>,
     ) -> Result<Option<Row>, Error> {
         let started = self.begin(Started { marker, ..self.started(Change::Fill, Some(key.bytes()), ttl_ms) });
-        let left_us = self.network.borrow().faults_end_us.saturating_add(RECOVERY_US).saturating_sub(started.began_us);
-        self.backend().transport().wait(compute_us.min(left_us), || false).await;
+        self.spend(compute_us).await;
         S::end_computation(self, &started);
         // The TTL counts from now, and the clock may step back before the value is stored.
         let started = Started { client_ms: started.client_ms.max(self.backend().now_ms()), ..started };

@@ -42,6 +42,9 @@ macro_rules! each_counter {
                 /// Computed values that were not stored, because of a newer write or an
                 /// error.
                 fills_lost: "Computed values that were not kept",
+                /// Guarded sets and adds that were not stored, because their key was
+                /// deleted since the miss before them.
+                sets_lost: "Sets after a miss that lost to a delete",
                 /// Hits that `verify` has recomputed and compared.
                 verified: "Hits that were recomputed and compared",
                 /// Verified hits that differed from the recomputed value, although no

@@ -240,14 +240,17 @@ def fleet(note):
         yield " ".join(member.url for member in members), fault
 
 
-def run(set_up, faults, settings, *, life=None, keeps_results=False, is_nested=False):
-    """faults: their number in a short run. life: of the writers. keeps_results: the cache must stay warm."""
+def run(set_up, faults, settings, *, life=None, keeps_results=False, is_nested=False, **options):
+    """faults: their number in a short run. life: of the writers. keeps_results: the cache must stay warm.
+
+    options: of every client, such as another workload.
+    """
     chance, workload = random.Random(settings.seed), "plain_rows:PlainRows" if settings.is_plain else "rows:Rows"
     readers = {"threads": False, "tasks": not settings.is_plain}
     if is_nested and not settings.is_plain:
         workload, readers = "nested_rows:NestedRows", dict(zip(LEVELS, (False, True, False), strict=True))
     with Load(settings.seed) as load, set_up(load.note) as (url, fault):
-        add = partial(load.add, workload=workload, url=url, **OPTIONS)
+        add = partial(load.add, url=url, **{"workload": workload} | OPTIONS | options)
         with Cache.connect(url, timeout=20, **OPTIONS) as cache:
             cache.get_or_compute_many(IDLE_RESULTS, dict.fromkeys, ttl=3600)
         for name in WRITERS:

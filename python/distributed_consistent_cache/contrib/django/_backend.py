@@ -19,6 +19,7 @@ from django.db.models import Model, QuerySet
 from django.db.models.query import RawQuerySet
 from django.utils.module_loading import import_string
 
+from ... import _recent
 from ..._compute.dependencies import inheriting
 from ..._compute.get_or_compute import resume
 from ..._compute.refresh import may_hold
@@ -29,12 +30,13 @@ from ..._keys.key_function import expect_made_keys, record, recording
 from ..._transactions.state import has_written
 from ..._transactions.view import own_put
 from .._shared import as_ttl
+from . import _guarded as guarded
 from . import _operations as operations
 from ._outages import get_after_miss, is_strict, is_strict_entry, run_strictly
 from ._patterns import compile_pattern, escape
 from ._scans import delete_matching, scan
 from ._sessions import wrap_session_engine
-from ._settings import TrackedShared, shared_cache
+from ._settings import TrackedShared, guards_sets, shared_cache
 from ._transactions import watch_connections
 
 if TYPE_CHECKING:
@@ -92,6 +94,9 @@ class Cache(BaseCache):
     as in Django. Values on a network are signed with a key derived from SECRET_KEY, unless OPTIONS say otherwise.
     The option `track_transactions` is True, or the `lag` in seconds: see `track_transactions`.
 
+    A `set` or `add` after a miss stores nothing if another request has deleted the key since that miss. The option
+    `guard_sets=False` turns that off.
+
     While the cache is unavailable, reads miss and writes are skipped. Calls for sessions wait up to 8 seconds instead,
     and then raise CacheError. So do all calls but those for pages and computed results, in the entry that holds the
     sessions or with IGNORE_EXCEPTIONS=False. `failures` counts failed calls by error type.
@@ -109,6 +114,7 @@ class Cache(BaseCache):
         self.failures = self._shared.failures
         methods = ("make_key", "validate_key", "make_and_validate_key")
         self._has_own_keys = any(getattr(type(self), name) is not getattr(Cache, name) for name in methods)
+        self._guards_sets = guards_sets(params.get("OPTIONS", {}))
         self._blocking: operations.Blocking | None = None
         if isinstance(self._shared, TrackedShared):
             watch_connections()
@@ -123,6 +129,10 @@ class Cache(BaseCache):
         if self._has_key_function():
             expect_made_keys(cache)
         return cache
+
+    @property
+    def _operations(self) -> Any:
+        return guarded if self._guards_sets else operations
 
     def _has_key_function(self) -> bool:
         return self.key_func is not default_key_func or getattr(self.make_key, "__func__", None) is not Cache.make_key
@@ -200,18 +210,28 @@ class Cache(BaseCache):
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         full_key = self.make_and_validate_key(key, version=version)
         if (value := self._read(full_key)) is not _MISSED:
-            return value
+            return self._note_read(full_key, value, default) if _recent.has_misses() else value
         if is_strict(key, by_default=self._is_strict):
-            return self._run(_Call(get_after_miss, (full_key, default)), key)
-        return default
+            value = self._run(_Call(get_after_miss, (full_key, _MISSED)), key)
+        return self._note_read(full_key, value, default)
 
     async def aget(self, key: str, default: Any = None, version: int | None = None) -> Any:
         full_key = self.make_and_validate_key(key, version=version)
         if (value := await self._read_async(full_key)) is not _MISSED:
-            return value
+            return self._note_read(full_key, value, default) if _recent.has_misses() else value
         if is_strict(key, by_default=self._is_strict):
-            return await self._run_async(_Call(get_after_miss, (full_key, default)), key)
-        return default
+            value = await self._run_async(_Call(get_after_miss, (full_key, _MISSED)), key)
+        return self._note_read(full_key, value, default)
+
+    def _note_read(self, full_key: str, value: Any, default: Any) -> Any:
+        """Record a hit or a miss for guarded sets, and return the result of `get`."""
+        if self._guards_sets and (cache := self._shared.cache_if_open()) is not None:
+            _recent.note_read(cache, (), full_key, is_found=value is not _MISSED)
+        return default if value is _MISSED else value
+
+    def _forget_miss(self, full_key: str) -> None:
+        if _recent.has_misses() and (cache := self._shared.cache_if_open()) is not None:
+            _recent.forget_misses(cache, (), [full_key])
 
     def _read(self, full_key: str) -> Any:
         """Return a key's value, or `_MISSED` after a miss or a failure."""
@@ -234,7 +254,7 @@ class Cache(BaseCache):
 
     @_sync_method
     def has_key(self, key: str, version: int | None = None) -> _Call:
-        return _Call(operations.has_key, (self.make_and_validate_key(key, version=version),))
+        return _Call(self._operations.has_key, (self.make_and_validate_key(key, version=version),))
 
     @_sync_method
     def set(
@@ -250,35 +270,37 @@ class Cache(BaseCache):
         """Store a value, and return whether it was stored. nx: only if the key is absent. xx: only if it is present."""
         if nx and xx:
             raise ValueError("nx and xx exclude each other; nothing was stored")
-        operation = operations.add if nx else operations.replace if xx else operations.put
+        operation = self._operations.add if nx else self._operations.replace if xx else self._operations.put
         return _Call(operation, (self.make_and_validate_key(key, version=version), value, self._ttl(timeout)))
 
     @_sync_method
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
-        return _Call(operations.add, (self.make_and_validate_key(key, version=version), value, self._ttl(timeout)))
+        return _Call(
+            self._operations.add, (self.make_and_validate_key(key, version=version), value, self._ttl(timeout))
+        )
 
     @_sync_method
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
-        return _Call(operations.touch, (self.make_and_validate_key(key, version=version), self._ttl(timeout)))
+        return _Call(self._operations.touch, (self.make_and_validate_key(key, version=version), self._ttl(timeout)))
 
     @_sync_method
     def delete(self, key: str, version: int | None = None) -> _Call:
-        return _Call(operations.delete, (self.make_and_validate_key(key, version=version),))
+        return _Call(self._operations.delete, (self.make_and_validate_key(key, version=version),))
 
     @_sync_method
     def get_many(self, keys: Iterable[str], version: int | None = None) -> _Call:
-        return _Call(operations.get_many, (self._names(keys, version),), {})
+        return _Call(self._operations.get_many, (self._names(keys, version),), {})
 
     @_sync_method
     def set_many(self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
         names = self._names(data, version)
         items = {full_key: data[key] for full_key, key in names.items()}
-        return _Call(operations.put_many, (items, names, self._ttl(timeout)), list(data))
+        return _Call(self._operations.put_many, (items, names, self._ttl(timeout)), list(data))
 
     @_sync_method
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> _Call:
         """Delete keys, and return how many were present. As in Django, the result is None without keys."""
-        return _Call(operations.delete_many, (self._names(keys, version),), 0)
+        return _Call(self._operations.delete_many, (self._names(keys, version),), 0)
 
     def _names(self, keys: Iterable[str], version: int | None) -> dict[str, str]:
         """Return the keys by their full keys."""
@@ -293,6 +315,10 @@ class Cache(BaseCache):
     def clear(self) -> _Call:
         return _Call(operations.clear, (), None)
 
+    def close(self, **kwargs: Any) -> None:
+        """Django calls this at the end of a request. The next one starts without its misses. Connections stay open."""
+        _recent.reset()
+
     def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
         """Add to a number atomically, keeping its TTL. Raises ValueError if it is absent, unless `ignore_key_check`."""
         return _require_found(key, self._run(self._incr(key, delta, version, ignore_key_check)))
@@ -304,7 +330,7 @@ class Cache(BaseCache):
         return _require_found(key, await self._run_async(self._incr(key, delta, version, ignore_key_check)))
 
     def _incr(self, key: str, delta: int, version: int | None, creates: bool) -> _Call:
-        return _Call(operations.incr, (self.make_and_validate_key(key, version=version), delta, creates), None)
+        return _Call(self._operations.incr, (self.make_and_validate_key(key, version=version), delta, creates), None)
 
     def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
         """Move a value and its TTL to another version, and return that. Raises ValueError if it is absent."""
@@ -319,11 +345,12 @@ class Cache(BaseCache):
     def _incr_version(self, key: str, delta: int, version: int | None) -> tuple[_Call, int]:
         old = self.version if version is None else version
         keys = self.make_and_validate_key(key, version=old), self.make_key(key, version=old + delta)
-        return _Call(operations.rename, keys), old + delta
+        return _Call(self._operations.rename, keys), old + delta
 
     def get_or_set(self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         """Like Django's. A callable `default` has stampede protection: concurrent misses of one key call it once."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
+        self._forget_miss(full_key)
         if _is_constant(default):
             return self._run(_Call(operations.get_or_add, (full_key, default, ttl), default), key)
         factory = default if callable(default) else lambda: default
@@ -345,6 +372,7 @@ class Cache(BaseCache):
     ) -> Any:
         """See `get_or_set`. `default` may also be a coroutine function."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
+        self._forget_miss(full_key)
         if _is_constant(default):
             return await self._run_async(_Call(operations.get_or_add, (full_key, default, ttl), default), key)
         found = await self._read_async(full_key)
@@ -416,7 +444,7 @@ class Cache(BaseCache):
         matches = self._matcher(pattern, version, self.key_prefix if prefix is None else prefix)
 
         def delete(keys: list[str]) -> Any:
-            return self._run(_Call(operations.delete_many, (keys,), 0))
+            return self._run(_Call(self._operations.delete_many, (keys,), 0))
 
         return delete_matching(self._shared, matches, delete, is_strict=self._is_strict)
 

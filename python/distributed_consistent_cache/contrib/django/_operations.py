@@ -213,16 +213,21 @@ async def delete(cache: AnyCache, key: str) -> bool:
     return bool(await delete_many(cache, [key]))
 
 
-async def delete_many(cache: AnyCache, keys: Collection[str]) -> int | None:
-    """Remove keys, and return how many were present. Unreadable values go too, since another process may read them."""
+async def delete_many(cache: AnyCache, keys: Collection[str], releases: list[bool] | None = None) -> int | None:
+    """Remove keys, and return how many were present. Unreadable values go too, since another process may read them.
+
+    releases: for guarded sets, whether each delete releases a lock.
+    """
     if not keys:
         return None
-    if (all_met := await single_trip.remove(driver_of(cache), keys)) is not None:
+    if (all_met := await single_trip.remove(driver_of(cache), keys, releases)) is not None:
         return sum(met[0] and _is_present(met) for met in all_met)
     try:
         found = await cache.get_many(keys, on_error="return")
     finally:
         # A failed read must not cancel an invalidation.
+        if releases is not None:
+            await single_trip.record_deletes(driver_of(cache), list(keys), releases)
         removed = await cache.remove_many(keys)
     return max(0, removed - sum(isinstance(value, SerializationError) for value, _ in found.values()))
 

@@ -17,6 +17,7 @@ from django.conf import settings
 
 from ..._core import NoLiveNodeError
 from .._misses import UNREACHABLE, confirm_misses
+from . import _guarded as guarded
 from . import _operations as operations
 from ._sessions import SESSION_ENGINE, note_unreachable
 
@@ -34,9 +35,9 @@ _CACHED_DB_PREFIX: Final = "django.contrib.sessions.cached_db"
 _PAGE_PREFIXES: Final = ("views.decorators.cache.", "template.cache.")
 
 # A second try would take the effect of the first for another caller's.
-_NOT_REPEATABLE: Final = (operations.add, operations.incr, operations.rename)
+_NOT_REPEATABLE: Final = (operations.add, operations.incr, operations.rename, guarded.add, guarded.incr, guarded.rename)
 # The calls with which Django creates a session. There is nothing to lose yet, so they do not wait.
-_CREATES_SESSION: Final = (operations.has_key, operations.add)
+_CREATES_SESSION: Final = (operations.has_key, operations.add, guarded.has_key, guarded.add)
 
 
 def is_strict_entry(location: object, params: Mapping[str, Any]) -> bool:

@@ -19,7 +19,7 @@ from django.core.management.base import SystemCheckError
 from ... import Cache, _core
 from ..._from_url import _LOCAL_QUERY, _parse_query
 from ..._transactions.tracked import parse_lag
-from .._shared import Kind, Shared, kind_of, signing_keys, wants_key
+from .._shared import Kind, Shared, check_guard_sets, kind_of, signing_keys, wants_key
 from ._redis_options import RedisStyleSerializer, Translation, lower_case
 from ._transactions import track_cache
 
@@ -73,6 +73,11 @@ def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> S
         return shared
 
 
+def guards_sets(options: Mapping[str, Any]) -> bool:
+    """Return the option `guard_sets` of an entry that `shared_cache` has accepted."""
+    return all(value for name, value in options.items() if name.lower() == "guard_sets")
+
+
 def _secrets() -> tuple[str | bytes, ...]:
     """Return the site's secrets, or none if SECRET_KEY is empty. OPTIONS may make them unnecessary."""
     try:
@@ -93,6 +98,8 @@ def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> 
     kind = kind_of(location)
     urls = _core.split_urls(location if isinstance(location, str) else " ".join(location)) if kind == "servers" else []
     given = lower_case(given)
+    # It is an option of the backend, so entries that differ only in it share their cache.
+    check_guard_sets(given.pop("guard_sets", True))
     tracking = given.pop("track_transactions", False)
     lag_us = None if tracking is False or tracking is None else 0 if tracking is True else parse_lag(tracking)
     translation = Translation(urls, given)

@@ -1,0 +1,173 @@
+"""The keys that the current thread or task has recently missed, and the locks that it holds. Used by guarded sets.
+
+Keys are those of the caller, so each call also names the cache, and the namespace in it.
+
+Invariant: a context changes only its own records. A task starts with those of its creator, and copies them before its
+first change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from ._context import Ownership, context_variable
+from ._core import CacheError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+    from contextvars import ContextVar
+
+    from ._core import Cache
+
+# The names of a namespace, outermost first.
+Names: TypeAlias = tuple[str, ...]
+# The `id` of a cache, a namespace in it, and a key.
+_Entry: TypeAlias = tuple[int, Names, str]
+
+# A thread that serves no requests is never reset. The native module ignores an older miss too.
+_AGE_MAX_US: Final = 60_000_000
+_MISSES_MAX: Final = 10_000
+# Most of these are not locks, but keys that are never deleted.
+_LOCKS_MAX: Final = 1_000
+
+
+class LostCounter(NamedTuple):
+    """A number whose set has lost to a delete."""
+
+    number: int
+    ttl: float
+
+
+class _Miss(NamedTuple):
+    timestamp: int
+    lost: LostCounter | None = None
+    """If set, the miss has had its set, and guards no other."""
+
+
+class _Records(Ownership):
+    """Both tables have the oldest entry first."""
+
+    __slots__ = ("locks", "misses")
+
+    def __init__(self, inherited: _Records | None) -> None:
+        super().__init__()
+        self.misses: OrderedDict[_Entry, _Miss] = _copy(inherited.misses) if inherited else OrderedDict()
+        self.locks: OrderedDict[_Entry, bool] = _copy(inherited.locks) if inherited else OrderedDict()
+
+
+def _copy(table: OrderedDict[_Entry, Any]) -> OrderedDict[_Entry, Any]:
+    while True:
+        # Its owner may be changing it in another thread.
+        with contextlib.suppress(RuntimeError):
+            return OrderedDict(list(dict.items(table)))
+
+
+_records: Final[ContextVar[_Records | None]] = context_variable("dcc_recent", default=None)
+
+
+# The keys that any context has added without a miss, in two generations. Another thread or task may release them.
+_shared_locks: Final[list[dict[_Entry, bool]]] = [{}, {}]
+
+
+def _own() -> _Records:
+    records = _records.get()
+    if records is None or not records.is_own():
+        _records.set(records := _Records(records))
+    return records
+
+
+def has_misses() -> bool:
+    """Return whether the caller has any miss to forget."""
+    return (records := _records.get()) is not None and bool(records.misses)
+
+
+def note_misses(cache: Cache[Any], names: Names, keys: Iterable[str], lost: LostCounter | None = None) -> None:
+    """Record that reads have just missed these keys. An earlier miss no longer counts."""
+    try:
+        miss = _Miss(cache.now(), lost)
+    except CacheError:
+        return
+    owner, misses = id(cache), _own().misses
+    for key in keys:
+        misses.pop((owner, names, key), None)
+        misses[owner, names, key] = miss
+    oldest = miss.timestamp - _AGE_MAX_US
+    while misses and (len(misses) > _MISSES_MAX or next(iter(misses.values())).timestamp < oldest):
+        misses.popitem(last=False)
+
+
+def note_read(cache: Cache[Any], names: Names, key: str, *, is_found: bool) -> None:
+    """Record whether a read has found this key."""
+    (forget_misses if is_found else note_misses)(cache, names, [key])
+
+
+def note_reads(cache: Cache[Any], names: Names, keys: Collection[str], found: Collection[str]) -> None:
+    """Record which of these keys a read has found."""
+    forget_misses(cache, names, found)
+    if len(found) < len(keys):
+        note_misses(cache, names, (key for key in keys if key not in found))
+
+
+def _find(cache: Cache[Any], names: Names, keys: Iterable[Any]) -> dict[str, _Miss]:
+    if (records := _records.get()) is None or not records.misses:
+        return {}
+    owner, find = id(cache), records.misses.get
+    return {key: miss for key in keys if isinstance(key, str) and (miss := find((owner, names, key)))}
+
+
+def misses_among(cache: Cache[Any], names: Names, keys: Iterable[str]) -> dict[str, int]:
+    """Return the timestamps of the caller's misses of these keys."""
+    return {key: miss.timestamp for key, miss in _find(cache, names, keys).items() if miss.lost is None}
+
+
+def lost_counter(cache: Cache[Any], key: str) -> LostCounter | None:
+    """Return the number that the caller's last call for this key has tried to store, if it has lost."""
+    miss = _find(cache, (), [key]).get(key)
+    return None if miss is None else miss.lost
+
+
+def forget_misses(cache: Cache[Any], names: Names, keys: Iterable[str]) -> None:
+    """Record that the caller has found, written or deleted these keys."""
+    if found := _find(cache, names, keys):
+        misses = _own().misses
+        for key in found:
+            misses.pop((id(cache), names, key), None)
+
+
+def forget_all(cache: Cache[Any], names: Names = ()) -> None:
+    """Record that the caller has cleared a cache or a namespace."""
+    own: list[dict[_Entry, Any]] = [] if _records.get() is None else [_own().misses, _own().locks]
+    for table in (*own, *_shared_locks):
+        for entry in table.copy():
+            if entry[0] == id(cache) and entry[1][: len(names)] == names:
+                table.pop(entry, None)
+
+
+def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> None:
+    """Record that an `add` of the caller may have taken a lock. is_shared: any delete in this process releases it."""
+    locks, entry = _own().locks, (id(cache), names, key)
+    locks.pop(entry, None)
+    locks[entry] = True
+    if len(locks) > _LOCKS_MAX:
+        locks.popitem(last=False)
+    if is_shared:
+        _shared_locks[0][entry] = True
+        if len(_shared_locks[0]) > _LOCKS_MAX:
+            _shared_locks[:] = {}, _shared_locks[0]
+
+
+def note_deletes(cache: Cache[Any], names: Names, keys: Collection[Any]) -> list[bool]:
+    """Record that the caller deletes these keys. Returns for each whether that releases a lock."""
+    forget_misses(cache, names, keys)
+    own = [_own().locks] if (records := _records.get()) is not None and records.locks else []
+    tables = [table for table in (*own, *_shared_locks) if table]
+    entries = ((id(cache), names, key if isinstance(key, str) else "") for key in keys)
+    return [sum(table.pop(entry, False) for table in tables) > 0 for entry in entries]
+
+
+def reset(*_: Any, **__: Any) -> None:
+    """Drop the caller's records, because its request has ended."""
+    if _records.get() is not None:
+        _records.set(None)

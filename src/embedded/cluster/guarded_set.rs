@@ -1,0 +1,37 @@
+//! Guarded sets on nodes in this process. The rules are in `store/guarded_set.rs`.
+
+use super::Cluster;
+use crate::embedded::runtime::Runtime;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::version::Timestamp;
+use crate::model::write::Write;
+use crate::store::guarded_set::{Deletion, Guarding, Versions, record_writes};
+use crate::store::{Outcome, Store};
+
+impl<R: Runtime> Guarding for Cluster<R> {
+    fn clock(&self) -> Timestamp {
+        self.now()
+    }
+
+    async fn write_each(&self, writes: &[Write<'_>]) -> Vec<Result<Outcome, Error>> {
+        Store::write_many(self, writes, None)
+    }
+
+    async fn versions(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
+        self.check_open()?;
+        Ok((keys.iter().chain(records).map(|&key| self.newest_known(key)).collect(), self.last_clear()))
+    }
+}
+
+impl<R: Runtime> Cluster<R> {
+    /// Writes the delete records of keys that the caller removes next. A failure is left to those removes.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub fn record_deletes(&self, keys: &[Key<'_>], deletions: &[Deletion]) -> Result<(), Error> {
+        let names: Vec<_> = keys.iter().zip(deletions).map(|(&key, &why)| self.record_key(key, why)).collect();
+        Store::write_many(self, &record_writes(&names, self.now())?, None);
+        self.check_open()
+    }
+}

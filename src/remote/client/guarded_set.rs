@@ -1,0 +1,102 @@
+//! Guarded sets on servers: where delete records are stored, and how they are written and read. The rules are in
+//! `store/guarded_set.rs`.
+
+use std::sync::atomic::Ordering;
+
+use super::Client;
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::version::{Kind, Timestamp, Version};
+use crate::model::write::Write;
+use crate::remote::backend::{Backend, WriteOptions};
+use crate::remote::protocol::slot::tag_for;
+use crate::store::Outcome;
+use crate::store::guarded_set::{Deletion, Guarding, Versions, is_recent, record_name, record_writes};
+
+impl<B: Backend> Guarding for Client<B> {
+    fn clock(&self) -> Timestamp {
+        self.backend.stamp()
+    }
+
+    /// On a deployment, the record is in its key's slot. So both go through one connection in order, and fail together.
+    fn record_key(&self, key: Key<'_>, deletion: Deletion) -> Vec<u8> {
+        let mut name = record_name(key, deletion);
+        if !self.backend.decides_on_server() {
+            return name;
+        }
+        let slot_of = |name: &[u8]| Key::new(name).map_or(0, |name| self.backend.partition_of(name));
+        let (slot, end) = (self.backend.partition_of(key), name.len());
+        // A CRC is linear, so the last two bytes can select any slot. The two before them vary until all four are plain text.
+        for pair in (b'a'..=b'z').flat_map(|first| (b'a'..=b'z').map(move |second| [first, second])) {
+            name.truncate(end);
+            name.extend([pair[0], pair[1], 0, 0]);
+            let [_, high, low, _] = tag_for(slot ^ slot_of(&name));
+            if [high, low].iter().all(|byte| (b'!'..b'{').contains(byte)) {
+                name[end + 2..].copy_from_slice(&[high, low]);
+                return name;
+            }
+        }
+        // The prefix has a hash tag, which puts all keys in one slot.
+        name.truncate(end);
+        name
+    }
+
+    async fn write_each(&self, writes: &[Write<'_>]) -> Vec<Result<Outcome, Error>> {
+        self.write_all(writes, None).await
+    }
+
+    async fn versions(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
+        let versions = self.versions_now(keys, records).await?;
+        // After a failover, the record of the delete that a value hides may not have been replayed yet.
+        let has_value = |(_, last): &(&Key<'_>, &Option<Version>)| last.is_some_and(|last| last.kind() == Kind::Put);
+        let refilled: Vec<_> = keys.iter().zip(&versions.0).filter(has_value).map(|(key, _)| *key).collect();
+        if self.has_doubts() && self.wait_for_replays(&refilled).await {
+            return self.versions_now(keys, records).await;
+        }
+        Ok(versions)
+    }
+}
+
+impl<B: Backend> Client<B> {
+    async fn versions_now(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
+        if self.backend.decides_on_server() {
+            return self.newest_versions(&[keys, records].concat()).await;
+        }
+        let (of_keys, _) = self.newest_versions(keys).await?;
+        let (of_records, cleared) = self.newest_versions(records).await?;
+        Ok(([of_keys, of_records].concat(), cleared))
+    }
+
+    /// The names of the records for deletes that are about to be made.
+    pub(super) fn record_keys(&self, keys: &[Key<'_>], deletions: &[Deletion]) -> Vec<Vec<u8>> {
+        if !deletions.is_empty() {
+            self.records_deletes.store(true, Ordering::Relaxed);
+        }
+        keys.iter().zip(deletions).map(|(&key, &deletion)| self.record_key(key, deletion)).collect()
+    }
+
+    /// Writes the delete records of keys that the caller removes next. A failure is left to those removes, whose retry repeats this.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub async fn record_deletes(&self, keys: &[Key<'_>], deletions: &[Deletion]) -> Result<(), Error> {
+        let names = self.record_keys(keys, deletions);
+        self.backend.ready().await?;
+        self.write_many(&record_writes(&names, self.backend.stamp())?, &WriteOptions::default()).await.map(drop)
+    }
+
+    /// Writes the delete records for removes that are retried or replayed, if this client has recorded any delete.
+    pub(super) async fn repeat_records(&self, removes: &[Write<'_>]) {
+        if !self.records_deletes.load(Ordering::Relaxed) {
+            return;
+        }
+        let (now, mut recent) = (self.backend.stamp(), Vec::new());
+        for remove in removes.iter().filter(|remove| is_recent(remove.version.timestamp, now)) {
+            recent.push(([self.record_key(remove.key, Deletion::Invalidation)], remove.version.timestamp));
+        }
+        let writes: Vec<_> = recent.iter().flat_map(|(name, at)| record_writes(name, *at)).flatten().collect();
+        if !writes.is_empty() {
+            self.backend.write_many(&writes, &WriteOptions::default()).await;
+        }
+    }
+}

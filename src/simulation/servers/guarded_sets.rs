@@ -1,0 +1,71 @@
+//! Get-then-set as the Django backend does it, and its two invariants. Both hold until the first fault, by the clients' clocks.
+//!
+//! | | |
+//! |---|---|
+//! | S4 | A set or an add is not stored if a delete began after its miss, and was acknowledged before the set began. |
+//! | S5 | It loses only if a delete or a clear had not ended at its miss. An add does not lose to a release. |
+//!
+//! These calls have keys of their own, which the other oracles do not see.
+
+use super::workload::{Checked, Process};
+use crate::model::error::Error;
+use crate::model::key::Key;
+use crate::model::value::Value;
+use crate::model::write::{Condition, Write};
+use crate::remote::backend::Backend;
+use crate::remote::client::edits::Verb;
+use crate::simulation::Violation;
+use crate::simulation::servers::common_oracle::Delete;
+use crate::store::guarded_set::{Deletion, Verdict, put_after_misses};
+use crate::values::lent::OwnedValue;
+
+impl<S: Checked> Process<S> {
+    pub(super) async fn get_then_set(&self, key: Key<'_>, compute_us: u64, is_add: bool) -> Result<(), Error> {
+        if self.client.get::<OwnedValue>(key, true, None).await?.is_some() {
+            return Ok(());
+        }
+        let missed = self.backend().stamp();
+        self.spend(compute_us).await;
+        let (began_us, value) = (self.now_us(), missed.get().to_be_bytes());
+        let only = if is_add { Condition::IfAbsent } else { Condition::Always };
+        let put = Write::put(key, missed, Value::new(&value)?).only(only).by_clock(true);
+        let verdict = put_after_misses(&self.client, &self.codec, &[put]).await?[0];
+
+        let (span, network) = (self.span_since(began_us), &mut *self.network.borrow_mut());
+        let what = format!("{span:?} {only:?} of {} after a miss at {missed}: {verdict:?}", key.bytes().escape_ascii());
+        network.note(|| what.clone());
+        let counts = |delete: &&Delete| delete.key == key.bytes() && !(is_add && delete.deletion == Deletion::Release);
+        let mut deletes = network.common_oracle.deletes.iter().filter(counts);
+        let invariant = match verdict {
+            _ if !S::is_undisturbed(network) || network.common_oracle.has_cleared => return Ok(()),
+            Verdict::Lost if !deletes.any(|delete| delete.ended.is_none_or(|(at, _)| at > missed)) => "S5",
+            Verdict::Stored | Verdict::Unguarded
+                if deletes.any(|delete| delete.began > missed && delete.ended.is_some_and(|(_, us)| us < began_us)) =>
+            {
+                "S4"
+            }
+            _ => return Ok(()),
+        };
+        network.common_oracle.violation.get_or_insert(Violation { invariant, at_us: span.ended_us, what });
+        Ok(())
+    }
+
+    pub(super) async fn delete(&self, key: Key<'_>, deletion: Deletion) -> Result<(), Error> {
+        let (began_us, began) = (self.now_us(), self.backend().stamp());
+        let number = {
+            let deletes = &mut self.network.borrow_mut().common_oracle.deletes;
+            deletes.push(Delete { key: key.bytes().to_vec(), deletion, began, ended: None });
+            deletes.len() - 1
+        };
+        let verb = Verb::Delete { deletions: vec![deletion], reads: true };
+        if self.client.read_and_apply(&self.codec, &[key], &verb).await?.is_none() {
+            self.client.record_deletes(&[key], &[deletion]).await?;
+            self.client.remove(key, None, None).await?;
+        }
+        let (span, ended) = (self.span_since(began_us), self.backend().stamp());
+        let mut network = self.network.borrow_mut();
+        network.note(|| format!("{span:?} {deletion:?} of {} from {began} to {ended}", key.bytes().escape_ascii()));
+        network.common_oracle.deletes[number].ended = Some((ended, span.ended_us));
+        Ok(())
+    }
+}
