@@ -133,19 +133,21 @@ class Cluster(_Topology):
     """Three primaries with a third of the slots each. With `has_replica`, the first one has a replica.
 
     ports: the primaries' ports, or None for a free one. There may be more or fewer than three.
+    ranges: the slots are cut into this many ranges, which go to the primaries in turn.
     """
 
     DATABASE = 0
     # While the cluster forms. Nodes gossip at half of this interval.
     FORMING_TIMEOUT_MS = 500
 
-    def __init__(self, *lines, has_replica=False, node_timeout_ms=NEVER_MS, ports=(None, None, None)):
+    def __init__(self, *lines, has_replica=False, node_timeout_ms=NEVER_MS, ports=(None, None, None), ranges=None):
         super().__init__()
-        self.lines, self.node_timeout_ms = lines, node_timeout_ms
+        self.lines, self.node_timeout_ms, ranges = lines, node_timeout_ms, ranges or len(ports)
         self.primaries = [self._start_node(port) for port in ports]
         self.replica = self._start_node() if has_replica else None
         for number, node in enumerate(self.primaries):
-            node.ask("CLUSTER", "ADDSLOTSRANGE", number * SLOTS // len(ports), (number + 1) * SLOTS // len(ports) - 1)
+            owned = [(at * SLOTS // ranges, (at + 1) * SLOTS // ranges - 1) for at in range(number, ranges, len(ports))]
+            node.ask("CLUSTER", "ADDSLOTSRANGE", *(slot for edges in owned for slot in edges))
         for epoch, node in enumerate(self.nodes, 1):
             node.ask("CLUSTER", "SET-CONFIG-EPOCH", epoch)
         self._meet()

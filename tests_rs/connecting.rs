@@ -113,6 +113,7 @@ fn the_advised_acl_rule_allows_what_a_cache_needs_and_nothing_dangerous() {
         assert_eq!(say(&admin, &format!("ACL SETUSER app on >pw ~dcc:* {ACL_RULE}")), "OK");
         let allows = |command: &&str| say(&admin, &format!("ACL DRYRUN app {command}")) == "OK";
         let needed = "SELECT 1,CLIENT TRACKING ON BCAST,CLIENT SETNAME a,CLUSTER SLOTS,ASKING,TIME,INFO server,PING,\
+                      CLUSTER INFO,CLUSTER MYID,\
                       SCRIPT LOAD a,EVAL a 0,EVALSHA a 0,GET dcc:a,SET dcc:a b,UNLINK dcc:a,SCAN 0,HRANDFIELD dcc:a";
         assert_eq!(needed.split(',').find(|command| !allows(command)), None);
         let dangerous = "FLUSHALL,FLUSHDB,KEYS *,SWAPDB 0 1,CLIENT PAUSE 1,CLIENT KILL TYPE normal,CONFIG GET a,\

@@ -12,7 +12,7 @@ use distributed_consistent_cache::remote::client::Client;
 use distributed_consistent_cache::remote::deployment::{Config, Deployment, Seeds};
 use distributed_consistent_cache::remote::protocol::keyspace::Keyspace;
 use distributed_consistent_cache::remote::protocol::member::Member;
-use distributed_consistent_cache::remote::protocol::request::{Hello, Request, Response, SlotReport};
+use distributed_consistent_cache::remote::protocol::request::{ClusterNode, Hello, Request, Response, SlotReport};
 use distributed_consistent_cache::remote::protocol::slot::SLOTS;
 use distributed_consistent_cache::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
 use distributed_consistent_cache::simulation::servers::Workload::{Basic, Full};
@@ -168,6 +168,9 @@ fn seeds_reach_every_redirect_and_error() {
         "Lag(",
         "Save(",
         "Evict",
+        "ReuseAddress(",
+        "ResetSentinels",
+        "OutdateSentinel",
         "is_only_for_miss: true",
         "has_tags: true",
         "IfAbsent",
@@ -192,6 +195,7 @@ struct Scripted {
     is_cluster: bool,
     /// The epoch and the address that they name.
     primary: Cell<(u64, &'static str)>,
+    /// Addresses, separated by spaces.
     unreachable: Cell<&'static str>,
     /// Reads are redirected for 200 ms, and then get `TRYAGAIN`.
     is_migrating: Cell<bool>,
@@ -210,9 +214,12 @@ impl Scripted {
         match request {
             Request::Hello => Response::Hello(Hello { is_cluster: self.is_cluster, is_primary: true, run: 1 }),
             Request::Slots => {
-                Response::Slots(Box::new(SlotReport { ranges: vec![(0, SLOTS - 1, address.into())], replicas: vec![] }))
+                let name = ClusterNode::from(address).name;
+                let replicas = ["old", "new"].into_iter().filter(|&of| of != address).map(|of| (name, of.into()));
+                let ranges = vec![(0, SLOTS - 1, address.into())];
+                Response::Slots(Box::new(SlotReport { ranges, replicas: replicas.collect() }))
             }
-            Request::PrimaryEpoch(_) => Response::PrimaryEpoch(epoch),
+            Request::PrimaryEpoch(_) => Response::PrimaryEpoch { epoch, is_down: false },
             Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(address.into())),
             Request::Read(_) if !self.is_migrating.get() => {
                 self.responses.borrow_mut().pop().unwrap_or(Response::Record(None))
@@ -224,7 +231,8 @@ impl Scripted {
     }
 
     fn is_reachable(&self, server: NodeId) -> bool {
-        self.members.borrow().iter().any(|of| of.member_id.id == server && of.address != self.unreachable.get())
+        let is_cut = |address: &str| self.unreachable.get().split(' ').any(|of| of == address);
+        self.members.borrow().iter().any(|of| of.member_id.id == server && !is_cut(&of.address))
     }
 }
 
@@ -340,16 +348,18 @@ fn stale_contact_does_not_undo_a_failover_that_another_heartbeat_found() {
 }
 
 #[test]
-fn lower_sentinel_epoch_counts_only_after_the_primary_is_gone_for_long() {
-    let seeds = Seeds::Sentinel { service: "cache".into(), sentinels: vec!["sentinel".into()] };
-    let backend = connect(seeds, (2, "new")).backend;
+fn replaced_primary_counts_without_a_majority_only_after_its_successor_is_gone_for_long() {
+    let seeds = Seeds::Sentinel { service: "cache".into(), sentinels: ["sentinel", "stale"].map(Into::into).to_vec() };
+    let backend = connect(seeds, (0, "old")).backend;
     let primary_after = |ms| {
         block_on(backend.transport().sleep(ms));
         block_on(backend.heartbeat());
         backend.roster().servers[0].member.address.clone()
     };
-    backend.transport().primary.set((1, "old"));
-    backend.transport().unreachable.set("new");
+    backend.transport().primary.set((1, "new"));
+    backend.transport().unreachable.set("stale");
+    assert_eq!(primary_after(1_000), "new");
+    backend.transport().unreachable.set("sentinel new");
     assert_eq!([primary_after(1_000), primary_after(1_000), primary_after(9_000)], ["new", "new", "old"]);
 }
 

@@ -45,6 +45,7 @@ impl Connections {
             Request::Hello => Response::Hello(Hello { is_cluster, is_primary: true, run: server.run }),
             Request::Time => Response::Time(server.clock_us(now_us)),
             Request::Memory => Response::Memory(None),
+            Request::ClusterInfo | Request::NodeName => Response::Done,
             Request::Slots => {
                 let ranges = vec![(0, SLOTS / 2, "0".into()), (SLOTS / 2 + 1, SLOTS - 1, "1".into())];
                 Response::Slots(Box::new(SlotReport { ranges, replicas: vec![] }))

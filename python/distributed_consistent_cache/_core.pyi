@@ -2835,7 +2835,7 @@ class Violation:
     @property
     def invariant(self) -> str:
         """The invariant: "I1" to "I21" in docs/reliability.md; "F1" to "F7" for a
-        fleet, in docs/fleet-rules.md; "D1" to "D7" for a deployment, in
+        fleet, in docs/fleet-rules.md; "D1" to "D8" for a deployment, in
         docs/testing.md; or "a panic".
         """
     @property

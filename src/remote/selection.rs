@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{
-    Backend, Fetch, ReadOutcome, Reads, Repaired, Replica, Roster, ServerState, Shared, Unsettled, WriteOptions,
-    WriteOutcome,
+    Backend, Fetch, Problem, ReadOutcome, Reads, Repaired, Replica, Roster, ServerState, Shared, Unsettled,
+    WriteOptions, WriteOutcome,
 };
 use super::deployment::Deployment;
 use super::fleet::Fleet;
@@ -33,6 +33,7 @@ use crate::model::key::Key;
 use crate::model::lifetime::Lifetime;
 use crate::model::write::Write;
 use crate::system::lock::RawLock;
+use crate::wire::ConnectionError;
 
 /// The backend of a cache on real servers.
 pub(crate) struct Selection {
@@ -83,6 +84,8 @@ impl Selection {
         let mut earlier = roster.up().take_while(|other| other.id() < server.id());
         let same = earlier.find(|other| server.run != 0 && other.run == server.run);
         let is_quarantined = self.shared.history.is_suspect(server.id(), None, None, self.now_us());
+        let health = self.transport().health(server.id());
+        let is_refusing = health.as_ref().is_some_and(|of| matches!(of.down, Some((_, ConnectionError::Refused(_)))));
         ServerStatus {
             is_quarantined,
             id: server.id(),
@@ -90,8 +93,9 @@ impl Selection {
             same_as: same.map(|same| same.member.address.clone()),
             state: if is_quarantined { server.state.min(State::Unheard) } else { server.state },
             findings: Vec::new(),
-            problem: server.problem.clone(),
-            health: self.transport().health(server.id()),
+            // A server that refuses the client was reached.
+            problem: server.problem.clone().filter(|problem| !(is_refusing && problem.is_announced_address())),
+            health,
             memory: server.memory.clone(),
             evictions: None,
             missed: server.missed,
@@ -213,8 +217,13 @@ impl Backend for Selection {
             return error;
         }
         let roster = self.roster();
-        let all: Vec<_> = roster.servers.iter().map(|server| self.status(&roster, server)).collect();
-        if all.iter().any(|server| server.state > State::Unheard) || !all.iter().any(ServerStatus::is_misconfigured) {
+        let mut all: Vec<_> = roster.servers.iter().map(|server| self.status(&roster, server)).collect();
+        let is_unreached = |of: &ServerStatus| of.problem.as_ref().is_some_and(Problem::is_announced_address);
+        if all.iter().any(is_unreached) {
+            all.retain(|server| !server.is_up());
+        } else if all.iter().any(|server| server.state > State::Unheard)
+            || !all.iter().any(ServerStatus::is_misconfigured)
+        {
             let refused = all.iter().find_map(ServerStatus::refused_login);
             return refused.map_or(error, |why| Error::Unreachable { why: format!("{why}; nothing was written") });
         }

@@ -85,7 +85,10 @@ impl ServerStatus {
     /// Why it is not in use. Empty if it is.
     pub fn trouble(&self) -> String {
         match self.health.as_ref().and_then(|health| health.down.as_ref()) {
-            Some((_, why)) => why.to_string(),
+            Some((_, why)) => match self.problem.as_ref().filter(|problem| problem.is_announced_address()) {
+                Some(problem) => format!("{why}; {problem}"),
+                None => why.to_string(),
+            },
             None if self.is_quarantined && self.is_up() => QUARANTINED.to_owned(),
             None if self.state <= State::Unheard => {
                 let error = self.errors().next().map(ServerError::to_string);

@@ -104,6 +104,10 @@ impl Handshake<'_> {
             // A distant server may have needed nearly all the time for the first round trip.
             exchange(second, deadline.max(Instant::now() + self.settings.connect_timeout / 2))?;
         }
+        if self.settings.run != 0 && info.run() != 0 && info.run() != self.settings.run {
+            return Err(ServerError::other_process().into());
+        }
+        info.denies_cluster_info = self.permissions.denies_cluster_info();
         Ok(info)
     }
 
@@ -164,7 +168,10 @@ impl Handshake<'_> {
         let is_allowed = match (step, error) {
             (Step::Info, Some(ServerErrorKind::NoPermission)) => return self.permissions.deny_info(),
             (Step::SizeLimit, Some(ServerErrorKind::NoPermission)) => false,
-            (Step::ConfigCheck, None) => reply == Reply::Number(1),
+            (Step::ConfigCheck, None) => {
+                self.permissions.set_denies_cluster_info(matches!(reply, Reply::Number(2 | 3)));
+                matches!(reply, Reply::Number(1 | 3))
+            }
             // The server cannot check. The default user is rarely restricted.
             (Step::ConfigCheck, Some(kind)) if kind.trouble() != Trouble::Passing => !self.is_named_user(),
             _ => return,

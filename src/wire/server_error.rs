@@ -8,7 +8,7 @@ use crate::model::tokens;
 /// The ACL rule that allows every command a cache needs. Order matters: `-@dangerous` removes `FLUSHALL`, `KEYS`, `CLIENT KILL`
 /// and the like from the categories before it. Redis 6 has the commands after it in other categories than later versions.
 pub const ACL_RULE: &str = "+@read +@write +@scripting +@connection -@dangerous +info +time +select +asking \
-                            +client|setname +client|tracking +cluster|slots";
+                            +client|setname +client|tracking +cluster|slots +cluster|info +cluster|myid";
 
 /// The ACL rule for a Sentinel's user.
 const SENTINEL_ACL_RULE: &str = "+ping +sentinel|master +sentinel|get-master-addr-by-name";
@@ -67,6 +67,8 @@ pub enum ServerErrorKind {
     NoScripting,
     /// It is a Sentinel whose own username or password is missing or wrong.
     SentinelLogin,
+    /// It is not the server process that the client has confirmed at this address.
+    OtherProcess,
 }
 
 /// What an error means for later commands.
@@ -88,6 +90,7 @@ impl ServerErrorKind {
         match self {
             // A replica may be about to be promoted.
             Self::Loading | Self::Busy | Self::MasterDown | Self::TooManyClients | Self::Replica => Trouble::Passing,
+            Self::OtherProcess => Trouble::Passing,
             Self::OutOfMemory | Self::CannotSave | Self::NoReplicas => Trouble::Writes,
             Self::NoScript | Self::TooLarge | Self::Other => Trouble::Command,
             _ => Trouble::Setup,
@@ -146,6 +149,7 @@ impl ServerErrorKind {
             }
             Self::UnknownCommand => "it lacks a command: the command is disabled, or this server does not support it",
             Self::Foreign => "it is neither Valkey nor Redis: check the host and port, and whether it speaks TLS",
+            Self::OtherProcess => "it has restarted, or another server has taken its address",
             Self::Certificate => "TLS failed",
             Self::Other => "it replied with an error",
         }
@@ -210,6 +214,26 @@ impl ServerError {
     /// Whether the server has no room for a write.
     pub fn says_full(&self) -> bool {
         self.kind == ServerErrorKind::OutOfMemory
+    }
+
+    /// Whether a write was refused by a node that serves reads while its cluster is down.
+    pub fn allows_only_reads(&self) -> bool {
+        self.said.contains("only accepts read commands") || self.said.contains("cluster is down and readonly")
+    }
+
+    /// The refusal of a connection that has reached another server process than it must.
+    pub fn other_process() -> Self {
+        Self::found(ServerErrorKind::OtherProcess, "its run_id has changed")
+    }
+
+    /// Whether the server is a replica.
+    pub fn is_replica(&self) -> bool {
+        self.kind == ServerErrorKind::Replica
+    }
+
+    /// Whether this is [`ServerError::other_process`].
+    pub fn is_other_process(&self) -> bool {
+        self.kind == ServerErrorKind::OtherProcess
     }
 
     pub(super) fn found(kind: ServerErrorKind, said: impl Into<String>) -> Self {

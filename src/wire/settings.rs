@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::connection_error::ConnectionError;
 use super::server_error::ServerError;
+use crate::model::hash::digest;
 use crate::resp::{List, REPLY_BYTES_MAX};
 
 /// Each time this many bytes of a long request or reply are transferred, the call's timeout starts again. So a large value may
@@ -56,6 +57,8 @@ pub struct Settings {
     pub is_quiet: bool,
     /// Any other kind of server is refused.
     pub accepts: Accepts,
+    /// Unless this is 0, a server process with another [`ServerInfo::run`] is refused.
+    pub run: u64,
 }
 
 impl Default for Settings {
@@ -68,6 +71,7 @@ impl Default for Settings {
             on_push: None,
             is_quiet: false,
             accepts: Accepts::default(),
+            run: 0,
         }
     }
 }
@@ -100,6 +104,15 @@ pub struct ServerInfo {
     pub has_no_touch: bool,
     /// It is known to have loaded no data when it started.
     pub started_empty: bool,
+    /// The user is known to lack the permission for `CLUSTER INFO` or `CLUSTER MYID`, as with the rule of earlier releases.
+    pub denies_cluster_info: bool,
+}
+
+impl ServerInfo {
+    /// A hash of its `run_id`, or 0 if it has none.
+    pub fn run(&self) -> u64 {
+        self.run_id.as_ref().map_or(0, |run| digest(run.as_bytes()) | 1)
+    }
 }
 
 /// A server's state as this process knows it.

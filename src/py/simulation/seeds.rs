@@ -235,7 +235,7 @@ pub(crate) struct Violation {
     /// The seed of the failing run.
     seed: u64,
     /// The invariant: "I1" to "I21" in docs/reliability.md; "F1" to "F7" for a
-    /// fleet, in docs/fleet-rules.md; "D1" to "D7" for a deployment, in
+    /// fleet, in docs/fleet-rules.md; "D1" to "D8" for a deployment, in
     /// docs/testing.md; or "a panic".
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.

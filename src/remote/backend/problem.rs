@@ -16,6 +16,14 @@ pub enum Problem {
     NoSlots,
     /// No Sentinel has named a primary. Holds each Sentinel's answer.
     NoPrimary(String),
+    /// It has the address of a cluster's primary, but is not a node of that cluster.
+    ForeignNode,
+    /// It is a primary that has lost contact with its cluster, where a failover has happened since.
+    Isolated,
+    /// A cluster has announced its address, and it has never answered there.
+    AnnouncedByCluster,
+    /// A Sentinel has announced its address, and it has never answered there.
+    AnnouncedBySentinel,
     /// It does not report its time.
     NoTime,
     /// It holds the membership record of a fleet that it is not a member of. Holds that fleet's addresses.
@@ -23,6 +31,11 @@ pub enum Problem {
 }
 
 impl Problem {
+    /// Whether the client has never reached an address that was announced to it.
+    pub const fn is_announced_address(&self) -> bool {
+        matches!(self, Self::AnnouncedByCluster | Self::AnnouncedBySentinel)
+    }
+
     /// Whether the server stays unusable until an operator acts.
     pub const fn is_permanent(&self) -> bool {
         matches!(self, Self::ForeignFleet(_))
@@ -35,6 +48,20 @@ impl fmt::Display for Problem {
             Self::Unavailable(error) => write!(f, "it serves no requests at the moment ({})", Shown(&error.said)),
             Self::NoSlots => f.write_str("it is a cluster node without any slots: create the cluster, or set cluster-enabled no"),
             Self::NoPrimary(answers) => write!(f, "no Sentinel names a primary ({answers})"),
+            Self::ForeignNode => f.write_str(
+                "a server that is not part of this cluster has taken this address, and is not used. If the cluster was \
+                 replaced on purpose, stop its old nodes or restart this process",
+            ),
+            Self::Isolated => f.write_str("it has lost contact with the rest of its cluster, and may have been replaced"),
+            Self::AnnouncedByCluster => f.write_str(
+                "the cluster announced this address, and this process has never reached it. If the node runs, make it \
+                 announce an address that clients can reach (cluster-announce-ip, cluster-announce-port, \
+                 cluster-announce-hostname)",
+            ),
+            Self::AnnouncedBySentinel => f.write_str(
+                "a Sentinel announced this address, and this process has never reached it. If the server runs, give \
+                 the Sentinels an address that clients can reach (sentinel monitor, replica-announce-ip)",
+            ),
             Self::NoTime => f.write_str(
                 "TIME is unavailable, so writes are ordered by each client's own clock: keep the clients' clocks in sync",
             ),

@@ -69,7 +69,8 @@ impl<T: Transport> Deployment<T> {
     pub(super) async fn maintain(&self) {
         let (layout, mut requests, mut sweeps) = (self.layout.load_full(), Vec::new(), Vec::new());
         let is_probing = self.ticks.fetch_add(1, Ordering::Relaxed) % 2 == 1;
-        for primary in layout.primaries.iter().filter(|primary| primary.state == State::Live) {
+        for primary in layout.primaries.iter().filter(|of| of.state == State::Live && of.info.is_none_or(|of| of.is_ok))
+        {
             let (Some(number), Some(state)) = (primary.metadata, primary.clear_state) else { continue };
             requests.extend((is_probing || state.sweep.is_none()).then_some(Request::ProbeWrite(number)));
             let Some(cleared) = layout.cleared else { continue };

@@ -1,63 +1,247 @@
-//! Keeps a cluster's slot map current. Every heartbeat asks every primary for its view, and `SlotMap::merged` combines them.
-//! The seeds and the replicas are asked only when no known primary is healthy.
+//! Keeps a cluster's slot map current. A heartbeat fetches the map from a node that gave a hint (`hints.rs`), checks that the node
+//! belongs to the cluster (`identity.rs`), and merges its view (`slot_map.rs`). The seeds are asked only when no primary serves.
+//!
+//! A node stays at the address where it has answered, whatever address a map gives it: a restarted node may name its old one.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::heartbeat::Report;
-use super::layout::Layout;
-use super::slot_map::{NodeView, SlotMap};
-use super::{Deployment, Seeds};
+use super::Deployment;
+use super::hints::{HINT_VALID_US, Hint};
+use super::identity::Verdict;
+use super::layout::{Layout, Primary};
+use super::report::Report;
+use super::slot_map::{NodeView, SlotMap, Standing};
 use crate::model::ids::NODES_MAX;
-use crate::remote::backend::Backend;
-use crate::remote::protocol::request::{MetadataKey, Request};
-use crate::remote::protocol::slot::slot_of;
+use crate::remote::backend::{Backend, Problem};
+use crate::remote::protocol::member::State;
+use crate::remote::protocol::request::{ClusterNode, MetadataKey, Request, SlotReport};
+use crate::remote::protocol::slot::{Slot, slot_of};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::system::warn_once::warn_once;
 
 /// How many metadata key names are tried to find one in each primary's slots. Enough for a primary with 1 % of the slots.
 const METADATA_KEYS: MetadataKey = 1024;
 
+/// While no primary serves, a seed is dialled again in one of this many heartbeats. It may be a load balancer.
+const REDIAL_ROUNDS: u64 = 4;
+
+/// What a heartbeat has found out beyond its reports.
+pub(super) struct Survey {
+    verdict: Verdict,
+    followed: Vec<Hint>,
+    /// Every primary was asked.
+    is_complete: bool,
+}
+
 impl<T: Transport> Deployment<T> {
-    /// Asks the seeds and the replicas for their slot maps.
-    pub(super) async fn ask_contacts(&self) -> Vec<Report> {
-        let is_other = |address: &Arc<str>| self.layout.load().primaries.iter().all(|of| of.address != *address);
+    /// Completes the reports of a heartbeat with those of contacts and with slot maps, and drops the foreign ones.
+    pub(super) async fn survey_cluster(&self, reports: &mut Vec<Report>, is_complete: bool, round: u64) -> Survey {
         let layout = self.layout.load_full();
-        let contacts: Vec<_> = layout.numbered_contacts().filter(|(_, address)| is_other(address)).collect();
-        let batches = contacts.iter().map(|&(id, _)| ServerBatch::new(id, vec![Request::Slots])).collect();
-        let batches = self.transport.execute(batches).await;
-        let reports = contacts.iter().zip(batches).map(|((_, address), batch)| Report::new(address, batch));
-        // A contact may have become a primary meanwhile. It was not asked for its role, so it would count as unhealthy.
-        reports.filter(|report| is_other(&report.address)).collect()
+        let serves = |report: &Report| report.is_healthy() && report.is_serving() && layout.recognizes(report);
+        if is_complete && !reports.iter().any(serves) {
+            let contacts = self.ask_contacts(reports, round).await;
+            reports.extend(contacts);
+        }
+        let (mut followed, has_more) = self.layout.load().hints(reports, self.now_us());
+        // The witnesses are asked about such a primary in the next heartbeat.
+        let has_failed = |report: &Report| {
+            !report.is_serving()
+                && layout.primary_at(&report.address).is_some_and(|of| of.info.is_some_and(|of| of.is_ok))
+        };
+        if has_more || reports.iter().any(has_failed) {
+            self.shared.request_heartbeat();
+        }
+        self.fetch_maps(reports, &followed.iter().map(|hint| hint.report).collect::<Vec<_>>()).await;
+        followed.retain(|hint| reports[hint.report].link != 0);
+
+        // A redirect may lead to a new node that has taken over all slots. Only a known node can say so.
+        let layout = self.layout.load_full();
+        let is_new = |report: &Report| {
+            let is_wanted = |primary: &Primary| primary.state == State::Unheard && primary.wanted_until_us > 0;
+            report.slots.is_some()
+                && !layout.recognizes(report)
+                && layout.primary_at(&report.address).is_some_and(is_wanted)
+        };
+        if reports.iter().any(is_new)
+            && let Some(known) = layout.primaries.iter().find(|of| of.state == State::Live)
+        {
+            reports.push(Report { address: Arc::clone(&known.address), ..Report::default() });
+            let last = reports.len() - 1;
+            self.fetch_maps(reports, &[last]).await;
+        }
+        Survey { verdict: self.layout.load().drop_foreign(reports, &self.config.seeds), followed, is_complete }
     }
 
-    /// Merges the reported slot maps into the layout, and adds and removes primaries to match.
-    pub(super) fn update_cluster(&self, layout: &mut Layout, reports: &[Report]) {
-        let slots = || reports.iter().filter_map(|report| report.slots.as_ref());
-        if slots().next().is_none() {
-            return;
-        }
-        let view = |report: &Report| NodeView {
-            node: Arc::clone(&report.address),
-            is_healthy: report.is_healthy(),
-            map: report.slots.as_ref().map(|slots| SlotMap::new(slots.ranges.clone())),
+    /// Asks the seeds and the replicas, except those that have already given their role.
+    async fn ask_contacts(&self, reports: &[Report], round: u64) -> Vec<Report> {
+        let layout = self.layout.load_full();
+        let is_asked = |address: &Arc<str>| reports.iter().any(|of| of.address == *address && of.hello.is_some());
+        let contacts = layout.numbered_contacts().filter(|(_, of)| layout.primary_at(of).is_none() && !is_asked(of));
+        let batch = |(id, address): (_, &Arc<str>)| {
+            if round.is_multiple_of(REDIAL_ROUNDS) && self.config.seeds.addresses().contains(address) {
+                self.transport.reconnect(id);
+            }
+            let requests = [vec![Request::Hello], layout.cluster_requests(None, address, round)].concat();
+            (Arc::clone(address), ServerBatch::new(id, requests))
         };
-        let current = layout.slots.convert(|&id| layout.primary(id).map(|primary| Arc::clone(&primary.address)));
-        let merged = current.merged(&reports.iter().map(view).collect::<Vec<_>>());
-        let now_us = self.now_us();
-        layout.retain(|primary| merged.owners().any(|of| *of == primary.address) || now_us < primary.wanted_until_us);
-        let by_number = merged.convert(|address| layout.add(address));
-        // A new primary may have got the number of a removed one.
-        layout.slots_version += u64::from(merged != current);
-        layout.slots = Arc::new(by_number);
-        self.assign_metadata_keys(layout);
+        self.ask(contacts.map(batch)).await
+    }
 
-        let seeds = match &self.config.seeds {
-            Seeds::Server(seed) => std::slice::from_ref(seed),
-            Seeds::Cluster(seeds) | Seeds::Sentinel { sentinels: seeds, .. } => seeds,
+    /// Adds their slot maps to the reports with these indexes. A node that does not give its map counts as silent.
+    async fn fetch_maps(&self, reports: &mut [Report], indexes: &[usize]) {
+        let layout = self.layout.load_full();
+        let identity =
+            if layout.cluster.is_restricted { Vec::new() } else { vec![Request::NodeName, Request::ClusterInfo] };
+        let requests = [vec![Request::Hello], identity, vec![Request::Slots]].concat();
+        let batch = |&at: &usize| {
+            let address = &reports[at].address;
+            Some((Arc::clone(address), ServerBatch::new(layout.number_of(address)?, requests.clone())))
         };
-        let mut replicas: Vec<_> = slots().flat_map(|slots| &slots.replicas).filter(|of| !seeds.contains(of)).collect();
-        replicas.sort_unstable();
-        replicas.dedup();
-        layout.contacts = seeds.iter().chain(replicas).cloned().collect();
+        let batches: Vec<_> = indexes.iter().filter_map(batch).collect();
+        let mut answers = self.ask(batches.into_iter()).await;
+        for &at in indexes {
+            let report = &mut reports[at];
+            let answer = answers.iter().position(|of| of.address == report.address).map(|at| answers.swap_remove(at));
+            match answer.filter(|answer| answer.link != 0 && (report.link == 0 || answer.link == report.link)) {
+                Some(answer) => {
+                    (report.link, report.hello) = (answer.link, report.hello.or(answer.hello));
+                    (report.name, report.info, report.slots) = (answer.name, answer.info, answer.slots);
+                    report.unavailable = answer.unavailable.or(report.unavailable.take());
+                    report.is_restricted |= answer.is_restricted;
+                }
+                None => report.discard(),
+            }
+        }
+    }
+
+    /// Updates the layout from the reports of a heartbeat that was sent at `sent_us`.
+    pub(super) fn update_cluster(&self, layout: &mut Layout, reports: &[Report], survey: Survey, sent_us: u64) {
+        let (now_us, seeds) = (self.now_us(), &self.config.seeds);
+        if layout.is_replaced(survey.verdict, survey.is_complete, seeds, (sent_us, now_us)) {
+            return seeds.reset(layout);
+        }
+        if reports.iter().any(|report| report.is_restricted && report.is_cluster_node()) {
+            layout.cluster.is_restricted = true;
+        }
+        // A later heartbeat may have overtaken this one.
+        let is_current = |report: &&Report| layout.primary_at(&report.address).is_none_or(|of| of.asked_us <= sent_us);
+        let followed = survey.followed.iter().filter(|hint| is_current(&&reports[hint.report]));
+        let followed: Vec<_> = followed.map(|hint| (hint.digest, now_us)).collect();
+        let reports: Vec<_> = reports.iter().filter(|report| report.hello.is_some()).filter(is_current).collect();
+        reports.iter().for_each(|report| self.note_node(layout, report));
+        let is_isolated = |of: &&Primary| {
+            of.state == State::Live && of.clear_state.is_some() && of.is_failing() && layout.is_behind(of)
+        };
+        for id in layout.primaries.iter().filter(is_isolated).map(Primary::id).collect::<Vec<_>>() {
+            let Some(primary) = layout.primary_mut(id) else { continue };
+            (primary.state, primary.problem) = (State::Down, Some(Problem::Isolated));
+        }
+
+        layout.cluster.followed.retain(|&(_, at_us)| now_us <= at_us + HINT_VALID_US);
+        layout.cluster.followed.extend(followed);
+        let mut views: Vec<_> =
+            reports.iter().filter_map(|&report| Some((report, &**report.slots.as_ref()?))).collect();
+        views.sort_by_key(|(report, _)| std::cmp::Reverse((report.is_serving(), report.info.map(|info| info.epoch))));
+        if !views.is_empty() {
+            self.merge_views(layout, &views);
+        }
+        let wanted = layout.slots.clone();
+        layout.retain(|of| {
+            wanted.ranges() == 0 || wanted.owners().any(|&id| id == of.id()) || now_us < of.wanted_until_us
+        });
+        for report in reports {
+            let seen = report
+                .info
+                .map(|info| info.digest())
+                .filter(|&of| of == layout.cluster.digest || report.slots.is_some());
+            let Some(primary) = layout.primary_at_mut(&report.address) else { continue };
+            primary.seen_digest = seen.unwrap_or(primary.seen_digest);
+            primary.refuses_writes &= report.info.is_some_and(|info| !info.is_ok);
+        }
+    }
+
+    /// Records what a primary has said about itself.
+    fn note_node(&self, layout: &mut Layout, report: &Report) {
+        let Some(primary) = layout.primary_at_mut(&report.address) else { return };
+        // A node that serves its metadata key is the one that its own map names for that slot.
+        let by_slot = || {
+            let slot = slot_of(&[&self.config.keyspace.metadata(primary.metadata?)]);
+            let ranges = &report.slots.as_ref().filter(|_| report.clear_state.is_some())?.ranges;
+            Some(ranges.iter().find(|range| (range.0..=range.1).contains(&slot))?.2.name)
+        };
+        primary.name = report.name.or_else(by_slot).or(primary.name);
+        primary.wants_map &= report.slots.is_none();
+        let before = std::mem::replace(&mut primary.info, report.info);
+        if before.zip(report.info).is_some_and(|(before, now)| before.digest() != now.digest()) {
+            // Slots may have gone to a node that the map does not show yet. This flushes the near cache.
+            layout.slots_version += 1;
+        }
+    }
+
+    /// Merges slot maps into the layout, and adds and removes primaries to match. The most trusted map comes first.
+    fn merge_views(&self, layout: &mut Layout, views: &[(&Report, &SlotReport)]) {
+        let (now_us, is_first) = (self.now_us(), layout.cluster.known.is_empty());
+        // A seed's address may be a load balancer's.
+        let address = |node: &ClusterNode| {
+            let has_answered = |of: &&Primary| !is_first && of.state == State::Live && of.name == Some(node.name);
+            Arc::clone(layout.primaries.iter().find(has_answered).map_or(&node.address, |of| &of.address))
+        };
+        let standing = |owner: &Arc<str>| layout.primary_at(owner).map_or(Standing::Unheard, |of| layout.standing(of));
+        let current = layout.slots.convert(|&id| layout.primary(id).map(|primary| Arc::clone(&primary.address)));
+        let (mut merged, mut disputed) = (current.clone(), Vec::new());
+        for (report, slots) in views {
+            let view = NodeView {
+                node: Arc::clone(&report.address),
+                is_serving: report.is_serving(),
+                epoch: report.info.map_or(0, |info| info.epoch),
+                map: SlotMap::new(slots.ranges.iter().map(|(first, last, of)| (*first, *last, address(of))).collect()),
+            };
+            let (map, owners) = merged.merged(&view, standing);
+            disputed.extend(owners.into_iter().filter(|of| views.iter().all(|(report, _)| report.address != *of)));
+            merged = map;
+        }
+        layout.retain(|primary| merged.owners().any(|of| *of == primary.address) || now_us < primary.wanted_until_us);
+        layout.slots = Arc::new(merged.convert(|address| layout.add(address)));
+        // Compared by address, because a new primary may have got the number of a removed one.
+        if merged != current {
+            layout.slots_version += 1;
+            layout.cluster.followed.clear();
+        }
+        for primary in layout.primaries.iter_mut().filter(|primary| disputed.contains(&primary.address)) {
+            primary.wants_map = true;
+        }
+        self.assign_metadata_keys(layout);
+        self.note_members(layout, views);
+    }
+
+    /// Records the nodes that slot maps name.
+    fn note_members(&self, layout: &mut Layout, views: &[(&Report, &SlotReport)]) {
+        let nodes = || views.iter().flat_map(|(_, slots)| &slots.ranges).map(|range| &range.2);
+        for primary in layout.primaries.iter_mut().filter(|primary| primary.name.is_none()) {
+            primary.name = nodes().find(|node| node.address == primary.address).map(|node| node.name);
+        }
+        let mut replicas: Vec<_> = views.iter().flat_map(|(_, slots)| slots.replicas.iter().cloned()).collect();
+        replicas.sort_by(|one, other| one.1.address.cmp(&other.1.address));
+        replicas.dedup_by(|one, other| one.1.address == other.1.address);
+        let seeds = self.config.seeds.addresses();
+        let others = replicas.iter().map(|(_, replica)| &replica.address).filter(|of| !seeds.contains(of));
+        layout.contacts = seeds.iter().chain(others).cloned().collect();
+        let named = views.iter().flat_map(|(report, slots)| slots.names().chain(report.name));
+        layout.cluster.known = named.chain(layout.primaries.iter().filter_map(|primary| primary.name)).collect();
+        layout.cluster.replicas = replicas;
+        layout.cluster.digest = views.first().and_then(|(report, _)| report.info).map_or(0, |info| info.digest());
+        layout.cluster.fetched_us = self.now_us();
+    }
+
+    /// Logs once that heartbeats cannot be small.
+    pub(super) fn warn_if_restricted(&self) {
+        if self.layout.load().cluster.is_restricted {
+            warn_once(
+                "CLUSTER INFO or CLUSTER MYID is unavailable, so each heartbeat fetches the whole slot map: give the ACL user \
+                 +cluster|info +cluster|myid",
+            );
+        }
     }
 
     /// Gives each primary the lowest-numbered metadata key in its slots. All clients choose the same keys, and key 0, which
@@ -79,5 +263,14 @@ impl<T: Transport> Deployment<T> {
                 (primary.clear_state, primary.asked_us) = (None, 0);
             }
         }
+    }
+}
+
+impl Layout {
+    /// A primary's slots: those that the layout gives it, and those that its report claims.
+    pub(super) fn slots_of(&self, primary: &Primary, report: &Report) -> Vec<RangeInclusive<Slot>> {
+        let is_own = |node: &ClusterNode| node.address == primary.address || Some(node.name) == report.name;
+        let claimed = report.slots.iter().flat_map(|slots| &slots.ranges).filter(|range| is_own(&range.2));
+        self.slots.slots_of(&primary.id()).into_iter().chain(claimed.map(|range| range.0..=range.1)).collect()
     }
 }

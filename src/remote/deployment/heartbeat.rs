@@ -1,4 +1,4 @@
-//! A deployment's heartbeat: asks each primary for its role, its slots, its clear marker and its time, in one pipeline.
+//! A deployment's heartbeat: asks each primary for its role, its cluster's state, its clear marker and its time, in one pipeline.
 //! It uses no script and no write, so a server that refuses or pauses writes still answers.
 //!
 //! Invariant: the near cache serves hits only within `staleness` of a heartbeat that confirmed every live primary. A listener's
@@ -8,72 +8,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::layout::{Layout, Primary};
+use super::report::Report;
 use super::{Deployment, Seeds};
 use crate::model::hash::point;
 use crate::model::ids::{NODES_MAX, NodeId};
 use crate::remote::backend::observation::Observation;
-use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, Problem};
-use crate::remote::protocol::durability::{EpochReport, Persistence, Replication};
+use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, HEARTBEAT_MS, Problem};
 use crate::remote::protocol::member::{MemberId, State};
-use crate::remote::protocol::request::{ClearState, Hello, Memory, Request, Response, SlotReport};
+use crate::remote::protocol::request::{Hello, Request};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
 use crate::system::warn_once::warn_once;
 
-/// Heartbeat rounds that may follow each other at once: a seed reveals a cluster, its map reveals the primaries, and they are
-/// asked in turn.
-const ROUNDS_MAX: usize = 4;
+/// Heartbeat rounds that may follow each other at once: the known cluster is gone, a seed reveals another, its map reveals the
+/// primaries, and they are asked in turn.
+const ROUNDS_MAX: usize = 5;
 
-/// A primary's answers to one heartbeat.
-#[derive(Debug, Default)]
-pub(super) struct Report {
-    pub(super) address: Arc<str>,
-    link: u64,
-    replication: Option<Replication>,
-    persistence: Option<Persistence>,
-    epoch: Option<EpochReport>,
-    /// `None` if it did not answer.
-    hello: Option<Hello>,
-    time_us: Option<u64>,
-    memory: Option<Memory>,
-    clear_state: Option<ClearState>,
-    listed_members: usize,
-    pub(super) slots: Option<Box<SlotReport>>,
-    /// Why it serves no requests at the moment.
-    unavailable: Option<Problem>,
-}
-
-impl Report {
-    pub(super) fn new(address: &Arc<str>, batch: ServerBatch<'_>) -> Self {
-        let mut report = Self { address: Arc::clone(address), ..Self::default() };
-        let Ok(reply) = batch.reply else { return report };
-        report.link = reply.link;
-        for response in reply.responses {
-            match response {
-                Response::Hello(hello) => report.hello = Some(hello),
-                Response::Time(time_us) => report.time_us = Some(time_us),
-                Response::Memory(memory) => report.memory = memory,
-                Response::Replication(replication) => report.replication = replication,
-                Response::Persistence(persistence) => report.persistence = persistence,
-                Response::Epoch(epoch) => report.epoch = Some(epoch),
-                Response::ClearState(state) => report.clear_state = Some(state),
-                // Two lines of settings, then one line per member.
-                Response::Topology(text) => report.listed_members = text.map_or(0, |text| text.lines().skip(2).count()),
-                Response::Slots(slots) if slots.ranges.is_empty() => report.unavailable = Some(Problem::NoSlots),
-                Response::Slots(slots) => report.slots = Some(slots),
-                // The slot of its metadata key is migrating, which is no outage.
-                Response::Retry(error) if error.said.starts_with("TRYAGAIN") => {}
-                Response::Retry(error) => report.unavailable = Some(Problem::Unavailable(error)),
-                _ => {}
-            }
-        }
-        report
-    }
-
-    /// Whether it answered as a primary that serves requests.
-    pub(super) fn is_healthy(&self) -> bool {
-        self.hello.is_some_and(|hello| hello.is_primary) && self.unavailable.is_none()
-    }
-}
+/// How often a cluster's primaries are asked for their memory, which is the longest of their answers.
+const CLUSTER_MEMORY_US: u64 = 10_000_000;
 
 impl<T: Transport> Deployment<T> {
     /// Whether a call must send a heartbeat before it uses this primary.
@@ -84,28 +35,70 @@ impl<T: Transport> Deployment<T> {
             > staleness_us.min((HEARTBEAT_AGE_MAX_MS * 1000).into())
     }
 
+    /// The background thread's heartbeat. It comes several times a second while a primary is down, which the other primaries of
+    /// a cluster need not pay for.
+    pub(super) async fn background_heartbeat(&self) {
+        let (layout, now_us) = (self.layout.load_full(), self.now_us());
+        let pause_us = self.shared.settings.near.map_or(u128::MAX, |near| near.staleness.as_micros() / 2);
+        let recent_us = pause_us.min((HEARTBEAT_MS * 1000).into()) * 17 / 20;
+        let is_recent = |of: &Primary| !of.wants_map && u128::from(now_us.saturating_sub(of.asked_us)) < recent_us;
+        let (live, down): (Vec<_>, Vec<_>) = layout.primaries.iter().partition(|of| of.state == State::Live);
+        if down.is_empty()
+            || live.is_empty()
+            || !live.into_iter().all(is_recent)
+            || self.shared.history.has_suspects(now_us)
+        {
+            return self.heartbeat_all().await;
+        }
+        self.heartbeat_round(&down.into_iter().map(Primary::id).collect::<Vec<_>>(), true).await;
+        let layout = self.layout.load_full();
+        if layout.primaries.iter().any(|of| of.asked_us == 0)
+            || layout.primaries.iter().all(|of| of.state != State::Down)
+        {
+            self.heartbeat_all().await;
+        }
+    }
+
     /// Finds the primaries and asks all of them.
     pub(super) async fn heartbeat_all(&self) {
-        if let Seeds::Sentinel { service, .. } = &self.config.seeds {
-            self.ask_sentinels(service).await;
+        if let Seeds::Sentinel { service, sentinels } = &self.config.seeds {
+            self.ask_sentinels(service, sentinels).await;
         }
-        let mut due: Vec<NodeId> = self.layout.load().primaries.iter().map(Primary::id).collect();
-        for _ in 0..ROUNDS_MAX {
-            self.heartbeat_primaries(&due).await;
-            due =
-                self.layout.load().primaries.iter().filter(|primary| primary.asked_us == 0).map(Primary::id).collect();
+        let ids = |is_chosen: fn(&Primary) -> bool| -> Vec<NodeId> {
+            self.layout.load().primaries.iter().filter(|primary| is_chosen(primary)).map(Primary::id).collect()
+        };
+        let were_live = ids(|primary| primary.state == State::Live);
+        self.heartbeat_round(&ids(|_| true), true).await;
+        let witnesses = ids(|primary| primary.state != State::Down);
+        if !witnesses.is_empty() && ids(|primary| primary.state == State::Down).iter().any(|id| were_live.contains(id))
+        {
+            // The others may already know its successor or its new address.
+            self.heartbeat_round(&witnesses, true).await;
+        }
+        for _ in 1..ROUNDS_MAX {
+            let due = ids(|primary| primary.asked_us == 0);
             if due.is_empty() {
                 break;
             }
+            self.heartbeat_round(&due, false).await;
         }
     }
 
     /// Sends one heartbeat to each of these primaries, and updates the layout from their answers.
     pub(super) async fn heartbeat_primaries(&self, ids: &[NodeId]) {
+        self.heartbeat_round(ids, false).await;
+    }
+
+    /// With `asks_replicas`, the replicas of a cluster's doubtful primaries are asked whether they have taken over.
+    async fn heartbeat_round(&self, ids: &[NodeId], asks_replicas: bool) {
         let (before, sent_us) = (self.layout.load_full(), self.now_us());
         let asked: Vec<&Primary> = before.primaries.iter().filter(|primary| ids.contains(&primary.id())).collect();
+        let round = self.heartbeats.fetch_add(1, Ordering::Relaxed);
         // Memory changes slowly, and an idle client should cost the server little.
-        let wants_memory = self.heartbeats.fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
+        let wants_memory = |primary: &Primary| match before.is_cluster {
+            true => sent_us / CLUSTER_MEMORY_US != primary.asked_us / CLUSTER_MEMORY_US || primary.link == 0,
+            false => round.is_multiple_of(2) || primary.state != State::Live,
+        };
         // The age of the snapshot matters only if the journal does not reach back further.
         let wants_persistence = self.shared.journal.has_dropped_since(0);
         let batch = |primary: &&Primary| {
@@ -113,21 +106,22 @@ impl<T: Transport> Deployment<T> {
             requests.extend(wants_persistence.then_some(Request::Persistence));
             requests.extend(primary.metadata.map(Request::ReadClear));
             requests.extend(primary.metadata.map(Request::ReadEpoch));
-            requests.extend((wants_memory || primary.state != State::Live).then_some(Request::Memory));
-            requests.extend(before.is_cluster.then_some(Request::Slots));
+            requests.extend(wants_memory(primary).then_some(Request::Memory));
+            requests.extend(before.cluster_requests(Some(primary), &primary.address, round));
             requests.extend(self.is_single_server().then_some(Request::Topology));
-            ServerBatch::new(primary.id(), requests)
+            (Arc::clone(&primary.address), ServerBatch::new(primary.id(), requests))
         };
-        let batches = self.transport.execute(asked.iter().map(batch).collect()).await;
+        let replicas = if asks_replicas { before.replica_batches(round) } else { Vec::new() };
+        let mut reports = self.ask(asked.iter().map(batch).chain(replicas)).await;
         let received_us = self.now_us();
-        let mut reports: Vec<_> =
-            asked.iter().zip(batches).map(|(of, batch)| Report::new(&of.address, batch)).collect();
-        if before.is_cluster && asked.len() == before.primaries.len() && !reports.iter().any(Report::is_healthy) {
-            reports.extend(self.ask_contacts().await);
+        let mut survey = None;
+        if before.is_cluster {
+            let is_complete = asked.len() == before.primaries.len();
+            survey = Some(self.survey_cluster(&mut reports, is_complete, round).await);
         }
         // Before the layout changes, which may give these numbers to other servers.
         for (primary, report) in asked.iter().zip(&reports) {
-            self.observe(primary, report, (sent_us, before.is_cluster));
+            self.observe(&before, primary, report, sent_us);
             if report.hello.is_some_and(|hello| !hello.is_primary) {
                 // It was demoted, and its address may already lead to the new primary.
                 self.transport.reconnect(primary.id());
@@ -138,7 +132,12 @@ impl<T: Transport> Deployment<T> {
             let generation = layout.primaries.iter().map(|primary| primary.member_id).collect::<Vec<_>>();
             reports.iter().take(asked.len()).for_each(|report| apply(layout, report, (sent_us, received_us)));
             let has_new_link = !layout.primaries.iter().map(|primary| primary.member_id).eq(generation);
-            self.update_cluster(layout, &reports);
+            for primary in layout.primaries.iter().filter(|primary| ids.contains(&primary.id())) {
+                self.transport.restrict_writes(primary.id(), if layout.is_cluster { primary.run } else { 0 });
+            }
+            if let Some(survey) = survey.filter(|_| layout.is_cluster) {
+                self.update_cluster(layout, &reports, survey, sent_us);
+            }
             has_new_link
         });
         if reports.iter().any(|report| report.time_us.is_some()) {
@@ -149,14 +148,26 @@ impl<T: Transport> Deployment<T> {
                 "a client uses at most {NODES_MAX} primaries of a cluster: keys on any others are not cached"
             ));
         }
+        self.warn_if_restricted();
         if has_new_link {
             // Another server may be behind the same address, with older data.
             self.shared.flush_near();
         }
     }
 
+    /// Sends each batch to the server at its address.
+    pub(super) async fn ask(&self, batches: impl Iterator<Item = (Arc<str>, ServerBatch<'static>)>) -> Vec<Report> {
+        let (addresses, batches): (Vec<_>, Vec<_>) = batches.unzip();
+        if batches.is_empty() {
+            return Vec::new();
+        }
+        let batches = self.transport.execute(batches).await;
+        addresses.iter().zip(batches).map(|(address, batch)| Report::new(address, batch)).collect()
+    }
+
     /// Tells the client's history about a primary's report.
-    fn observe(&self, primary: &Primary, report: &Report, (sent_us, is_cluster): (u64, bool)) {
+    fn observe(&self, layout: &Layout, primary: &Primary, report: &Report, sent_us: u64) {
+        let is_cluster = layout.is_cluster;
         // Outside a cluster, every primary succeeds the one before.
         let name = if is_cluster { Arc::clone(&primary.address) } else { "".into() };
         match report.hello.filter(|_| report.is_healthy()) {
@@ -165,11 +176,10 @@ impl<T: Transport> Deployment<T> {
             Some(Hello { run, .. }) => {
                 let Report { link, replication, persistence, epoch, .. } = *report;
                 let (server, may_be_successor) = (primary.id(), is_cluster);
-                let owned = report.slots.iter().flat_map(|of| &of.ranges).filter(|range| range.2 == primary.address);
                 let seen = Observation {
                     name,
                     server,
-                    slots: owned.map(|&(first, last, _)| first..=last).collect(),
+                    slots: layout.slots_of(primary, report),
                     run,
                     link,
                     sent_us,
@@ -218,7 +228,7 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     layout.listed_members = layout.listed_members.max(report.listed_members);
     let (generation, is_cluster) = (layout.next_generation(), layout.is_cluster);
     // The primary may have been replaced meanwhile.
-    let Some(primary) = layout.primaries.iter_mut().find(|primary| primary.address == report.address) else { return };
+    let Some(primary) = layout.primary_at_mut(&report.address) else { return };
     report.time_us.inspect(|&time_us| primary.clock.update(time_us, sent_us, received_us));
     if primary.asked_us > sent_us {
         // A later heartbeat has overtaken this one.
@@ -227,6 +237,11 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     primary.asked_us = sent_us;
     let Some(hello) = report.hello else {
         primary.state = State::Down;
+        if report.is_foreign {
+            (primary.wants_map, primary.wanted_until_us) = (false, 0);
+        }
+        primary.problem.take_if(|problem| *problem == Problem::ForeignNode);
+        primary.problem = report.is_foreign.then_some(Problem::ForeignNode).or(primary.problem.take());
         return;
     };
     if hello.is_cluster && !is_cluster {

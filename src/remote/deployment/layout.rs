@@ -1,15 +1,17 @@
 //! What a client knows about a deployment at one moment: its primaries, their state, and which of them owns each slot.
 //! Immutable: each change publishes a new one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::slot_map::SlotMap;
+use super::slot_map::{SlotMap, Standing};
+use super::votes::Votes;
 use crate::model::ids::{NODES_MAX, NodeId};
 use crate::remote::backend::skew::{ClockOffset, common_offset_us};
 use crate::remote::backend::{Problem, ServerState};
 use crate::remote::protocol::member::{Member, MemberId, Part, State};
 use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{ClearState, Memory, MetadataKey};
+use crate::remote::protocol::request::{ClearState, ClusterInfo, ClusterNode, Memory, MetadataKey, NodeName};
 use crate::remote::protocol::slot::Slot;
 
 /// The server number of the first contact. Primaries have the numbers below it.
@@ -39,11 +41,49 @@ pub(super) struct Primary {
     pub(super) clear_state: Option<ClearState>,
     /// It stays in the layout until then even without slots, because a migration is sending keys to it.
     pub(super) wanted_until_us: u64,
+    /// Its address is from the user's URL.
+    pub(super) is_seed: bool,
+    /// In a cluster: the node that last answered at its address.
+    pub(super) name: Option<NodeName>,
+    /// In a cluster: the state that it last reported.
+    pub(super) info: Option<ClusterInfo>,
+    /// The last [`ClusterInfo::digest`] of it that the slot map accounts for.
+    pub(super) seen_digest: u64,
+    /// Its next heartbeat asks for its slot map.
+    pub(super) wants_map: bool,
+    /// It serves reads while its cluster is down, and a write has waited for it in vain.
+    pub(super) refuses_writes: bool,
+}
+
+/// What a client knows about its cluster, apart from the primaries and their slots.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Cluster {
+    /// The names of its nodes. Empty before the first slot map.
+    pub(super) known: BTreeSet<NodeName>,
+    /// The nodes of other clusters that took the address of a primary while this cluster was running.
+    pub(super) strangers: BTreeSet<NodeName>,
+    /// Each replica, after the name of its primary.
+    pub(super) replicas: Vec<(NodeName, ClusterNode)>,
+    /// The [`ClusterInfo::digest`] that came with the last slot map, and when that was.
+    pub(super) digest: u64,
+    pub(super) fetched_us: u64,
+    /// The hints that a slot map was fetched for since it last changed, and when.
+    pub(super) followed: Vec<(u64, u64)>,
+    /// Since when no known node has answered.
+    pub(super) lost_us: Option<u64>,
+    /// The nodes refuse `CLUSTER INFO` or `CLUSTER MYID`, so each heartbeat asks for the slot map.
+    pub(super) is_restricted: bool,
 }
 
 impl Primary {
     pub(super) const fn id(&self) -> NodeId {
         self.member_id.id
+    }
+
+    /// Whether it last said that its cluster is down.
+    pub(super) fn is_failing(&self) -> bool {
+        self.info.map_or(self.refuses_writes, |info| !info.is_ok)
+            || matches!(self.problem, Some(Problem::Unavailable(_)))
     }
 
     fn member(&self) -> Member {
@@ -66,10 +106,8 @@ pub(super) struct Layout {
     pub(super) slots_version: u64,
     /// Servers that are asked only where the primaries are: Sentinels, or a cluster's seeds and replicas.
     pub(super) contacts: Vec<Arc<str>>,
-    /// The Sentinels' configuration epoch that named the current primary.
-    pub(super) sentinel_epoch: u64,
-    /// When a Sentinel last reported that epoch.
-    pub(super) sentinel_epoch_us: u64,
+    pub(super) cluster: Cluster,
+    pub(super) votes: Votes,
     /// The latest clear that any server reported.
     pub(super) cleared: Option<Header>,
     /// How many servers the single server's membership record lists. 0 if it has none.
@@ -89,6 +127,38 @@ impl Layout {
         self.primaries.iter_mut().find(|primary| primary.id() == id)
     }
 
+    pub(super) fn primary_at(&self, address: &str) -> Option<&Primary> {
+        self.primaries.iter().find(|primary| *primary.address == *address)
+    }
+
+    pub(super) fn primary_at_mut(&mut self, address: &str) -> Option<&mut Primary> {
+        self.primaries.iter_mut().find(|primary| *primary.address == *address)
+    }
+
+    /// The server number of a primary or a contact.
+    pub(super) fn number_of(&self, address: &Arc<str>) -> Option<NodeId> {
+        let contact = || self.numbered_contacts().find(|(_, of)| *of == address).map(|(id, _)| id);
+        self.primary_at(address).map(Primary::id).or_else(contact)
+    }
+
+    /// Whether most other primaries have seen a later epoch than this one. One alone may be the isolated one.
+    pub(super) fn is_behind(&self, primary: &Primary) -> bool {
+        let others = self.primaries.iter().filter(|other| other.id() != primary.id() && other.state == State::Live);
+        let epochs = || others.clone().filter_map(|other| other.info).map(|info| info.epoch);
+        primary.info.is_some_and(|own| 2 * epochs().filter(|&epoch| epoch > own.epoch).count() > epochs().count())
+    }
+
+    /// How far a primary's claim to its slots can be trusted.
+    pub(super) fn standing(&self, primary: &Primary) -> Standing {
+        let epoch = primary.info.map_or(0, |info| info.epoch);
+        match primary.state {
+            State::Unheard => Standing::Unheard,
+            State::Live if primary.is_failing() || self.is_behind(primary) => Standing::Failing(epoch),
+            State::Live => Standing::Serving(epoch),
+            _ => Standing::Down(epoch),
+        }
+    }
+
     /// The primary that owns a slot. `slot` is only called in a cluster.
     #[inline]
     pub(super) fn owner(&self, slot: impl FnOnce() -> Option<Slot>) -> Option<NodeId> {
@@ -97,7 +167,7 @@ impl Layout {
 
     /// The number of the primary at this address, which is added if it is new. `None` if there are already [`NODES_MAX`].
     pub(super) fn add(&mut self, address: &Arc<str>) -> Option<NodeId> {
-        if let Some(known) = self.primaries.iter().find(|primary| primary.address == *address) {
+        if let Some(known) = self.primary_at(address) {
             return Some(known.id());
         }
         let id = (0..NODES_MAX).find(|&id| self.primary(id).is_none())?;
@@ -115,11 +185,26 @@ impl Layout {
             metadata: (!self.is_cluster).then_some(0),
             clear_state: None,
             wanted_until_us: 0,
+            is_seed: false,
+            name: None,
+            info: None,
+            seen_digest: 0,
+            wants_map: false,
+            refuses_writes: false,
         };
         // The lowest free number is also the position that keeps the list sorted.
         self.primaries.insert(usize::from(id), primary);
         self.epoch += 1;
         Some(id)
+    }
+
+    /// Forgets all servers, and begins with these addresses.
+    pub(super) fn begin_with(&mut self, seeds: &[Arc<str>], is_cluster: bool) {
+        self.retain(|_| false);
+        self.set_slots(SlotMap::default());
+        (self.is_cluster, self.cluster, self.contacts) = (is_cluster, Cluster::default(), Vec::new());
+        seeds.iter().for_each(|seed| _ = self.add(seed));
+        self.primaries.iter_mut().for_each(|primary| primary.is_seed = true);
     }
 
     /// Keeps only the primaries for which `keep` is true.
@@ -164,10 +249,12 @@ impl Layout {
 
     pub(super) fn server_states(&self) -> Vec<ServerState> {
         let common_us = common_offset_us(self.primaries.iter().map(|primary| primary.clock));
+        let announced = if self.is_cluster { Problem::AnnouncedByCluster } else { Problem::AnnouncedBySentinel };
+        let is_unreached = |primary: &Primary| !primary.is_seed && primary.state == State::Down && primary.link == 0;
         let state = |primary: &Primary| ServerState {
             member: primary.member(),
             state: primary.state,
-            problem: primary.problem.clone(),
+            problem: primary.problem.clone().or_else(|| is_unreached(primary).then(|| announced.clone())),
             run: primary.run,
             memory: primary.memory.clone(),
             metadata: primary.metadata,

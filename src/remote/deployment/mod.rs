@@ -6,8 +6,10 @@
 //!   edit.rs                         leases, touches and counters, which a script decides
 //!   route.rs                        sends each request to its slot's owner; follows redirects
 //!   layout.rs, slot_map.rs          the primaries and their slots
-//!   heartbeat.rs                    every second: role, slots, clear marker, clock
-//!   cluster.rs, sentinel.rs         finding the primaries
+//!   heartbeat.rs, report.rs         every second: role, cluster state, clear marker, clock
+//!   cluster.rs, hints.rs            fetching a cluster's slot map, and when that is necessary
+//!   identity.rs                     which nodes belong to the client's cluster
+//!   sentinel.rs, votes.rs           asking the Sentinels, and counting their answers
 //! ```
 //!
 //! Invariant: a call goes only to a primary that a recent heartbeat has confirmed, and waits for no other shard. No address is
@@ -17,11 +19,15 @@ mod clear;
 mod cluster;
 mod edit;
 mod heartbeat;
+mod hints;
+mod identity;
 mod layout;
 mod read;
+mod report;
 mod route;
 mod sentinel;
 mod slot_map;
+mod votes;
 mod write;
 
 use std::sync::Arc;
@@ -65,6 +71,25 @@ pub enum Seeds {
     },
 }
 
+impl Seeds {
+    fn addresses(&self) -> &[Arc<str>] {
+        match self {
+            Self::Server(seed) => std::slice::from_ref(seed),
+            Self::Cluster(seeds) | Self::Sentinel { sentinels: seeds, .. } => seeds,
+        }
+    }
+
+    /// Puts a layout into the state of a client that has contacted no server yet.
+    fn reset(&self, layout: &mut Layout) {
+        if let Self::Sentinel { service, sentinels } = self {
+            layout.begin_with(&[sentinel::placeholder(service)], false);
+            layout.contacts = sentinel::connections(sentinels);
+        } else {
+            layout.begin_with(self.addresses(), matches!(self, Self::Cluster(_)));
+        }
+    }
+}
+
 /// The fixed settings of a deployment.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -106,17 +131,7 @@ impl<T: Transport> Deployment<T> {
             heartbeats: AtomicU64::new(0),
             ticks: AtomicU64::new(0),
         };
-        deployment.update(|layout| match &deployment.config.seeds {
-            Seeds::Server(address) => drop(layout.add(address)),
-            Seeds::Cluster(seeds) => {
-                layout.is_cluster = true;
-                seeds.iter().for_each(|seed| _ = layout.add(seed));
-            }
-            Seeds::Sentinel { service, sentinels } => {
-                layout.contacts.clone_from(sentinels);
-                layout.add(&sentinel::placeholder(service));
-            }
-        });
+        deployment.update(|layout| deployment.config.seeds.reset(layout));
         deployment
     }
 
@@ -287,7 +302,7 @@ impl<T: Transport> Backend for Deployment<T> {
     }
 
     fn heartbeat(&self) -> impl Future<Output = ()> {
-        self.heartbeat_all()
+        self.background_heartbeat()
     }
 
     fn repair_tick(&self) -> impl Future<Output = ()> {

@@ -55,7 +55,9 @@ impl<T: Transport> Deployment<T> {
     }
 
     pub(super) fn read_outcomes(&self, keys: &[Key<'_>], replies: Vec<Reply>) -> Vec<Result<ReadOutcome, Error>> {
-        let (now_ms, cleared) = (self.now_ms(), self.last_clear());
+        let (now_ms, layout) = (self.now_ms(), self.layout.load());
+        // A slot can migrate unnoticed to a primary that is unreachable. Only the keys that exist are invalidated then.
+        let (cleared, hears_all) = (layout.cleared, layout.primaries.iter().all(|of| of.state == State::Live));
         let outcome = |(key, reply): (&Key<'_>, Reply)| {
             // No listener may be connected yet to a node that is still importing the slot.
             let (server, is_cacheable) = (reply.server, !reply.is_migrating);
@@ -64,7 +66,12 @@ impl<T: Transport> Deployment<T> {
                 Held::Unknown => {
                     return Ok(ReadOutcome { lookup: Lookup::Miss(Miss::ServerDown), is_cacheable: false });
                 }
-                Held::Record(None) => Lookup::Miss(Miss::NeverSeen),
+                Held::Record(None) => {
+                    return Ok(ReadOutcome {
+                        lookup: Lookup::Miss(Miss::NeverSeen),
+                        is_cacheable: is_cacheable && hears_all,
+                    });
+                }
                 Held::Record(Some(record)) if record.header.is_remove() => Lookup::Miss(Miss::Removed),
                 Held::Record(Some(record)) if record.header.is_over(now_ms) => Lookup::Miss(Miss::Expired),
                 Held::Record(Some(record)) => Lookup::Hit(record),

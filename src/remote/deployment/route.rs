@@ -70,20 +70,40 @@ struct Routing<'a> {
     pending: Vec<Pending<'a>>,
     /// The primaries that could serve no request in the last round.
     busy: Vec<NodeId>,
+    /// Those that have refused only writes.
+    read_only: Vec<NodeId>,
     /// A request of the last round met a slot that is half migrated. That says nothing about its primary.
     is_migrating: bool,
     /// The primaries that were read over a connection that no heartbeat has used, or since a heartbeat that failed.
-    unconfirmed: Vec<NodeId>,
+    unconfirmed: Vec<(NodeId, Arc<str>)>,
+    /// The cluster nodes at whose address another process may have answered. Their requests are repeated after a heartbeat.
+    unidentified: Vec<NodeId>,
+    /// That has happened before in this call.
+    has_identified: bool,
+}
+
+impl<'a> Routing<'a> {
+    fn new(requests: Vec<Request<'a>>) -> Self {
+        let pending = requests.into_iter().enumerate().map(|(index, request)| Pending { index, request, asking: None });
+        let pending: Vec<_> = pending.collect();
+        Self {
+            count: pending.len(),
+            replies: vec![UNSENT; pending.len()],
+            pending,
+            busy: Vec::new(),
+            read_only: Vec::new(),
+            is_migrating: false,
+            unconfirmed: Vec::new(),
+            unidentified: Vec::new(),
+            has_identified: false,
+        }
+    }
 }
 
 impl<T: Transport> Deployment<T> {
     /// Executes requests that each name one key.
     pub(super) async fn route<'a>(&'a self, requests: Vec<Request<'a>>, mode: Mode) -> Vec<Reply> {
-        let pending = requests.into_iter().enumerate().map(|(index, request)| Pending { index, request, asking: None });
-        let pending: Vec<_> = pending.collect();
-        let (count, busy, unconfirmed) = (pending.len(), Vec::new(), Vec::new());
-        let mut routing =
-            Routing { count, replies: vec![UNSENT; count], pending, busy, is_migrating: false, unconfirmed };
+        let mut routing = Routing::new(requests);
         let (mut deadline_us, mut backoff_ms, mut busy_before) = (None, BACKOFF_MS, Vec::new());
         for round in 1.. {
             let mut layout = self.layout.load_full();
@@ -98,6 +118,11 @@ impl<T: Transport> Deployment<T> {
             if routing.pending.is_empty() {
                 break;
             }
+            if !routing.unidentified.is_empty() {
+                Box::pin(self.heartbeat_primaries(&std::mem::take(&mut routing.unidentified))).await;
+                routing.has_identified = true;
+                continue;
+            }
             self.shared.counts.retried(routing.pending.len() as u64);
             let now_us = self.now_us();
             let deadline_us = *deadline_us.get_or_insert(now_us + self.config.timeout_ms * 1000);
@@ -108,7 +133,10 @@ impl<T: Transport> Deployment<T> {
                 // Later calls fail at once, until a heartbeat finds these primaries serving again. A single error is no reason for
                 // that: the time may have gone to another shard.
                 routing.busy.retain(|server| busy_before.contains(server));
-                routing.busy.iter().for_each(|&server| self.mark_down(&layout, server));
+                let (read_only, down) =
+                    routing.busy.iter().partition::<Vec<NodeId>, _>(|of| routing.read_only.contains(of));
+                read_only.into_iter().for_each(|server| self.mark(&layout, server, |of| of.refuses_writes = true));
+                down.into_iter().for_each(|server| self.mark_down(&layout, server));
                 break;
             }
             busy_before = std::mem::take(&mut routing.busy);
@@ -117,15 +145,22 @@ impl<T: Transport> Deployment<T> {
         }
         if !routing.unconfirmed.is_empty() {
             // The server may have been replaced, or an outage has ended. The client must know before it trusts these replies.
-            Box::pin(self.heartbeat_primaries(&routing.unconfirmed)).await;
-            let layout = self.layout.load();
-            let is_live = |server| layout.primary(server).is_some_and(|primary| primary.state == State::Live);
-            for reply in routing.replies.iter_mut().filter(|reply| !is_live(reply.server)) {
-                reply.response = Err(TransportError::Silent);
-            }
+            Box::pin(self.confirm(&mut routing)).await;
         }
-        routing.replies.truncate(count);
+        routing.replies.truncate(routing.count);
         routing.replies
+    }
+
+    /// Fails the replies of unconfirmed primaries, unless a heartbeat confirms them.
+    async fn confirm(&self, routing: &mut Routing<'_>) {
+        self.heartbeat_primaries(&routing.unconfirmed.iter().map(|(id, _)| *id).collect::<Vec<_>>()).await;
+        let layout = self.layout.load();
+        // The heartbeat may have given the number to another primary.
+        let is_replaced = |of: &Primary| routing.unconfirmed.iter().any(|(id, at)| *id == of.id() && *at != of.address);
+        let is_live = |server| layout.primary(server).is_some_and(|of| of.state == State::Live && !is_replaced(of));
+        for reply in routing.replies.iter_mut().filter(|reply| !is_live(reply.server)) {
+            reply.response = Err(TransportError::Silent);
+        }
     }
 
     fn target(&self, layout: &Layout, pending: &Pending<'_>) -> Option<NodeId> {
@@ -165,7 +200,8 @@ impl<T: Transport> Deployment<T> {
         for pending in routing.pending.drain(..) {
             let (target, is_asking) = (self.target(layout, &pending), pending.asking.is_some());
             routing.replies[pending.index].server = target.unwrap_or_default();
-            let Some(server) = target.filter(|&id| layout.primary(id).is_some_and(|of| of.state == State::Live)) else {
+            let serves = |of: &Primary| of.state == State::Live && !(of.refuses_writes && pending.request.is_write());
+            let Some(server) = target.filter(|&id| layout.primary(id).is_some_and(serves)) else {
                 self.shared.request_heartbeat();
                 continue;
             };
@@ -191,8 +227,32 @@ impl<T: Transport> Deployment<T> {
         (batches, indexes)
     }
 
+    /// Whether a cluster node's reply may be from another cluster, so that it must not be used. No write has been applied then.
+    fn needs_identification(&self, layout: &Layout, batch: &ServerBatch<'_>, has_identified: bool) -> bool {
+        match &batch.reply {
+            Ok(reply) => {
+                !has_identified
+                    && layout.primary(batch.server).is_some_and(|primary| primary.link != reply.link)
+                    && !batch.requests.iter().any(Request::is_write)
+            }
+            Err(TransportError::Refused(error)) if error.is_other_process() => {
+                if has_identified {
+                    // Heartbeats still reach the process that had this address before.
+                    self.transport.reconnect(batch.server);
+                }
+                !has_identified
+            }
+            Err(_) => false,
+        }
+    }
+
     /// Stores a batch's responses, and makes its redirected requests pending again.
     fn take_replies<'a>(&self, layout: &Layout, batch: ServerBatch<'a>, indexes: &[usize], routing: &mut Routing<'a>) {
+        if layout.is_cluster && self.needs_identification(layout, &batch, routing.has_identified) {
+            routing.unidentified.push(batch.server);
+            let repeat = |(&index, request)| Pending { index, request, asking: None };
+            return routing.pending.extend(indexes.iter().zip(batch.requests).map(repeat));
+        }
         let ServerBatch { server, requests, is_asking, reply, .. } = batch;
         let responses = match reply {
             Ok(reply) => {
@@ -200,10 +260,10 @@ impl<T: Transport> Deployment<T> {
                 let is_unconfirmed =
                     |of: &Primary| of.link != reply.link || of.confirmed_us < of.asked_us && is_serving();
                 // Writes have a connection of their own.
-                if layout.primary(server).is_some_and(is_unconfirmed)
+                if let Some(primary) = layout.primary(server).filter(|of| is_unconfirmed(of))
                     && (requests.iter().any(Request::reads_value) || !requests.iter().any(Request::is_write))
                 {
-                    routing.unconfirmed.push(server);
+                    routing.unconfirmed.push((server, Arc::clone(&primary.address)));
                 }
                 reply.responses
             }
@@ -227,7 +287,10 @@ impl<T: Transport> Deployment<T> {
         for ((index, mut request), response) in indexes.zip(requests).zip(responses) {
             let asking = match response {
                 Response::Moved(slot, address) => {
-                    self.follow_redirect(server, &address, |layout, id| layout.set_slots(layout.slots.with(slot, id)));
+                    self.follow_redirect(server, &address, |layout, id| {
+                        layout.set_slots(layout.slots.with(slot, id));
+                        layout.primary_mut(id).into_iter().for_each(|owner| owner.wants_map = true);
+                    });
                     None
                 }
                 Response::Ask(address) => self.follow_redirect(server, &address, |_, _| {}),
@@ -235,8 +298,9 @@ impl<T: Transport> Deployment<T> {
                     routing.is_migrating |= !request.drop_second_key();
                     None
                 }
-                Response::Retry(_) => {
+                Response::Retry(error) => {
                     self.shared.request_heartbeat();
+                    routing.read_only.extend(error.allows_only_reads().then_some(server));
                     routing.busy.push(server);
                     None
                 }
@@ -288,10 +352,14 @@ impl<T: Transport> Deployment<T> {
 
     /// Fails calls to a primary at once, until the next heartbeat that it answers. `seen` is the layout that the failed call used.
     fn mark_down(&self, seen: &Layout, server: NodeId) {
+        self.mark(seen, server, |primary| primary.state = State::Down);
+    }
+
+    fn mark(&self, seen: &Layout, server: NodeId, change: impl FnOnce(&mut Primary)) {
         let member_id = seen.primary(server).map(|primary| primary.member_id);
         self.update(|layout| {
             if let Some(primary) = layout.primary_mut(server).filter(|primary| Some(primary.member_id) == member_id) {
-                primary.state = State::Down;
+                change(primary);
             }
         });
         self.shared.request_heartbeat();

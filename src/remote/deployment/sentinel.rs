@@ -1,75 +1,202 @@
-//! Finds a service's primary through Sentinel. Every heartbeat, and every failed call, asks all Sentinels.
-//!
-//! The answer with the highest configuration epoch wins, so a partitioned Sentinel cannot send the client back to an old
-//! primary. Asking is quicker than waiting for `+switch-master`, which comes only after all replicas are reconfigured.
+//! Finds a service's primary through Sentinel. Every heartbeat, and every failed call, asks all Sentinels, and `votes.rs` counts
+//! their answers. Asking is quicker than waiting for `+switch-master`, which comes only after all replicas are reconfigured.
 //! While no Sentinel answers, the client stays with the primary that it knows.
+//!
+//! A URL with one address may be a *service address*, which leads to any of several Sentinels. The client opens three connections
+//! to it, and dials again while one knows no primary or two reach the same Sentinel.
 
 use std::sync::Arc;
 
 use super::Deployment;
+use super::layout::Layout;
+use super::votes::{Ballot, Claim, Current, Redial, Role};
+use crate::model::hash::{digest, point};
+use crate::model::ids::NodeId;
 use crate::remote::backend::{Backend, Problem};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::request::{Request, Response};
-use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::remote::protocol::transport::{ServerBatch, Transport, TransportError};
 
-/// A lower epoch is ignored for this long after a Sentinel reported the known one, even if the primary does not answer. After a
-/// failover, Sentinels take about this long to turn the old primary into a replica.
-const EPOCH_VALID_US: u64 = 10_000_000;
+/// The connections to a service address. Most services have this many Sentinels.
+const SERVICE_CONNECTIONS: usize = 3;
+
+/// How often one heartbeat dials again when the answers are new and doubtful.
+const REDIALS_MAX: usize = 6;
+
+/// The pause before dialling again. It doubles, because the address may have only one Sentinel, but not without a primary.
+const REDIAL_MIN_US: u64 = 500_000;
+const REDIAL_MAX_US: u64 = 60_000_000;
 
 /// The name that status reports show until a Sentinel has named the primary.
 pub(super) fn placeholder(service: &str) -> Arc<str> {
     format!("primary of {service}").into()
 }
 
+/// The address of each connection to these Sentinels.
+pub(super) fn connections(sentinels: &[Arc<str>]) -> Vec<Arc<str>> {
+    match sentinels {
+        [only] => vec![Arc::clone(only); SERVICE_CONNECTIONS],
+        _ => sentinels.to_vec(),
+    }
+}
+
+/// What came back on one connection.
+struct Answer {
+    connection: NodeId,
+    /// Identifies the Sentinel behind a service address. 0 if unknown.
+    run: u64,
+    /// The primary, or why it named none.
+    claim: Result<Claim, String>,
+}
+
+impl Answer {
+    fn new(sentinel: &str, batch: &ServerBatch<'_>) -> Self {
+        let responses = batch.reply.as_ref().map_or(&[][..], |reply| &reply.responses);
+        let run = if let Some(Response::Hello(hello)) = responses.get(2) { hello.run } else { 0 };
+        let claim = match (&batch.reply, responses) {
+            (Err(error), _) => Err(format!("{sentinel}: {error}")),
+            (_, [state, Response::PrimaryAddress(Some(address)), ..]) => {
+                let (epoch, is_down) =
+                    if let Response::PrimaryEpoch { epoch, is_down } = *state { (epoch, is_down) } else { (0, false) };
+                Ok(Claim { address: Arc::clone(address), epoch, is_down, votes: 1 })
+            }
+            _ => Err(format!("{sentinel}: it does not monitor this service; check the name in the URL")),
+        };
+        Self { connection: batch.server, run, claim }
+    }
+}
+
+/// Moves the answers of Sentinels that have answered twice out of `answers`, and returns their connections.
+fn take_duplicates(answers: &mut Vec<Answer>) -> Vec<NodeId> {
+    let mut runs = Vec::new();
+    let is_duplicate = |answer: &mut Answer| {
+        let is_duplicate = answer.run != 0 && runs.contains(&answer.run);
+        runs.push(answer.run);
+        is_duplicate
+    };
+    answers.extract_if(.., is_duplicate).map(|answer| answer.connection).collect()
+}
+
+fn current(layout: &Layout) -> Option<Current<'_>> {
+    layout.primaries.first().map(|primary| Current { address: &primary.address, is_live: primary.state == State::Live })
+}
+
 impl<T: Transport> Deployment<T> {
     /// Asks the Sentinels for the primary, and switches to it if it is new.
-    pub(super) async fn ask_sentinels(&self, service: &Arc<str>) {
-        let before = self.layout.load_full();
-        // The epoch first: if a failover comes between the two, the old address must not get the new epoch.
-        let requests =
-            || vec![Request::PrimaryEpoch(Arc::clone(service)), Request::PrimaryAddress(Arc::clone(service))];
-        let batches = before.numbered_contacts().map(|(id, _)| ServerBatch::new(id, requests())).collect();
-        let (mut answers, mut failures) = (Vec::new(), Vec::new());
-        for (sentinel, batch) in before.contacts.iter().zip(self.transport.execute(batches).await) {
-            match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
-                Ok([epoch, Response::PrimaryAddress(Some(address))]) => {
-                    answers.push((
-                        if let Response::PrimaryEpoch(epoch) = epoch { *epoch } else { 0 },
-                        Arc::clone(address),
-                    ));
-                }
-                Ok(_) => {
-                    failures.push(format!("{sentinel}: it does not monitor this service; check the name in the URL"))
-                }
-                Err(error) => failures.push(format!("{sentinel}: {error}")),
-            }
+    pub(super) async fn ask_sentinels(&self, service: &Arc<str>, sentinels: &[Arc<str>]) {
+        let (before, sent_us) = (self.layout.load_full(), self.now_us());
+        let (Some(known), mut redial) = (current(&before), before.votes.redial.clone()) else { return };
+        let all = before.numbered_contacts().take(connections(sentinels).len()).map(|(id, _)| id);
+        let asked: Vec<_> = all.filter(|id| !redial.duplicates.contains(id)).collect();
+        let mut answers = self.poll_sentinels(service, &asked, sentinels.len() == 1).await;
+        if sentinels.len() == 1 {
+            self.redial_service(service, &before, &mut answers, &mut redial).await;
         }
+        let ballot = Ballot::count(answers.iter().map(|answer| answer.claim.as_ref().ok()), known);
+        let roles = self.ask_roles(&ballot, &before, sentinels).await;
+        let role = |claim: &Claim| roles.iter().find(|(of, _)| *of == claim.address).map_or(Role::Primary, |of| of.1);
         let now_us = self.now_us();
         let has_switched = self.update(|layout| {
-            let Some(current) = layout.primaries.first_mut() else { return false };
-            // At an equal epoch, a Sentinel that names the current primary wins.
-            let best = answers.iter().max_by_key(|(epoch, address)| (*epoch, *address == current.address));
-            let Some((epoch, address)) = best else {
-                if current.state != State::Live {
-                    current.problem = Some(Problem::NoPrimary(failures.join("; ")));
-                }
-                return false;
-            };
-            // Epochs start again when the Sentinels are set up anew, so a lower one counts if the known primary is gone.
-            let is_gone = current.state != State::Live && now_us > layout.sentinel_epoch_us + EPOCH_VALID_US;
-            if *epoch < layout.sentinel_epoch && !is_gone {
-                return false;
-            }
-            (layout.sentinel_epoch, layout.sentinel_epoch_us) = (*epoch, now_us);
-            let has_switched = *address != current.address;
-            if has_switched {
+            let Some(current) = current(layout).filter(|_| layout.votes.asked_us <= sent_us) else { return false };
+            let (address, is_live) = (Arc::clone(current.address), current.is_live);
+            let chosen =
+                Arc::clone(layout.votes.elect(&ballot, current, role, now_us).map_or(&address, |of| &of.address));
+            layout.votes.record(&ballot, &address, &chosen, now_us);
+            (layout.votes.asked_us, layout.votes.redial) = (sent_us, redial);
+            if chosen != address {
                 layout.retain(|_| false);
-                layout.add(address);
+                layout.add(&chosen);
+            } else if let Some(primary) = layout.primary_mut(0).filter(|_| !is_live) {
+                let mut failures: Vec<_> = answers.iter().filter_map(|of| of.claim.as_ref().err().cloned()).collect();
+                failures.dedup();
+                primary.problem.take_if(|problem| matches!(problem, Problem::NoPrimary(_)));
+                if ballot.claims.is_empty() {
+                    primary.problem = Some(Problem::NoPrimary(failures.join("; ")));
+                }
             }
-            has_switched
+            layout.contacts =
+                connections(sentinels).into_iter().chain(roles.iter().map(|of| Arc::clone(&of.0))).collect();
+            chosen != address
         });
         if has_switched {
             self.shared.flush_near();
         }
+    }
+
+    async fn poll_sentinels(&self, service: &Arc<str>, connections: &[NodeId], identifies: bool) -> Vec<Answer> {
+        // The epoch first: if a failover comes between the two, the old address must not get the new epoch.
+        let mut requests =
+            vec![Request::PrimaryEpoch(Arc::clone(service)), Request::PrimaryAddress(Arc::clone(service))];
+        requests.extend(identifies.then_some(Request::Hello));
+        let batches = connections.iter().map(|&id| ServerBatch::new(id, requests.clone())).collect();
+        let (batches, layout) = (self.transport.execute(batches).await, self.layout.load());
+        let address = |id| layout.numbered_contacts().find(|(of, _)| *of == id).map_or("", |(_, address)| address);
+        batches.iter().map(|batch| Answer::new(address(batch.server), batch)).collect()
+    }
+
+    /// Looks for more Sentinels behind a service address, and leaves one answer for each in `answers`.
+    async fn redial_service(
+        &self,
+        service: &Arc<str>,
+        layout: &Layout,
+        answers: &mut Vec<Answer>,
+        redial: &mut Redial,
+    ) {
+        let (Some(current), now_us) = (current(layout), self.now_us()) else { return };
+        let said = |answers: &[Answer]| {
+            let claims = answers.iter().filter_map(|answer| answer.claim.as_ref().ok());
+            claims.fold(1, |sum: u64, claim| sum.wrapping_add(point(&[digest(claim.address.as_bytes()), claim.epoch])))
+        };
+        redial.duplicates.extend(take_duplicates(answers));
+        if !current.is_live || said(answers) != redial.said {
+            redial.pause_us = REDIAL_MIN_US;
+        }
+        // A client's first answers are trusted if they agree, so that one Sentinel costs a start nothing.
+        let is_doubtful = |answers: &[Answer]| {
+            let first =
+                answers.first().and_then(|answer| answer.claim.as_ref().ok()).filter(|_| layout.votes.is_first());
+            let expected = first.map_or(current.address, |claim| &claim.address);
+            !answers.iter().all(|of| of.claim.as_ref().is_ok_and(|claim| claim.address == *expected && !claim.is_down))
+        };
+        let is_due = redial.said != 0 && now_us >= redial.at_us + redial.pause_us;
+        for round in 0..REDIALS_MAX {
+            let is_news = said(answers) != redial.said;
+            if !(round == 0 && is_due || is_news && is_doubtful(answers)) {
+                break;
+            }
+            let mut spare = std::mem::take(&mut redial.duplicates);
+            spare.extend(answers.extract_if(.., |answer| answer.claim.is_err()).map(|answer| answer.connection));
+            if spare.is_empty() {
+                break;
+            }
+            spare.iter().for_each(|&id| self.transport.reconnect(id));
+            answers.extend(self.poll_sentinels(service, &spare, true).await);
+            redial.duplicates = take_duplicates(answers);
+        }
+        if is_due {
+            (redial.at_us, redial.pause_us) = (now_us, REDIAL_MAX_US.min(2 * redial.pause_us));
+        }
+        redial.said = said(answers);
+    }
+
+    /// Asks the named servers for their roles, unless the ballot leaves no choice.
+    async fn ask_roles(&self, ballot: &Ballot, before: &Layout, sentinels: &[Arc<str>]) -> Vec<(Arc<str>, Role)> {
+        let (Some(current), Some(strongest)) = (current(before), ballot.claims.first()) else { return Vec::new() };
+        let is_current = strongest.address == *current.address;
+        if is_current && current.is_live || ballot.claims.len() == 1 && (is_current || before.votes.is_first()) {
+            return Vec::new();
+        }
+        let named = || ballot.claims.iter().map(|claim| Arc::clone(&claim.address));
+        let batches: Vec<_> = self.update(|layout| {
+            layout.contacts = connections(sentinels).into_iter().chain(named()).collect();
+            named().filter_map(|of| Some(ServerBatch::new(layout.number_of(&of)?, vec![Request::Hello]))).collect()
+        });
+        let role = |batch: ServerBatch<'_>| match batch.reply.as_ref().map(|reply| &reply.responses[..]) {
+            Ok([Response::Hello(hello)]) if hello.is_primary => Role::Primary,
+            Ok(_) => Role::Replica,
+            Err(TransportError::Refused(error)) if error.is_replica() => Role::Replica,
+            Err(_) => Role::Unreachable,
+        };
+        named().zip(self.transport.execute(batches).await.into_iter().map(role)).collect()
     }
 }

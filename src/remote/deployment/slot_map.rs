@@ -1,5 +1,7 @@
 //! The map from hash slots to their primaries, and the rule that merges the nodes' views of it.
 
+use std::ops::RangeInclusive;
+
 use crate::remote::protocol::slot::{SLOTS, Slot};
 
 /// The owner of each slot, as sorted ranges that do not overlap. Slots between ranges have no known owner.
@@ -55,32 +57,59 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
         SlotMap::new(self.0.iter().filter_map(|(a, b, owner)| Some((*a, *b, convert(owner)?))).collect())
     }
 
-    /// Updates the map from the views of the nodes that were asked.
+    /// The number of ranges.
+    pub(super) const fn ranges(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The slots of one owner.
+    pub(super) fn slots_of(&self, owner: &Owner) -> Vec<RangeInclusive<Slot>> {
+        self.0.iter().filter(|range| range.2 == *owner).map(|range| range.0..=range.1).collect()
+    }
+
+    /// Updates the map from one node's view. Also returns the serving owners that the view contradicts.
     ///
-    /// A healthy primary is the authority on the slots that this map gives it, so a node with a stale view cannot undo a
-    /// redirect. Other nodes decide only about slots that have no owner or an unhealthy one. Among them, a node that claims
-    /// the slot for itself comes first.
-    #[must_use]
-    pub(super) fn merged(&self, views: &[NodeView<Owner>]) -> Self {
-        let maps = || views.iter().filter_map(|view| Some((&view.node, view.map.as_ref()?)));
-        let ranges = maps().flat_map(|(_, map)| &map.0).chain(&self.0);
-        let mut edges: Vec<Slot> = ranges.flat_map(|range| [range.0, range.1 + 1]).collect();
+    /// A serving primary is the authority on the slots that this map gives it, so a node with a stale view cannot undo a
+    /// redirect. Other nodes decide only about slots that have no such owner.
+    pub(super) fn merged(&self, view: &NodeView<Owner>, standing: impl Fn(&Owner) -> Standing) -> (Self, Vec<Owner>) {
+        let mut edges: Vec<Slot> = view.map.0.iter().chain(&self.0).flat_map(|range| [range.0, range.1 + 1]).collect();
         edges.sort_unstable();
         edges.dedup();
-        let decide = |slot: Slot| {
-            let current = self.owner(slot);
-            match current.map(|owner| views.iter().find(|view| view.node == *owner)) {
-                // The owner was not asked.
-                Some(None) => return current,
-                Some(Some(NodeView { is_healthy: true, map: Some(map), .. })) => return map.owner(slot),
-                _ => {}
-            }
-            let others =
-                || maps().filter_map(|(node, map)| Some((node, map.owner(slot).filter(|&of| Some(of) != current)?)));
-            others().find(|(node, owner)| node == owner).or_else(|| others().next()).map(|(_, owner)| owner).or(current)
+        let mut disputed = Vec::new();
+        let mut decide = |slot: Slot| {
+            let (current, named) = (self.owner(slot), view.map.owner(slot));
+            let Some(owner) = current.filter(|_| current != named) else { return named };
+            let is_accepted = match (*owner == view.node, named) {
+                (true, None) => view.is_serving,
+                (true, Some(_)) => true,
+                (false, None) => false,
+                (false, Some(_)) => match standing(owner) {
+                    Standing::Unheard => false,
+                    Standing::Serving(epoch) => {
+                        let is_news = view.is_serving && view.epoch >= epoch && !disputed.contains(owner);
+                        disputed.extend(is_news.then(|| owner.clone()));
+                        false
+                    }
+                    Standing::Failing(epoch) => view.epoch >= epoch,
+                    Standing::Down(epoch) => view.is_serving || view.epoch >= epoch,
+                },
+            };
+            if is_accepted { named } else { current }
         };
-        Self::new(edges.windows(2).filter_map(|pair| Some((pair[0], pair[1] - 1, decide(pair[0])?.clone()))).collect())
+        let ranges = edges.windows(2).filter_map(|pair| Some((pair[0], pair[1] - 1, decide(pair[0])?.clone())));
+        (Self::new(ranges.collect()), disputed)
     }
+}
+
+/// The state of a slot's owner, with the last epoch that it reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// It has not been asked yet.
+    Unheard,
+    Serving(u64),
+    /// It answers, but says that the cluster is down, or has missed an epoch.
+    Failing(u64),
+    Down(u64),
 }
 
 /// What one node said about the slots.
@@ -88,10 +117,10 @@ impl<Owner: Clone + PartialEq> SlotMap<Owner> {
 pub(super) struct NodeView<Owner> {
     /// The node that was asked.
     pub(super) node: Owner,
-    /// It answered as a primary that serves requests.
-    pub(super) is_healthy: bool,
-    /// Its map, if it answered.
-    pub(super) map: Option<SlotMap<Owner>>,
+    /// It does not say that the cluster is down.
+    pub(super) is_serving: bool,
+    pub(super) epoch: u64,
+    pub(super) map: SlotMap<Owner>,
 }
 
 #[cfg(test)]
@@ -102,8 +131,8 @@ mod tests {
         SlotMap::new(vec![(8192, SLOTS - 1, high), (0, 8191, low)])
     }
 
-    fn view(node: char, is_healthy: bool, map: impl Into<Option<SlotMap<char>>>) -> NodeView<char> {
-        NodeView { node, is_healthy, map: map.into() }
+    fn view(node: char, is_serving: bool, epoch: u64, map: &SlotMap<char>) -> NodeView<char> {
+        NodeView { node, is_serving, epoch, map: map.clone() }
     }
 
     #[test]
@@ -127,25 +156,32 @@ mod tests {
 
     #[test]
     fn stale_node_does_not_undo_a_redirect() {
-        let redirected = halves('a', 'b').with(7, 'b');
-        let views = [view('c', true, halves('a', 'b')), view('b', true, redirected.clone())];
-        assert_eq!(redirected.merged(&views), redirected);
-        assert_eq!(redirected.merged(&views[..1]), redirected, "also when the new owner was not asked");
+        let (stale, redirected) = (halves('a', 'b'), halves('a', 'b').with(7, 'b'));
+        let merged = |owner| redirected.merged(&view('c', true, 1, &stale), |_| owner);
+        assert_eq!(merged(Standing::Serving(1)), (redirected.clone(), vec!['b']));
+        assert_eq!(merged(Standing::Unheard), (redirected.clone(), vec![]), "also when the new owner was not asked");
     }
 
     #[test]
     fn other_nodes_decide_when_the_owner_is_dead_or_isolated() {
         let (old, new) = (halves('a', 'b'), halves('x', 'b'));
-        let others = [view('c', true, old.clone()), view('b', true, new.clone())];
-        for owner in [view('a', false, None), view('a', false, old.clone())] {
-            assert_eq!(old.merged(&[&[owner][..], &others].concat()), new);
+        for owner in [Standing::Down(1), Standing::Failing(1)] {
+            assert_eq!(old.merged(&view('b', true, 2, &new), |_| owner).0, new);
+            assert_eq!(old.merged(&view('c', true, 2, &SlotMap::default()), |_| owner).0, old, "no news keeps the map");
         }
-        assert_eq!(old.merged(&[view('a', false, None), view('b', false, None)]), old, "no news keeps the map");
     }
 
     #[test]
-    fn first_map_prefers_a_nodes_claim_about_itself() {
-        let views = [view('b', true, halves('a', 'b')), view('x', true, halves('x', 'b'))];
-        assert_eq!(SlotMap::default().merged(&views), halves('x', 'b'));
+    fn isolated_primary_does_not_get_its_slots_back() {
+        let (old, new) = (halves('a', 'b'), halves('x', 'b'));
+        for owner in [Standing::Serving(2), Standing::Failing(2), Standing::Down(2)] {
+            assert_eq!(new.merged(&view('a', false, 1, &old), |_| owner), (new.clone(), vec![]));
+        }
+    }
+
+    #[test]
+    fn owner_gives_its_own_slots_away() {
+        let (old, new) = (halves('a', 'b'), halves('x', 'y'));
+        assert_eq!(old.merged(&view('a', true, 1, &new), |_| Standing::Serving(1)), (halves('x', 'b'), vec!['b']));
     }
 }

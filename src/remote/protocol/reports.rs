@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::member::{MemberId, Rank};
 use super::record::Header;
 use super::slot::Slot;
+use crate::model::hash::{digest, point};
 
 /// The writes that a member missed, as another server reports them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,11 +92,59 @@ pub struct ClearState {
     pub sweep: Option<Sweep>,
 }
 
+/// A hash of a cluster node's id, which stays the same when the node restarts or gets another address.
+pub type NodeName = u64;
+
+/// A cluster node, as a slot map names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterNode {
+    /// Its identity.
+    pub name: NodeName,
+    /// The address that is announced for it.
+    pub address: Arc<str>,
+}
+
+impl From<&str> for ClusterNode {
+    /// A node without an id, which is known only by its address.
+    fn from(address: &str) -> Self {
+        Self { name: digest(address.as_bytes()), address: address.into() }
+    }
+}
+
 /// A node's answer to `CLUSTER SLOTS`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotReport {
-    /// The first slot, the last slot and the primary's address of each range.
-    pub ranges: Vec<(Slot, Slot, Arc<str>)>,
-    /// The addresses of the replicas.
-    pub replicas: Vec<Arc<str>>,
+    /// The first slot, the last slot and the primary of each range.
+    pub ranges: Vec<(Slot, Slot, ClusterNode)>,
+    /// Each replica, after the name of its primary.
+    pub replicas: Vec<(NodeName, ClusterNode)>,
+}
+
+impl SlotReport {
+    /// The names of its primaries and replicas. A name may appear several times.
+    pub fn names(&self) -> impl Iterator<Item = NodeName> {
+        self.ranges.iter().map(|range| range.2.name).chain(self.replicas.iter().map(|(_, replica)| replica.name))
+    }
+}
+
+/// A node's answer to `CLUSTER INFO`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClusterInfo {
+    /// `cluster_state` is `ok`. Otherwise the node refuses writes, and usually reads.
+    pub is_ok: bool,
+    /// `cluster_current_epoch`, which grows with each failover.
+    pub epoch: u64,
+    /// How many primaries have slots.
+    pub shards: u64,
+    /// How many nodes it knows.
+    pub nodes: u64,
+    /// How many slots have an owner.
+    pub slots: u64,
+}
+
+impl ClusterInfo {
+    /// Changes with a failover, and when a node or a shard is added or removed.
+    pub fn digest(&self) -> u64 {
+        point(&[self.epoch, self.shards, self.nodes, self.slots])
+    }
 }

@@ -10,7 +10,9 @@ use super::edit::{Change, Edit, Edited};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
 use super::record::{Header, Record};
-pub use super::reports::{ClearState, Heartbeat, Hello, Memory, Missed, SlotReport, Sweep};
+pub use super::reports::{
+    ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Memory, Missed, NodeName, SlotReport, Sweep,
+};
 use super::slot::Slot;
 use crate::model::hash::KeyPrint;
 use crate::model::write::Condition;
@@ -206,6 +208,10 @@ pub enum Request<'a> {
     ProbeWrite(MetadataKey),
     /// Cluster: the slot map as this node sees it. [`Response::Slots`].
     Slots,
+    /// Cluster: the cluster's state as this node sees it. [`Response::ClusterInfo`].
+    ClusterInfo,
+    /// Cluster: this node's id. [`Response::NodeName`].
+    NodeName,
     /// Sentinel: the configuration epoch of a service, which grows with each failover. [`Response::PrimaryEpoch`].
     PrimaryEpoch(Arc<str>),
     /// Sentinel: the address of a service's primary. [`Response::PrimaryAddress`].
@@ -303,8 +309,17 @@ pub enum Response {
     ClearState(ClearState),
     /// A node's slot map.
     Slots(Box<SlotReport>),
-    /// A service's configuration epoch.
-    PrimaryEpoch(u64),
+    /// A node's view of the cluster's state.
+    ClusterInfo(Box<ClusterInfo>),
+    /// A node's identity.
+    NodeName(NodeName),
+    /// What a Sentinel knows about a service's primary.
+    PrimaryEpoch {
+        /// The configuration epoch.
+        epoch: u64,
+        /// The Sentinel cannot reach that primary.
+        is_down: bool,
+    },
     /// The address of a service's primary, or `None` if the Sentinel does not monitor the service.
     PrimaryAddress(Option<Arc<str>>),
     /// The request was applied, or there was nothing to do.
@@ -375,6 +390,8 @@ impl Request<'_> {
                 | Self::ReadClear(_)
                 | Self::ReadMarker(_)
                 | Self::Slots
+                | Self::ClusterInfo
+                | Self::NodeName
                 | Self::PrimaryEpoch(_)
                 | Self::PrimaryAddress(_)
         )
@@ -424,6 +441,8 @@ impl Request<'_> {
             Self::ProbeWrite(metadata) => Request::ProbeWrite(metadata),
             Self::Monitor(request) => Request::Monitor(request),
             Self::Slots => Request::Slots,
+            Self::ClusterInfo => Request::ClusterInfo,
+            Self::NodeName => Request::NodeName,
             Self::PrimaryEpoch(service) => Request::PrimaryEpoch(service),
             Self::PrimaryAddress(service) => Request::PrimaryAddress(service),
         }

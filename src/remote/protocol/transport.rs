@@ -83,6 +83,10 @@ pub trait Transport {
     /// Closes the connections to a server. The next request resolves its name again.
     fn reconnect(&self, _server: NodeId) {}
 
+    /// From now on, writes to this server go only to the process with this run. Others get [`ServerError::other_process`].
+    /// 0 allows any process.
+    fn restrict_writes(&self, _server: NodeId, _run: u64) {}
+
     /// Waits for `ms` milliseconds.
     fn sleep(&self, ms: u64) -> impl Future<Output = ()>;
 

@@ -9,13 +9,14 @@ use std::sync::atomic::Ordering;
 use super::info;
 use super::peers::NOT_LOCAL;
 use super::{RespTransport, run_of};
+use crate::model::hash::digest;
 use crate::remote::protocol::durability::{EpochReport, StoredEpoch};
 use crate::remote::protocol::edit::Edited;
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{
-    ClearState, Heartbeat, Hello, Memory, Missed, PutResult, Request, Response, SlotReport, Sweep,
+    ClearState, ClusterNode, Heartbeat, Hello, Memory, Missed, PutResult, Request, Response, SlotReport, Sweep,
 };
 use crate::remote::protocol::slot::SLOTS;
 use crate::resp::Reply;
@@ -89,6 +90,12 @@ impl Decoder<'_> {
                 Ok(if kind == "MOVED" { Response::Moved(slot, address) } else { Response::Ask(address) })
             }
             (Some("TRYAGAIN" | "CLUSTERDOWN" | "LOADING"), ..) if is_deployment => Ok(Response::Retry(Arc::new(error))),
+            // A script has tried to write on a node with `cluster-allow-reads-when-down`.
+            _ if is_deployment && error.allows_only_reads() => Ok(Response::Retry(Arc::new(error))),
+            _ if matches!(request, Request::Slots) && error.said.contains("cluster support disabled") => {
+                Ok(Response::Failed(Arc::new(error)))
+            }
+            _ if matches!(request, Request::ClusterInfo | Request::NodeName) => Ok(Response::Failed(Arc::new(error))),
             _ if is_optional(request) => Ok(Response::Failed(Arc::new(error))),
             _ if error.kind.trouble() == Trouble::Writes || is_denied && is_deployment && is_about_entries => {
                 let error = Arc::new(error);
@@ -163,11 +170,11 @@ impl Decoder<'_> {
                 })
             }
             (Request::Slots, Reply::List(ranges)) => Response::Slots(Box::new(self.slots(ranges)?)),
-            (Request::PrimaryEpoch(_), reply) => {
-                Response::PrimaryEpoch(field(reply, b"config-epoch").and_then(|epoch| number(&epoch)).unwrap_or(0))
-            }
+            (Request::ClusterInfo, reply) => cluster_info(&reply),
+            (Request::NodeName, reply) => reply.bytes().map_or(Response::Done, |id| Response::NodeName(digest(id))),
+            (Request::PrimaryEpoch(_), reply) => primary_epoch(reply),
             (Request::PrimaryAddress(_), Reply::Null) => Response::PrimaryAddress(None),
-            (Request::PrimaryAddress(_), reply) => Response::PrimaryAddress(Some(self.node(reply)?)),
+            (Request::PrimaryAddress(_), reply) => Response::PrimaryAddress(Some(self.node(reply)?.address)),
             _ => return None,
         })
     }
@@ -198,21 +205,39 @@ impl Decoder<'_> {
             let Reply::List(mut range) = range else { return None };
             let (first, last) = (number(&range.next()?)?, number(&range.next()?)?);
             // A failed primary may be listed without an address.
-            report.ranges.extend(self.node(range.next()?).map(|primary| (first, last, primary)));
-            report.replicas.extend(range.filter_map(|replica| self.node(replica)));
+            let primary = self.node(range.next()?);
+            let name = primary.as_ref().map_or(0, |primary| primary.name);
+            report.ranges.extend(primary.map(|primary| (first, last, primary)));
+            report.replicas.extend(range.filter_map(|replica| Some((name, self.node(replica)?))));
         }
         Some(report)
     }
 
-    /// The address in a list that starts with a host and a port.
-    fn node(&self, reply: Reply<'_>) -> Option<Arc<str>> {
+    /// The node in a list that starts with a host, a port and perhaps an id.
+    fn node(&self, reply: Reply<'_>) -> Option<ClusterNode> {
         let Reply::List(mut node) = reply else { return None };
         let (host, port) = (node.next()?, number(&node.next()?).filter(|&port| port > 0)?);
-        Some(self.address(text(&host).unwrap_or_default(), port))
+        let address = self.address(text(&host).unwrap_or_default(), port);
+        let name = digest(node.next().and_then(|id| id.bytes()).unwrap_or(address.as_bytes()));
+        Some(ClusterNode { name, address })
     }
 
     fn address(&self, host: &str, port: u16) -> Arc<str> {
         self.transport.peers.address_of(host, port, self.from.endpoint())
+    }
+}
+
+/// `CLUSTER INFO`. The client can do without it, so any other reply is no error.
+fn cluster_info(reply: &Reply<'_>) -> Response {
+    text(reply).and_then(info::cluster).map_or(Response::Done, |info| Response::ClusterInfo(info.into()))
+}
+
+/// `SENTINEL MASTER`.
+fn primary_epoch(reply: Reply<'_>) -> Response {
+    let flags = field(reply, b"flags").and_then(|flags| text(&flags)).unwrap_or_default();
+    Response::PrimaryEpoch {
+        epoch: field(reply, b"config-epoch").and_then(|epoch| number(&epoch)).unwrap_or(0),
+        is_down: flags.split(',').any(|flag| matches!(flag, "s_down" | "o_down" | "disconnected")),
     }
 }
 

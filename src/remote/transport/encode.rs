@@ -339,6 +339,8 @@ impl Encoder<'_> {
                     .argument(b"0 0");
             }
             Request::Slots => _ = self.into.command(b"CLUSTER", 1).argument(b"SLOTS"),
+            Request::ClusterInfo => _ = self.into.command(b"CLUSTER", 1).argument(b"INFO"),
+            Request::NodeName => _ = self.into.command(b"CLUSTER", 1).argument(b"MYID"),
             Request::PrimaryEpoch(service) => {
                 _ = self.into.command(b"SENTINEL", 2).argument(b"MASTER").argument(service.as_bytes())
             }

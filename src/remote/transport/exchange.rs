@@ -107,11 +107,19 @@ impl Exchange {
             return Ok(());
         }
         let Some(peer) = transport.peers.get(batch.server).filter(|peer| !peer.main.is_down()) else { return Ok(()) };
-        let Some(info) = peer.main.facts() else { return Ok(()) };
+        let asks_cluster = |request: &Request<'_>| matches!(request, Request::ClusterInfo | Request::NodeName);
+        let connect = || {
+            let may_wait = batch.requests.iter().any(asks_cluster) && EventLoop::present().is_none();
+            may_wait.then(|| peer.main.connect(Instant::now() + transport.peers.connect_timeout()).ok())?
+        };
+        let Some(info) = peer.main.facts().or_else(connect) else { return Ok(()) };
         for (index, request) in batch.requests.iter().enumerate() {
             // The handshake has found out whether CONFIG GET works.
             if matches!(request, Request::ClientLimit) && info.value_bytes_max.is_none() {
                 self.responses[index] = Some(Response::Number(None));
+            }
+            if info.denies_cluster_info && asks_cluster(request) {
+                self.responses[index] = Some(Response::Done);
             }
             let Some(error) = peer.denials.standing(request) else { continue };
             let decoder = Decoder { transport, from: &peer.main, info: &info };

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use crate::model::hash::digest;
 use crate::remote::protocol::durability::{Persistence, Replication};
-use crate::remote::protocol::request::Memory;
+use crate::remote::protocol::request::{ClusterInfo, Memory};
 
 fn text<'i>(info: &'i str, name: &str) -> Option<&'i str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
@@ -42,6 +42,18 @@ pub(super) fn persistence(info: &str) -> Option<Persistence> {
     // A snapshot holds the data from when it began. Both times are rounded to seconds.
     let took_s = number(info, "rdb_last_bgsave_time_sec").map_or(0, |took_s: u64| took_s.saturating_add(1));
     Some(Persistence::Snapshot(number::<u64>(info, "rdb_last_save_time")?.saturating_sub(took_s)))
+}
+
+/// `CLUSTER INFO`.
+pub(super) fn cluster(info: &str) -> Option<ClusterInfo> {
+    let count = |name| number(info, name).unwrap_or(0);
+    Some(ClusterInfo {
+        is_ok: text(info, "cluster_state")? == "ok",
+        epoch: count("cluster_current_epoch"),
+        shards: count("cluster_size"),
+        nodes: count("cluster_known_nodes"),
+        slots: number(info, "cluster_slots_assigned")?,
+    })
 }
 
 /// Sums lines such as `db0:keys=12,expires=7,avg_ttl=0`.

@@ -32,7 +32,7 @@ use super::protocol::request::Request;
 use super::protocol::script::texts;
 use super::protocol::transport::{ServerBatch, Transport};
 use crate::model::error::Error;
-use crate::model::hash::{digest, point};
+use crate::model::hash::point;
 use crate::model::hybrid_clock;
 use crate::model::ids::NodeId;
 use crate::system::block_on::block_on;
@@ -163,7 +163,7 @@ impl RespTransport {
 
 /// A hash of a server's `run_id`, or 0 if it has none.
 pub(super) fn run_of(info: &ServerInfo) -> u64 {
-    info.run_id.as_ref().map_or(0, |run| digest(run.as_bytes()) | 1)
+    info.run()
 }
 
 impl Transport for RespTransport {
@@ -222,6 +222,10 @@ impl Transport for RespTransport {
 
     fn reconnect(&self, server: NodeId) {
         self.peers.get(server).inspect(|peer| peer.main.reconnect());
+    }
+
+    fn restrict_writes(&self, server: NodeId, run: u64) {
+        self.peers.get(server).inspect(|peer| peer.write_run.store(run, Ordering::Release));
     }
 
     async fn sleep(&self, ms: u64) {

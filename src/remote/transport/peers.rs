@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -37,8 +37,10 @@ pub(super) struct Peer {
     pub(super) slots_checked: AtomicU64,
     /// The settings of a separate connection for writes. With one, reads do not queue behind a paused or very long write.
     write_settings: Option<Settings>,
-    /// That connection, and the epoch of `main` that it belongs to.
-    writes: ArcSwapOption<(u64, Arc<Server>)>,
+    /// That connection, after the epoch of `main` and the `write_run` that it belongs to.
+    writes: ArcSwapOption<((u64, u64), Arc<Server>)>,
+    /// The only server process that may get writes, or 0.
+    pub(super) write_run: AtomicU64,
 }
 
 impl Peer {
@@ -46,12 +48,12 @@ impl Peer {
     pub(super) fn connection(&self, is_write: bool) -> Arc<Server> {
         let settings = self.write_settings.as_ref().filter(|_| is_write && !self.main.is_down());
         let Some(settings) = settings else { return Arc::clone(&self.main) };
-        let (epoch, known) = (self.main.epoch(), self.writes.load());
+        let (epoch, known) = ((self.main.epoch(), self.write_run.load(Ordering::Acquire)), self.writes.load());
         if let Some((_, server)) = known.as_deref().filter(|(of, _)| *of == epoch) {
             return Arc::clone(server);
         }
         // The main connection was replaced, perhaps after a failover, and writes must follow it.
-        let server = Arc::new(Server::new(self.main.endpoint().clone(), settings.clone()));
+        let server = Arc::new(Server::new(self.main.endpoint().clone(), Settings { run: epoch.1, ..settings.clone() }));
         let before = self.writes.compare_and_swap(&known, Some(Arc::new((epoch, Arc::clone(&server)))));
         if before.as_ref().map(Arc::as_ptr) != known.as_ref().map(Arc::as_ptr) {
             return self.connection(is_write);
@@ -117,7 +119,10 @@ impl Peers {
         let (before, mut peers) = (self.peers.load(), BTreeMap::<NodeId, Arc<Peer>>::new());
         for member in members {
             let Some((endpoint, is_sentinel)) = self.endpoint(&member.address) else { continue };
-            let known = before.values().chain(peers.values()).find(|peer| *peer.main.endpoint() == endpoint).cloned();
+            // Several connections to one address may reach different Sentinels.
+            let may_share = |(id, _): &(&NodeId, _)| !is_sentinel || **id == member.member_id.id;
+            let mut known = before.iter().chain(&peers).filter(may_share).map(|(_, peer)| peer);
+            let known = known.find(|peer| *peer.main.endpoint() == endpoint).cloned();
             peers.insert(member.member_id.id, known.unwrap_or_else(|| Arc::new(self.peer(endpoint, is_sentinel))));
         }
         self.peers.store(Arc::new(peers));
@@ -184,6 +189,7 @@ impl Peers {
             slots_checked: AtomicU64::new(u64::MAX),
             write_settings,
             writes: ArcSwapOption::empty(),
+            write_run: AtomicU64::new(0),
         }
     }
 

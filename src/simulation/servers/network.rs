@@ -20,6 +20,7 @@ use crate::remote::protocol::member::Member;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport, TransportError};
 use crate::simulation::{Counts, Violation};
+use crate::wire::ServerError;
 
 /// A client's timeout for a message.
 pub(super) const TIMEOUT_US: u64 = 250_000;
@@ -58,6 +59,9 @@ pub(super) trait Site: Sized + 'static {
 
     /// Shows the oracle a reply that a client has received.
     fn observe(_network: &mut Network<Self>, _client: usize, _reply: &BatchReply) {}
+
+    /// Shows the oracle all replies of one round trip.
+    fn observe_round_trip(_network: &mut Network<Self>, _client: usize, _replies: &[&BatchReply]) {}
 
     /// The first invariant of this simulator that was violated.
     fn violation(oracle: &Self::Oracle) -> Option<Violation>;
@@ -278,9 +282,9 @@ impl<S: Site> Network<S> {
     fn take_replies(&mut self, number: u64) -> Option<impl Iterator<Item = Reply> + use<S>> {
         self.round_trips.get(&number).filter(|of| of.batches.iter().all(|(_, reply)| reply.is_some()))?;
         let RoundTrip { client, batches, .. } = self.round_trips.remove(&number)?;
-        for reply in batches.iter().filter_map(|(_, reply)| reply.as_ref()?.as_ref().ok()) {
-            S::observe(self, client, reply);
-        }
+        let replies: Vec<_> = batches.iter().filter_map(|(_, reply)| reply.as_ref()?.as_ref().ok()).collect();
+        replies.iter().for_each(|reply| S::observe(self, client, reply));
+        S::observe_round_trip(self, client, &replies);
         Some(batches.into_iter().filter_map(|(_, reply)| reply))
     }
 }
@@ -292,11 +296,19 @@ pub(super) struct SimulatedTransport<S: Site> {
     /// How far the client's clock is ahead.
     ahead_us: i64,
     addresses: RefCell<BTreeMap<NodeId, Arc<str>>>,
+    /// The only server process at an address that may get writes.
+    write_runs: RefCell<BTreeMap<Arc<str>, u64>>,
 }
 
 impl<S: Site> SimulatedTransport<S> {
     pub(super) fn new(client: usize, network: &Rc<RefCell<Network<S>>>, ahead_us: i64) -> Self {
-        Self { client, network: Rc::clone(network), ahead_us, addresses: RefCell::default() }
+        Self {
+            client,
+            network: Rc::clone(network),
+            ahead_us,
+            addresses: RefCell::default(),
+            write_runs: RefCell::default(),
+        }
     }
 
     /// Sends the batches, and returns the number of their round trip.
@@ -309,6 +321,11 @@ impl<S: Site> SimulatedTransport<S> {
                 Ok(connection) => connection,
                 Err(error) => return (0, Some(Err(error))),
             };
+            let run = addresses.get(&batch.server).and_then(|of| self.write_runs.borrow().get(of).copied());
+            if run.is_some_and(|run| run != 0 && run != connection.run) && batch.requests.iter().any(Request::is_write)
+            {
+                return (0, Some(Err(TransportError::Refused(ServerError::other_process().into()))));
+            }
             if let Some(delay_us) = network.delay_us(client, connection.node) {
                 let requests = batch.requests.iter().cloned().map(Request::into_owned).collect();
                 let (reply_to, is_asking) = ((number, index), batch.is_asking);
@@ -349,6 +366,7 @@ impl<S: Site> Transport for SimulatedTransport<S> {
     fn set_members(&self, members: &[Member]) {
         let is_kept = |address: &str| members.iter().any(|member| member.address == address);
         self.network.borrow_mut().connections.retain(|(client, address), _| *client != self.client || is_kept(address));
+        self.write_runs.borrow_mut().retain(|address, _| is_kept(address));
         *self.addresses.borrow_mut() = members.iter().map(|of| (of.member_id.id, of.address.as_str().into())).collect();
     }
 
@@ -356,6 +374,10 @@ impl<S: Site> Transport for SimulatedTransport<S> {
         if let Some(address) = self.addresses.borrow().get(&server) {
             self.network.borrow_mut().connections.remove(&(self.client, Arc::clone(address)));
         }
+    }
+
+    fn restrict_writes(&self, server: NodeId, run: u64) {
+        self.write_runs.borrow_mut().extend(self.addresses.borrow().get(&server).map(|of| (Arc::clone(of), run)));
     }
 
     fn sleep(&self, ms: u64) -> impl Future<Output = ()> {

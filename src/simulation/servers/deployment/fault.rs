@@ -58,6 +58,18 @@ pub(super) enum Fault {
     Save(usize),
     /// Every primary evicts a few keys of any kind.
     Evict,
+    /// A cluster's primary crashes, and a node of another cluster takes its address. It restarts at a new one.
+    ReuseAddress(Outage),
+    /// All Sentinels are pointed at a shard's replica, which is promoted if `promotes`, and their epochs return to 0.
+    ResetSentinels {
+        promotes: bool,
+    },
+    /// A Sentinel names the primary of its first configuration, or a dead address, with this epoch.
+    OutdateSentinel {
+        sentinel: usize,
+        names_dead: bool,
+        epoch: u64,
+    },
 
     MoveKey {
         range: usize,

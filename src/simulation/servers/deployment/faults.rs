@@ -26,6 +26,11 @@ impl Network<Nodes> {
                 let (node, until_us) = (self.begin_outage(outage), self.end_of(outage.for_us));
                 self.nodes.all[node].frozen_until_us = until_us.max(self.nodes.all[node].frozen_until_us);
             }
+            Fault::ReuseAddress(outage) => self.reuse_address(outage),
+            Fault::ResetSentinels { promotes } => self.reset_sentinels(promotes),
+            Fault::OutdateSentinel { sentinel, names_dead, epoch } => {
+                self.outdate_sentinel(sentinel, names_dead, epoch)
+            }
             Fault::RestartNode(node) => self.restart(node),
             Fault::Lag(shard) => {
                 let primary = &mut self.nodes.all[self.nodes.truth.primaries[shard]];
@@ -147,6 +152,7 @@ impl Network<Nodes> {
         to.server.promote(backup, self.events.chance.bits());
         from.snapshot = None;
         (nodes.truth.primaries[shard], nodes.truth.epoch) = (new, nodes.truth.epoch + 1);
+        nodes.truth.raise_cluster_epoch(shard);
         nodes.update_view(new);
         match nodes.kind {
             Kind::Cluster if is_planned => nodes.update_view(old),
@@ -213,6 +219,9 @@ impl Network<Nodes> {
         };
         while self.move_key(range) == Some(true) {}
         (self.nodes.truth.owners[range], self.nodes.importers[range]) = (target, None);
+        if self.nodes.truth.latest_shard != target {
+            self.nodes.truth.raise_cluster_epoch(target);
+        }
         self.nodes.update_view(importer);
         self.oracle.end_migration(range, self.events.now_us());
         let after_us = self.events.chance.below(20_000);

@@ -3,13 +3,16 @@
 //! ```text
 //!   plan.rs                    a seed chooses the topology, the clients, their calls and the faults
 //!   nodes.rs, faults.rs        roles, slots and redirects; migrations, failovers and outages
-//!   oracle.rs, history.rs      the invariants D1 to D7, and the calls that they are checked on
+//!   identity_faults.rs         reused and new addresses; Sentinels that are reset or outdated
+//!   oracle.rs, history.rs      the invariants D1 to D8, and the calls that they are checked on
 //!   losses.rs                  when a lost invalidation must be in force again
 //! ```
 
 mod fault;
 mod faults;
 mod history;
+mod identities;
+mod identity_faults;
 mod losses;
 mod nodes;
 mod oracle;
@@ -39,7 +42,8 @@ pub fn run_with_log(seed: u64, workload: Workload) -> (Result<Counts, Violation>
 
 /// Runs until the last calls have had time to end, or until an invariant is violated.
 fn simulate(seed: u64, workload: Workload, log: Option<Vec<String>>) -> (Result<Counts, Violation>, Vec<String>) {
-    let plan = Plan::new(seed, workload);
+    let mut plan = Plan::new(seed, workload);
+    plan.add_identity_faults(seed);
     let oracle = Oracle::new(&plan);
     let Plan { nodes, clients, events, faults_end_us, lost_permille: permille, .. } = plan;
     let (kind, clocks) = (nodes.kind, nodes.all.iter().map(|node| node.server.ahead_us).collect::<Vec<_>>());

@@ -7,10 +7,11 @@
 
 use std::sync::Arc;
 
+use super::identities::Identities;
 use crate::embedded::runtime::simulated::Chance;
 use crate::remote::protocol::durability::Replication;
 use crate::remote::protocol::keyspace::Keyspace;
-use crate::remote::protocol::request::{Hello, Request, Response, SlotReport};
+use crate::remote::protocol::request::{ClusterInfo, ClusterNode, Hello, Request, Response, SlotReport};
 use crate::remote::protocol::slot::{SLOTS, Slot};
 use crate::remote::protocol::transport::TransportError;
 use crate::simulation::servers::model::Server;
@@ -43,6 +44,15 @@ pub(super) struct View {
     pub(super) primaries: Vec<usize>,
     /// Grows with each failover.
     pub(super) epoch: u64,
+    /// A cluster's epoch. A migration raises it only if its target is not `latest_shard`, which raised it last.
+    pub(super) cluster_epoch: u64,
+    pub(super) latest_shard: usize,
+}
+
+impl View {
+    pub(super) const fn raise_cluster_epoch(&mut self, shard: usize) {
+        (self.cluster_epoch, self.latest_shard) = (self.cluster_epoch + 1, shard);
+    }
 }
 
 /// A server or a Sentinel.
@@ -55,6 +65,12 @@ pub(super) struct Node {
     pub(super) lagging: Option<(Backup, u64)>,
     /// What it would restart from, and when that was saved. Without one, a restart loses nothing.
     pub(super) snapshot: Option<(Backup, u64)>,
+}
+
+impl Node {
+    pub(super) const fn new(server: Server, address: Arc<str>, view: View) -> Self {
+        Self { server, address, view, frozen_until_us: 0, lagging: None, snapshot: None }
+    }
 }
 
 /// All nodes, and the true configuration.
@@ -71,28 +87,38 @@ pub(super) struct Nodes {
     pub(super) endpoint: usize,
     /// Every node answers `CLUSTERDOWN` until then.
     pub(super) cluster_down_until_us: u64,
+    pub(super) identities: Identities,
 }
 
 impl Nodes {
     /// `ranges` holds the first slot and the shard of each range.
     pub(super) fn new(kind: Kind, keyspace: Keyspace, shards: usize, ranges: &[(Slot, usize)]) -> Self {
         let (starts, owners) = ranges.iter().copied().unzip();
-        let truth = View { owners, primaries: (0..shards).map(|shard| 2 * shard).collect(), epoch: 0 };
-        let node = |number: usize| Node {
-            server: {
-                let mut server = Server::default();
-                server.start(number as u64 + 1);
-                server
-            },
-            address: format!("node:{number}").into(),
-            view: truth.clone(),
-            frozen_until_us: 0,
-            lagging: None,
-            snapshot: None,
+        let truth = View {
+            owners,
+            primaries: (0..shards).map(|shard| 2 * shard).collect(),
+            epoch: 0,
+            cluster_epoch: 0,
+            latest_shard: 0,
+        };
+        let node = |number: usize| {
+            let mut server = Server::default();
+            server.start(number as u64 + 1);
+            Node::new(server, format!("node:{number}").into(), truth.clone())
         };
         let all = (0..2 * shards + if kind == Kind::Sentinel { SENTINELS } else { 0 }).map(node).collect();
         let importers = vec![None; ranges.len()];
-        Self { kind, keyspace, all, truth, starts, importers, endpoint: 0, cluster_down_until_us: 0 }
+        Self {
+            kind,
+            keyspace,
+            all,
+            truth,
+            starts,
+            importers,
+            endpoint: 0,
+            cluster_down_until_us: 0,
+            identities: Identities::default(),
+        }
     }
 
     pub(super) const fn shards(&self) -> usize {
@@ -150,8 +176,9 @@ impl Nodes {
         chance: &mut Chance,
     ) -> Result<Response, TransportError> {
         let (is_cluster, Node { view, server, .. }) = (self.kind == Kind::Cluster, &self.all[node]);
+        let is_down = now_us < self.cluster_down_until_us || self.is_superseded(node);
         if is_cluster && let Some(slot) = self.keyspace.slot_of_request(&request) {
-            if now_us < self.cluster_down_until_us || self.is_superseded(node) {
+            if is_down {
                 return Ok(Response::Retry(error("CLUSTERDOWN The cluster is down")));
             }
             let is_call = !matches!(request, Request::ReadClear(_) | Request::ReadMarker(_));
@@ -172,9 +199,21 @@ impl Nodes {
                 Response::Replication(server.replication.map(|of| Replication { replicas: 1, ..of }))
             }
             Request::Wait { .. } => Response::Number(Some(self.all[node].lagging.is_none().into())),
-            Request::Slots => Response::Slots(Box::new(self.slot_report(view))),
-            Request::PrimaryEpoch(_) => Response::PrimaryEpoch(view.epoch),
-            Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(self.address_of(view, 0))),
+            Request::Slots => Response::Slots(Box::new(self.slot_report(node))),
+            Request::NodeName => Response::NodeName(node as u64),
+            Request::ClusterInfo => Response::ClusterInfo(Box::new(ClusterInfo {
+                is_ok: !is_down,
+                epoch: view.cluster_epoch,
+                shards: (0..self.shards()).filter(|shard| view.owners.contains(shard)).count() as u64,
+                nodes: 2 * self.shards() as u64,
+                slots: SLOTS.into(),
+            })),
+            Request::PrimaryEpoch(_) => {
+                let (address, epoch) = self.claim_of(node);
+                let is_down = self.all.iter().all(|of| of.address != address || !of.server.is_up);
+                Response::PrimaryEpoch { epoch, is_down }
+            }
+            Request::PrimaryAddress(_) => Response::PrimaryAddress(Some(self.claim_of(node).0)),
             _ if request.is_write() && self.is_replica(node) => return Err(read_only()),
             // As with `min-replicas-to-write 1`. Otherwise this write would be acknowledged and lost.
             _ if request.is_write() && self.is_superseded(node) => {
@@ -203,19 +242,21 @@ impl Nodes {
         (!server.has_key_of(request)).then(|| Response::Ask(self.address_of(view, target)))
     }
 
-    fn address_of(&self, view: &View, shard: usize) -> Arc<str> {
+    pub(super) fn address_of(&self, view: &View, shard: usize) -> Arc<str> {
         Arc::clone(&self.all[view.primaries[shard]].address)
     }
 
     /// `CLUSTER SLOTS`, which does not list shards without slots.
-    fn slot_report(&self, view: &View) -> SlotReport {
+    fn slot_report(&self, asked: usize) -> SlotReport {
+        let view = &self.all[asked].view;
+        let node = |node: usize| ClusterNode { name: node as u64, address: self.announced_address(node, asked) };
         let range = |(range, &shard): (usize, &usize)| {
-            (self.starts[range], self.starts.get(range + 1).unwrap_or(&SLOTS) - 1, self.address_of(view, shard))
+            (self.starts[range], self.starts.get(range + 1).unwrap_or(&SLOTS) - 1, node(view.primaries[shard]))
         };
-        let shards = (0..self.shards()).filter(|shard| view.owners.contains(shard));
+        let primaries = (0..self.shards()).filter(|shard| view.owners.contains(shard)).map(|of| view.primaries[of]);
         SlotReport {
             ranges: view.owners.iter().enumerate().map(range).collect(),
-            replicas: shards.map(|shard| Arc::clone(&self.all[view.primaries[shard] ^ 1].address)).collect(),
+            replicas: primaries.map(|primary| (primary as u64, node(primary ^ 1))).collect(),
         }
     }
 }

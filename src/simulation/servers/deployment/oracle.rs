@@ -13,6 +13,7 @@
 //! | D5 | No such call takes as long as the timeout, so it has not waited for another shard. |
 //! | D6 | Every call succeeds from 2 s after the last fault. A quarantine ends at most 1.5 s later. |
 //! | D7 | A read returns no late fill: one whose key was changed while it computed. |
+//! | D8 | No write reaches another cluster. |
 
 use super::history::{Entry, Found, Outcome};
 use super::losses::{BOUND_US, Losses};

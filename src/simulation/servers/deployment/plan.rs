@@ -15,7 +15,7 @@ use crate::simulation::servers::workload::RECOVERY_US;
 use crate::simulation::servers::world::ClientPlan;
 
 /// The clients have connected by this time. Calls and faults begin after it.
-const START_US: u64 = 50_000;
+pub(super) const START_US: u64 = 50_000;
 
 /// One run.
 pub(super) struct Plan {

@@ -36,7 +36,8 @@ impl Site for Nodes {
     }
 
     fn resolve(&self, address: &str) -> Option<usize> {
-        if address == ENDPOINT { Some(self.endpoint) } else { self.all.iter().position(|of| *of.address == *address) }
+        let by_address = || self.all.iter().position(|of| *of.address == *address);
+        if address == ENDPOINT { Some(self.endpoint) } else { self.identities.resolve(address).or_else(by_address) }
     }
 
     fn frozen_until_us(&self, node: usize) -> u64 {
@@ -49,18 +50,20 @@ impl Site for Nodes {
 
     fn execute(network: &mut Network<Self>, message: Message) -> Result<Vec<Response>, TransportError> {
         let (node, time) = (message.connection.node, (network.events.now_us(), network.clock_us()));
+        if network.nodes.identities.is_foreign(node) {
+            return Ok(network.answer_as_foreign_node(node, message.requests));
+        }
         let Network { nodes, oracle, events, .. } = network;
         if nodes.kind == Kind::Sentinel && nodes.is_superseded(node) {
-            oracle.reach_superseded_primary(message.client, nodes.all[node].view.epoch, events.now_us());
+            let epoch =
+                if nodes.identities.may_mislead(message.client) { u64::MAX } else { nodes.all[node].view.epoch };
+            oracle.reach_superseded_primary(message.client, epoch, events.now_us());
         }
         let answer = |request| nodes.answer(node, (request, message.is_asking), time, &mut events.chance);
         message.requests.into_iter().map(answer).collect()
     }
 
     fn observe(network: &mut Network<Self>, client: usize, reply: &BatchReply) {
-        if let Some(&Response::PrimaryEpoch(epoch)) = reply.responses.first() {
-            network.oracle.learn_epoch(client, epoch);
-        }
         if let Some(&Response::Time(time_us)) = reply.responses.get(1) {
             network.oracle.learn_clock(
                 client,
@@ -68,6 +71,10 @@ impl Site for Nodes {
                 network.events.now_us(),
             );
         }
+    }
+
+    fn observe_round_trip(network: &mut Network<Self>, client: usize, replies: &[&BatchReply]) {
+        network.observe_sentinels(client, replies);
     }
 
     fn violation(oracle: &Oracle) -> Option<Violation> {
@@ -170,7 +177,7 @@ impl Simulator for Nodes {
 }
 
 fn config(nodes: &Nodes, plan: ClientPlan) -> Config {
-    let address = |node: usize| Arc::clone(&nodes.all[node].address);
+    let address = |node: usize| nodes.seed_address(node);
     let seeds = match nodes.kind {
         Kind::Single => Seeds::Server(ENDPOINT.into()),
         Kind::Sentinel => {

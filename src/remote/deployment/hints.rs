@@ -1,0 +1,149 @@
+//! Notices that a cluster's slot map may have changed, without fetching it: a map of 1,000 ranges has 80 kB.
+//!
+//! | hint | shows |
+//! |---|---|
+//! | a node's `CLUSTER INFO` has changed | a failover; a node or a shard was added or removed |
+//! | a primary redirects its own metadata key, or has become a replica | it has lost slots |
+//! | a *witness*, asked for the metadata key of a doubtful primary, names another owner | a promotion, or a new address |
+//! | a call got `MOVED` | a migration |
+//!
+//! A migration between two known primaries may give no hint. It needs none, because the client listens to both.
+
+use std::sync::Arc;
+
+use super::layout::{Layout, Primary};
+use super::report::Report;
+use super::slot_map::Standing;
+use crate::model::hash::{digest, point};
+use crate::remote::protocol::member::State;
+use crate::remote::protocol::request::{ClusterNode, NodeName, Request};
+use crate::remote::protocol::transport::ServerBatch;
+
+/// A hint that has not changed the map is followed again after this time.
+pub(super) const HINT_VALID_US: u64 = 30_000_000;
+
+/// Without any hint, the map is fetched after this time for each of its ranges, which costs about 100 bytes a second.
+const REFRESH_PER_RANGE_US: u64 = 1_000_000;
+
+/// How often the map is fetched for a doubtful primary that has no metadata key to ask a witness for.
+const BLIND_REFRESH_US: u64 = 1_000_000;
+
+/// A reason to fetch a node's slot map.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Hint {
+    /// The index of the node's report.
+    pub(super) report: usize,
+    /// The same for the same reason.
+    pub(super) digest: u64,
+    /// Only this node's own map can settle it.
+    is_own: bool,
+}
+
+impl Layout {
+    /// The primaries that may have been replaced.
+    fn doubtful(&self) -> Vec<&Primary> {
+        let is_serving = |primary: &Primary| matches!(self.standing(primary), Standing::Serving(_));
+        // While all say that the cluster is down, none has been replaced.
+        let any_serves = self.primaries.iter().any(|primary| is_serving(primary) || primary.state == State::Unheard);
+        let is_doubtful = |of: &&Primary| match of.state {
+            State::Live => any_serves && !is_serving(of) || self.primaries.len() == 1 && of.is_failing(),
+            state => state == State::Down,
+        };
+        let has_slots = |primary: &&Primary| self.slots.owners().any(|&id| id == primary.id());
+        self.primaries.iter().filter(is_doubtful).filter(has_slots).collect()
+    }
+
+    /// What a heartbeat asks a cluster's primary, or with `None` its contact, about the cluster.
+    pub(super) fn cluster_requests(
+        &self,
+        primary: Option<&Primary>,
+        address: &str,
+        round: u64,
+    ) -> Vec<Request<'static>> {
+        if !self.is_cluster {
+            return Vec::new();
+        }
+        if self.cluster.is_restricted {
+            return vec![Request::Slots];
+        }
+        let wants_map = self.cluster.known.is_empty() || primary.is_some_and(|primary| primary.wants_map);
+        let wants_name = wants_map || primary.is_none_or(|primary| primary.state != State::Live);
+        let mut requests = vec![Request::ClusterInfo];
+        requests.extend(wants_name.then_some(Request::NodeName));
+        requests.extend(wants_map.then_some(Request::Slots));
+        let others = self.doubtful().into_iter().filter(|of| *of.address != *address);
+        let keys: Vec<_> = others.filter_map(|of| of.metadata).collect();
+        // Each witness is asked about one of them, in turn.
+        let turn = point(&[round, digest(address.as_bytes())]).checked_rem(keys.len() as u64);
+        requests.extend(turn.map(|turn| Request::ReadMarker(keys[turn as usize])));
+        requests
+    }
+
+    /// Asks the replicas of doubtful primaries as witnesses: they are the first to know of their own promotion. One other replica
+    /// is asked too, because these may have died with their primary.
+    pub(super) fn replica_batches(&self, round: u64) -> Vec<(Arc<str>, ServerBatch<'static>)> {
+        let doubtful = if self.cluster.replicas.is_empty() { Vec::new() } else { self.doubtful() };
+        let mut in_turn = round.checked_rem(doubtful.len() as u64).map(|turn| &doubtful[turn as usize]);
+        let batch = |(of, replica): &(NodeName, ClusterNode)| {
+            let number = self.number_of(&replica.address).filter(|_| self.primary_at(&replica.address).is_none())?;
+            let key = doubtful.iter().find(|primary| primary.name == Some(*of)).or_else(|| in_turn.take())?.metadata?;
+            Some((Arc::clone(&replica.address), ServerBatch::new(number, vec![Request::ReadMarker(key)])))
+        };
+        self.cluster.replicas.iter().filter_map(batch).collect()
+    }
+
+    /// The hints to follow now, and whether others have to wait. Of those that any node can settle, one is followed.
+    pub(super) fn hints(&self, reports: &[Report], now_us: u64) -> (Vec<Hint>, bool) {
+        let is_new = |hint: &Hint| {
+            self.cluster.followed.iter().all(|&(of, at_us)| of != hint.digest || now_us > at_us + HINT_VALID_US)
+        };
+        let all = (0..reports.len()).filter(|&at| reports[at].link != 0 && reports[at].slots.is_none());
+        let all = all.flat_map(|at| self.hints_of(at, &reports[at], now_us).into_iter().flatten().find(is_new));
+        let (mut chosen, others): (Vec<_>, Vec<_>) = all.partition(|hint| hint.is_own);
+        if chosen.is_empty() && reports.iter().all(|report| report.slots.is_none()) {
+            let rank = |hint: &&Hint| (reports[hint.report].is_serving(), reports[hint.report].info.map(|of| of.epoch));
+            chosen.extend(others.iter().max_by_key(rank));
+            return (chosen, others.len() > 1);
+        }
+        (chosen, !others.is_empty())
+    }
+
+    fn hints_of(&self, at: usize, report: &Report, now_us: u64) -> [Option<Hint>; 4] {
+        let (primary, text) = (self.primary_at(&report.address), |text: &str| digest(text.as_bytes()));
+        let hint = |is_own, words: &[u64]| Hint { report: at, digest: point(words), is_own };
+        let (info, is_serving) = (report.info.map_or(0, |info| info.digest()), u64::from(report.is_serving()));
+        if report.hello.is_some() && !report.is_cluster_node() || self.is_stranger(report) {
+            return [None; 4];
+        }
+        // Without its name, an earlier verdict on this address says nothing.
+        let name = report.name.unwrap_or(now_us);
+        let is_unknown = report.hello.is_some() && !self.recognizes(report);
+        let has_changed = primary.is_some_and(|primary| {
+            report.moved_to.is_some()
+                || report.hello.is_some_and(|hello| !hello.is_primary)
+                || primary.name.zip(report.name).is_some_and(|(before, now)| before != now)
+        });
+        let own = (is_unknown || has_changed).then(|| {
+            let (name, moved_to) = (if is_unknown { name } else { 0 }, report.moved_to.as_deref().map_or(0, text));
+            hint(true, &[text(&report.address), name, info, is_serving, moved_to])
+        });
+        if is_unknown {
+            return [own, None, None, None];
+        }
+        let is_unseen = info != 0 && info != self.cluster.digest && primary.is_none_or(|of| of.seen_digest != info);
+        let witnessed = report.witnessed.as_ref().and_then(|(key, owner)| {
+            let doubtful = self.primaries.iter().find(|of| of.metadata == Some(*key) && of.address != *owner)?;
+            let is_down = u64::from(doubtful.state == State::Down);
+            Some(hint(false, &[text(&doubtful.address), is_down, text(owner), info, is_serving]))
+        });
+        let age_us = now_us.saturating_sub(self.cluster.fetched_us);
+        let is_old = age_us > HINT_VALID_US.max(self.slots.ranges() as u64 * REFRESH_PER_RANGE_US)
+            || age_us > BLIND_REFRESH_US && self.doubtful().iter().any(|primary| primary.metadata.is_none());
+        [
+            own,
+            is_unseen.then(|| hint(false, &[text(&report.address), info])),
+            witnessed,
+            (is_old && report.hello.is_some()).then(|| hint(false, &[now_us])),
+        ]
+    }
+}
