@@ -269,6 +269,23 @@ impl Encoder<'_> {
                 self.call(Script::Guard, &[&keyspace.of(key).concat()], 2).argument(&placeholder.to_bytes());
                 self.header_or_none(*cleared);
             }
+            Request::Replication => _ = self.into.command(b"INFO", 1).argument(b"replication"),
+            Request::Persistence => _ = self.into.command(b"INFO", 1).argument(b"persistence"),
+            Request::Evictions => _ = self.into.command(b"INFO", 1).argument(b"stats"),
+            Request::KeysWithoutTtl => _ = self.into.command(b"INFO", 1).argument(b"keyspace"),
+            Request::ClientLimit => _ = self.into.command(b"CONFIG", 2).argument(b"GET").argument(b"maxmemory-clients"),
+            Request::Hello => _ = self.into.command(b"HELLO", 1).argument(b"3"),
+            Request::Time => _ = self.into.command(b"TIME", 0),
+            Request::Memory => _ = self.into.command(b"INFO", 1).argument(b"memory"),
+            Request::Monitor(request) => self.for_monitoring(request),
+            other => self.for_recovery(other),
+        }
+    }
+
+    /// The requests with which clients notice and prevent losses.
+    fn for_recovery(&mut self, request: &Request<'_>) {
+        let keyspace = self.keyspace;
+        match request {
             Request::ReadHistory(number) => {
                 self.into.command(b"HGET", 2).argument(&keyspace.metadata(*number)).argument(b"history");
             }
@@ -295,15 +312,6 @@ impl Encoder<'_> {
                     .argument(replicas.to_string().as_bytes())
                     .argument(ms.to_string().as_bytes());
             }
-            Request::Replication => _ = self.into.command(b"INFO", 1).argument(b"replication"),
-            Request::Persistence => _ = self.into.command(b"INFO", 1).argument(b"persistence"),
-            Request::Evictions => _ = self.into.command(b"INFO", 1).argument(b"stats"),
-            Request::KeysWithoutTtl => _ = self.into.command(b"INFO", 1).argument(b"keyspace"),
-            Request::ClientLimit => _ = self.into.command(b"CONFIG", 2).argument(b"GET").argument(b"maxmemory-clients"),
-            Request::Hello => _ = self.into.command(b"HELLO", 1).argument(b"3"),
-            Request::Time => _ = self.into.command(b"TIME", 0),
-            Request::Memory => _ = self.into.command(b"INFO", 1).argument(b"memory"),
-            Request::Monitor(request) => self.for_monitoring(request),
             other => self.for_deployment(other),
         }
     }

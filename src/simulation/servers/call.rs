@@ -105,8 +105,9 @@ impl Workload {
             at_us += 1 + chance.below(pause_us);
         }
         if has(7) && has(8) {
-            calls.extend(nested_calls(chance, clients, during_us));
-        } else if has(60) && has(61) {
+            calls.extend(nested_calls(chance, clients, during_us.clone()));
+        }
+        if has(60) && has(61) {
             calls.extend(guarded_sets(chance, clients, during_us));
         }
         calls

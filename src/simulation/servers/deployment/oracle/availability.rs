@@ -1,0 +1,56 @@
+//! The invariants D4 to D6: which calls may fail, and which may wait.
+
+use super::{Oracle, QUARANTINE_US};
+use crate::simulation::servers::call::{MARKER, Span};
+use crate::simulation::servers::network::TIMEOUT_US;
+use crate::simulation::servers::workload::RECOVERY_US;
+
+impl Oracle {
+    /// A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
+    pub(super) fn may_suspect_planned_failover(&self, call: Span) -> bool {
+        self.failed_over != 0
+            && (self.clients[call.client].frozen_until_us > 0 || self.disturbed != 0)
+            && call.began_us < self.recovered_us
+    }
+
+    /// Whether nothing has gone wrong that a call for this key depends on.
+    fn is_healthy(&self, call: Span, key: &[u8]) -> bool {
+        let (client, range) = (self.clients[call.client], self.range(key));
+        // A client that starts during a fault may find none of its seeds.
+        let needed = if client.started_us > 0 { u64::MAX } else { range.shards };
+        // After a migration and a failover, a stale node can redirect to a replica, and the call fails at once.
+        let faulty = self.disturbed | if range.migrated_us.is_some() { self.failed_over } else { 0 };
+        needed & faulty == 0 && client.frozen_until_us <= call.began_us
+    }
+
+    pub(super) fn check_failure(&mut self, call: Span, key: &[u8]) {
+        let what = format!("{call:?} failed for {}", key.escape_ascii());
+        if self.is_healthy(call, key) {
+            self.violate("D4", call.ended_us, format!("{what}, whose shards had no fault"));
+        } else if call.began_us >= self.recovered_us {
+            self.violate("D6", call.ended_us, format!("{what}, 2 s after the last fault"));
+        }
+    }
+
+    pub(crate) fn check_duration(&mut self, call: Span, keys: &[&[u8]]) {
+        // A tagged value is valid only with its marker, which may be on another shard.
+        let is_tagged = |key: &&[u8]| self.changes_of(key).any(|entry| entry.ttl_ms == Some(0));
+        if call.ended_us - call.began_us < TIMEOUT_US || keys.iter().any(is_tagged) && !self.is_healthy(call, MARKER) {
+            return;
+        }
+        // A read of a stored value waits for the end of a quarantine.
+        if self.may_suspect_planned_failover(call) && call.ended_us - call.began_us < TIMEOUT_US + QUARANTINE_US {
+            return;
+        }
+        // A call follows its primary's clear marker to the node that imports it, or has just done so.
+        let own = keys.iter().fold(0, |shards, key| shards | self.range(key).shards);
+        let may_follow = self.ranges.iter().any(|range| {
+            range.migrated_us >= Some(call.began_us.saturating_sub(RECOVERY_US))
+                && range.shards & own != 0
+                && range.shards & self.disturbed != 0
+        });
+        if !may_follow && keys.iter().all(|key| self.is_healthy(call, key)) {
+            self.violate("D5", call.ended_us, format!("{call:?} waited, although its shards had no fault"));
+        }
+    }
+}
