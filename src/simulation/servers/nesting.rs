@@ -9,7 +9,6 @@ use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
 use crate::model::value::Form;
 use crate::model::version::Timestamp;
-use crate::remote::backend::Backend;
 use crate::remote::client::dependencies::NewMarker;
 use crate::store::fill::Computed;
 use crate::values::layout::tags_of;
@@ -33,7 +32,7 @@ impl<S: Checked> Process<S> {
                 return Ok(None);
             }
             // The server confirms the hit only after some time, as at the end of a computation.
-            self.backend().transport().wait(call.compute_us, || false).await;
+            self.spend(call.compute_us).await;
             let stamps = self.mark(key, Some(version.timestamp)).await?.zip(tags::read(tags_of(stored)));
             return Ok(stamps.map(|(own, inherited)| (row, [vec![own], inherited].concat())));
         }
@@ -46,7 +45,7 @@ impl<S: Checked> Process<S> {
             return Ok(stored.zip(own).map(|(row, own)| (row, vec![own])));
         }
         let used = Box::pin(self.call_nested(call, level - 1)).await?;
-        self.backend().transport().wait(call.compute_us, || false).await;
+        self.spend(call.compute_us).await;
         let computed = used.as_ref().map(|(row, stamps)| Computed {
             value: (self.network.borrow_mut().common_oracle.value_with(row.clone()), Form::Raw),
             timestamp: fill.start.timestamp,
