@@ -11,7 +11,6 @@ use std::io::Write as _;
 
 use super::hash::KeyHash;
 use super::key::Key;
-use super::tokens;
 use super::write::{Condition, Write};
 
 /// How the keys of all markers start, except those of namespaces.
@@ -52,8 +51,12 @@ pub fn is_invalidation(write: &Write<'_>) -> bool {
 
 /// The marker of a key. It is in this cluster slot, so that one pipeline can change both.
 pub fn of_key(key: Key<'_>, slot: u16) -> Vec<u8> {
-    let mut marker = [KEY, &hash_tag(slot), tokens::cut(key.bytes(), KEY_BYTES_MAX)].concat();
-    if key.bytes().len() > KEY_BYTES_MAX {
+    let bytes = key.bytes();
+    // The marker must be UTF-8 too, so a character of up to four bytes is not split.
+    let is_inside = |at: &usize| bytes.get(*at).is_some_and(|byte| byte & 0xC0 == 0x80);
+    let end = KEY_BYTES_MAX - (KEY_BYTES_MAX - 2..=KEY_BYTES_MAX).rev().take_while(is_inside).count();
+    let mut marker = [KEY, &hash_tag(slot), &bytes[..end.min(bytes.len())]].concat();
+    if bytes.len() > KEY_BYTES_MAX {
         let _ = write!(marker, "#{:016x}", key.hash().0);
     }
     marker
@@ -132,7 +135,7 @@ mod tests {
 
     #[test]
     fn key_marker_gives_the_hash_of_a_key_of_any_length() {
-        for text in ["", "price(7)", &"k".repeat(200), &"k".repeat(201), &"€".repeat(500)] {
+        for text in ["", "price(7)", &"k".repeat(200), &"k".repeat(201), &"€".repeat(500), &"long key ".repeat(50)] {
             let key = Key::new(text.as_bytes()).expect("short enough");
             let marker = of_key(key, 7);
             assert_eq!(key_hash_of(&marker), Some(key.hash()));

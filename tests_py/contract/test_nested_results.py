@@ -226,8 +226,9 @@ def test_results_of_a_batch_depend_on_what_its_factory_has_used(cache):
     assert not cache.get_many(["a", "b"])
 
 
-def test_long_inner_key_invalidates_only_its_own_page(cache):
-    keys = ["é" * 300 + end for end in "ab"]
+@pytest.mark.parametrize("part", ["€", "a word "])
+def test_long_inner_key_invalidates_only_its_own_page(cache, part):
+    keys = [part * 300 + end for end in "ab"]
     for key in keys:
         cache.get_or_compute(key[-1], lambda key=key: cache.get_or_compute(key, int, ttl=60), ttl=60)
     cache.remove(keys[0])
