@@ -137,6 +137,11 @@ fn failed_put_removes_no_stored_value() {
 }
 
 #[test]
+fn quarantine_covers_a_slot_that_migrated_during_the_outage() {
+    passes_in_full(&[7_804]);
+}
+
+#[test]
 fn migrating_metadata_key_starts_no_quarantine() {
     passes_in_full(&[6_752, 14_205]);
 }

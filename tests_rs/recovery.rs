@@ -212,7 +212,7 @@ fn with_value_dated_ahead() -> (Direct, TestClient) {
 }
 
 #[test]
-fn retry_removes_a_value_that_a_faster_clock_dated_ahead() {
+fn only_the_retry_of_a_remove_removes_a_stored_value_that_is_dated_ahead() {
     for is_put in [false, true] {
         let (servers, client) = with_value_dated_ahead();
         match is_put {
@@ -220,7 +220,7 @@ fn retry_removes_a_value_that_a_faster_clock_dated_ahead() {
             false => fail(&client, client.remove_by_clock(key("key"), None)),
         }
         tick(&client);
-        assert!(!has(&connect(&servers), "key"));
+        assert_eq!(has(&connect(&servers), "key"), is_put);
     }
 }
 

@@ -133,10 +133,7 @@ impl<B: Backend> Client<B> {
 
     /// Turns results of an earlier epoch into misses. It also removes them, so that scripts and older releases agree.
     pub(super) async fn remove_before_epoch(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
-        if self.backend.shared().epoch.is_undecided() {
-            // The decision may be that the results stay.
-            Box::pin(self.update_epoch(self.backend.now_us())).await;
-        }
+        self.decide_epoch().await;
         let mut removes = Vec::new();
         for (&key, outcome) in keys.iter().zip(outcomes) {
             if let Some(header) = header_of(outcome).filter(|&header| self.is_before_epoch(header)) {

@@ -67,6 +67,7 @@ impl<B: Backend> Client<B> {
     /// a record first.
     pub(super) async fn trusts_scripts(&self) -> Result<bool, Error> {
         self.backend.ready().await?;
+        self.decide_epoch().await;
         Ok(self.backend.decides_on_server() && !self.has_doubts())
     }
 

@@ -13,7 +13,7 @@ const LOST: &str = "invalidations may have been lost, so all computed results ar
 
 impl<B: Backend> Client<B> {
     /// Makes the decisions that are due by `due_us`, and brings the servers' stored epochs up to date.
-    pub(in crate::remote) async fn update_epoch(&self, due_us: u64) {
+    pub(super) async fn update_epoch(&self, due_us: u64) {
         let (backend, shared) = (&self.backend, self.backend.shared());
         let mut due = shared.epoch.outdated();
         due.retain(|_, of| of.decide_at_us.is_none_or(|at_us| at_us <= due_us));
@@ -43,6 +43,14 @@ impl<B: Backend> Client<B> {
         // A server that pauses writes must not hold up the heartbeats.
         backend.transport().send_no_reply(batches.collect());
         due.iter().for_each(|(&server, of)| shared.epoch.settled(server, of.history_id));
+    }
+
+    /// Makes a decision that is due now, in a call that would otherwise have to doubt every result.
+    #[inline]
+    pub(super) async fn decide_epoch(&self) {
+        if self.backend.shared().epoch.is_undecided() {
+            Box::pin(self.update_epoch(self.backend.now_us())).await;
+        }
     }
 
     /// Whether an outdated server may lack invalidations.
