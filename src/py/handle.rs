@@ -112,6 +112,8 @@ use crate::values::lent::Entry;
 // `dict` lets a test patch a method of one instance.
 #[pyclass(frozen, subclass, weakref, dict, generic, module = "distributed_consistent_cache")]
 pub(super) struct Cache {
+    /// Always true. CPython 3.11 creates the instance's dict while these fields are still zero, which can start a collection.
+    pub(super) is_initialised: bool,
     pub(super) engine: Option<Engine>,
     pub(super) format: Format,
     pub(super) codec: Arc<ValueCodec>,
@@ -177,6 +179,7 @@ impl Cache {
         Ok(Self {
             engine: Some(engine),
             format,
+            is_initialised: true,
             codec,
             hot,
             copies,

@@ -38,6 +38,19 @@ def test_a_method_of_one_cache_can_be_replaced_in_a_test() -> None:
         assert cache.get("key") == (None, -1)
 
 
+def test_collection_during_the_creation_of_a_cache_does_not_crash() -> None:
+    thresholds, kept = gc.get_threshold(), []
+    try:
+        for allocations in range(1, 40):
+            gc.set_threshold(allocations)
+            for _ in range(10):
+                # With no free dict left, the instance's own is an allocation that counts.
+                kept.append([{} for _ in range(90)])
+                assert len(Cache(1, gossip_interval=None)) == 0
+    finally:
+        gc.set_threshold(*thresholds)
+
+
 def test_what_a_cache_of_the_users_own_class_holds_is_collected_with_it() -> None:
     class Held:
         pass

@@ -94,6 +94,9 @@ impl Cache {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        if !self.is_initialised {
+            return Ok(());
+        }
         self.format.traverse(&visit)?;
         visit.call(&self.miss)?;
         self.usable_hot().map_or(Ok(()), |hot| hot.traverse(&visit))?;
