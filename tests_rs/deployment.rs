@@ -142,6 +142,11 @@ fn quarantine_covers_a_slot_that_migrated_during_the_outage() {
 }
 
 #[test]
+fn failed_write_of_an_inner_key_invalidates_the_outer_results() {
+    passes_in_full(&[13_244, 14_561, 14_662, 18_077, 18_744]);
+}
+
+#[test]
 fn migrating_metadata_key_starts_no_quarantine() {
     passes_in_full(&[6_752, 14_205]);
 }

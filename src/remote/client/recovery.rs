@@ -94,13 +94,17 @@ impl<B: Backend> Client<B> {
             Err(_) => false,
         };
         if is_acknowledged {
-            self.backend.shared().journal.acknowledged(
-                write.key.bytes(),
-                invalidation,
-                kept(),
-                losses,
-                self.backend.now_us(),
-            );
+            let journal = &self.backend.shared().journal;
+            // A fill or an `add` can take the place of a failed write, but does not delete the key's marker as that would have.
+            if journal.has_work()
+                && !writes::invalidates(write, options)
+                && !write.key.bytes().starts_with(marker::TAG)
+                && !journal.pending_of(write.key.bytes()).is_empty()
+            {
+                let any = Invalidation::RemoveOther { written_ms: u64::MAX, known: None };
+                self.retry_later(Key::stored(&self.backend.key_marker(write.key)), any, None);
+            }
+            journal.acknowledged(write.key.bytes(), invalidation, kept(), losses, self.backend.now_us());
         }
     }
 
@@ -191,12 +195,13 @@ impl<B: Backend> Client<B> {
     async fn repeat_batch(&self, keys: &[Key<'_>], batch: &[&Pending], failing: &mut NodeSet) {
         let (backend, journal) = (&self.backend, &self.backend.shared().journal);
         let (losses, mut removes, mut puts, mut since_ms) = (journal.losses(), Vec::new(), Vec::new(), u64::MAX);
+        let (mut done, mut rejected) = (Vec::new(), Vec::new());
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
             let newest = newest_of(&replicas);
             let tombstone = tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
             match (tombstone, newest.and_then(|held| Some((held, pending.overwrite_of(held, backend.last_clear())?)))) {
                 (None, _) => drop(failing.insert(backend.first_owner(key))),
-                (Some(None), _) => journal.repeated(key.bytes(), pending, None, losses, backend.now_us()),
+                (Some(None), _) => done.push((key, pending, None)),
                 (Some(Some(_)), Some((held, Record { header, value }))) => {
                     // Dated back, so that a clear which this client does not know yet covers it too.
                     since_ms = since_ms.min(held.written_ms).min(header.written_ms);
@@ -209,7 +214,6 @@ impl<B: Backend> Client<B> {
         let is_reachable = |key: &Key<'_>| !failing.contains(backend.first_owner(*key));
         let used: Vec<_> =
             keys.iter().copied().filter(|key| !key.bytes().starts_with(marker::TAG)).filter(is_reachable).collect();
-        let mut rejected = Vec::new();
         for (all, since_ms) in [(removes, None), (puts, Some(since_ms))] {
             let (writes, batch): (Vec<_>, Vec<_>) = all.into_iter().unzip();
             if writes.is_empty() {
@@ -226,15 +230,17 @@ impl<B: Backend> Client<B> {
                     Ok(WriteOutcome { newest: false, .. }) if tombstone.is_none() => {
                         rejected.push((write.key, pending))
                     }
-                    Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => {
-                        journal.repeated(write.key.bytes(), pending, tombstone, losses, backend.now_us());
-                    }
+                    Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => done.push((write.key, pending, tombstone)),
                     Err(_) => drop(failing.insert(backend.first_owner(write.key))),
                 }
             }
         }
         if !used.is_empty() {
             Box::pin(self.invalidate_dependents(&used)).await;
+        }
+        // Only now, because a pending invalidation also hides its key's marker.
+        for (key, pending, tombstone) in done {
+            journal.repeated(key.bytes(), pending, tombstone, losses, backend.now_us());
         }
         let (keys, batch): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
         if keys.is_empty() {

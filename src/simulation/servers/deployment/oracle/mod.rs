@@ -343,7 +343,10 @@ impl Oracle {
         // failover or a replay brings back.
         let lost_us = self.losses.lost_us(put.span, self.range(key).shards);
         let is_evicted = self.losses.is_evicted_since(key, put.span.began_us);
-        let is_unseen = |newer: &Entry| is_evicted || lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
+        // Nor can a marker show that it is younger than a row from a faster clock that has failed over.
+        let is_misdated = key.starts_with(b"row ") && self.failed_over != 0;
+        let is_unseen =
+            |newer: &Entry| is_evicted || is_misdated || lost_us.is_some_and(|lost_us| lost_us <= newer.span.ended_us);
         // A put that raised leaves a stored value that it cannot show to be older, as with plain Redis.
         let is_cautious = |newer: &Entry| {
             (newer.change, newer.outcome) == (Change::Put, Outcome::Failed)
