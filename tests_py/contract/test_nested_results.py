@@ -22,19 +22,19 @@ class Shop:
         view = AsyncCache(cache) if is_async else cache
         space, sync_space = view.namespace("shop").namespace("eu"), cache.namespace("shop").namespace("eu")
 
-        def load(product):
+        def fetch(product):
             return self.prices[product]
 
-        async def load_async(product):
-            return load(product)
+        async def fetch_async(product):
+            return fetch(product)
 
-        price = cache.memoize(ttl=ttl, tags=lambda product: [f"product:{product}"])(load_async if is_async else load)
+        price = cache.memoize(ttl=ttl, tags=lambda product: [f"product:{product}"])(fetch_async if is_async else fetch)
 
         def by_key(where):
-            return lambda product: where.get_or_compute(product, lambda: load(product), ttl=ttl)
+            return lambda product: where.get_or_compute(product, lambda: fetch(product), ttl=ttl)
 
         def in_batch(product):
-            return view.get_or_compute_many([product], lambda keys: {key: load(key) for key in keys}, ttl=ttl)
+            return view.get_or_compute_many([product], lambda keys: {key: fetch(key) for key in keys}, ttl=ttl)
 
         self.price, invalidate = {
             "invalidate": (price, price.invalidate),
@@ -293,8 +293,8 @@ def test_key_markers_are_not_listed_or_counted(cache):
 @pytest.mark.parametrize(
     ("way", "named"),
     [
-        ("invalidate", "load"),
-        ("invalidate_all", "load"),
+        ("invalidate", "fetch"),
+        ("invalidate_all", "fetch"),
         ("clear_tag", 'the tag "product:tea"'),
         ("put", 'depends on "tea"'),
         ("namespace clear", 'the namespace "eu"'),

@@ -26,7 +26,7 @@ def test_connecting_scans_nothing_and_stores_no_address(start):
         assert cache.sync().converged
     assert "scan" not in calls(server)
     assert set(server.ask("KEYS", "*")) == {b"other", b"dcc:~ledger"}
-    assert set(server.ask("HKEYS", "dcc:~ledger")) == {b"sweep", b"epoch"}
+    assert set(server.ask("HKEYS", "dcc:~ledger")) == {b"sweep", b"epoch", b"quarantine"}
     assert re.fullmatch(rb"0 0,\d+:0", b",".join(server.ask("HMGET", "dcc:~ledger", "sweep", "epoch")))
 
 

@@ -23,9 +23,8 @@ use crate::values::ValueCodec;
 
 /// Whether an argument is a URL or a list of them. Its text stays out of the error, because it may hold a password.
 fn may_be_urls(given: &Bound<'_, PyAny>) -> bool {
-    let is_url = |one: &Bound<'_, PyAny>| {
-        one.cast::<PyString>().is_ok_and(|text| text.to_string_lossy().trim().parse::<f64>().is_err())
-    };
+    let is_url =
+        |one: &Bound<'_, PyAny>| one.cast::<PyString>().is_ok_and(|text| text.to_string_lossy().contains([':', '/']));
     let is_list = given.is_exact_instance_of::<PyList>() || given.is_exact_instance_of::<PyTuple>();
     is_url(given) || is_list && given.get_item(0).is_ok_and(|first| is_url(&first))
 }
