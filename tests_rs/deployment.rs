@@ -137,7 +137,7 @@ fn failed_put_removes_no_stored_value() {
 }
 
 #[test]
-fn quarantine_covers_a_slot_that_migrated_during_the_outage() {
+fn result_is_read_again_if_its_batch_has_waited_for_a_quarantine() {
     passes_in_full(&[7_804]);
 }
 

@@ -129,11 +129,9 @@ impl Servers {
         for quarantine in &mut self.quarantined {
             quarantine.server.take_if(|(server, name)| *server == now.server && *name != now.name);
         }
-        // A slot may have migrated since the last heartbeat.
-        let earlier_slots = self.known.get(&now.name).into_iter().flat_map(|known| &known.last.slots);
         self.quarantined.extend(new.map(|(before_us, until_us)| Quarantine {
             server: Some((now.server, Arc::clone(&now.name))),
-            slots: now.slots.iter().chain(earlier_slots).cloned().collect(),
+            slots: now.slots.clone(),
             before_us,
             until_us,
         }));

@@ -37,6 +37,9 @@ pub enum Invalidation {
 }
 
 impl Invalidation {
+    /// Whatever the key holds.
+    pub const REMOVE_ANY: Self = Self::RemoveOther { written_ms: u64::MAX, known: None };
+
     /// The timestamp of the tombstone that applies it to a key with the record `held`. `None` if there is nothing to do.
     /// A record from before the call can be dated up to `spread_us` after it.
     pub fn tombstone(self, held: Option<Header>, spread_us: u64) -> Option<Timestamp> {

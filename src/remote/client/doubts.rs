@@ -5,6 +5,7 @@ use crate::model::error::Error;
 use crate::model::hybrid_clock::was_of_clock;
 use crate::model::key::Key;
 use crate::model::marker;
+use crate::remote::backend::invalidation::Invalidation;
 use crate::remote::backend::journal::Pending;
 use crate::remote::backend::{Backend, Fetch, Lookup, ReadOutcome, WriteOptions};
 use crate::remote::protocol::record::{Header, Record};
@@ -57,7 +58,16 @@ impl<B: Backend> Client<B> {
     /// no longer be pending when the old record arrives.
     fn pending_of(&self, keys: &[Key<'_>]) -> Vec<Vec<Pending>> {
         let journal = &self.backend.shared().journal;
-        if journal.has_work() { keys.iter().map(|key| journal.pending_of(key.bytes())).collect() } else { Vec::new() }
+        if journal.has_work() { keys.iter().map(|&key| self.pending_for(key)).collect() } else { Vec::new() }
+    }
+
+    /// A key's pending invalidations. The retry of a key's write will also delete its marker.
+    fn pending_for(&self, key: Key<'_>) -> Vec<Pending> {
+        let journal = &self.backend.shared().journal;
+        if marker::key_of(key.bytes()).is_some_and(|used| !journal.pending_of(used).is_empty()) {
+            return vec![Pending { invalidation: Invalidation::REMOVE_ANY, is_replay: false, kept: None }];
+        }
+        journal.pending_of(key.bytes())
     }
 
     /// Replaces each hit that a pending invalidation covers with what the servers will hold after it.
@@ -87,8 +97,10 @@ impl<B: Backend> Client<B> {
             header_of(&outcomes[*at])
                 .is_some_and(|of| !is_expendable(keys[*at], of) && self.is_quarantined(keys[*at], of))
         };
-        let waiting: Vec<usize> = (0..outcomes.len()).filter(waits).collect();
-        if waiting.is_empty() {
+        // Results do not wait, but must not pass for good because others have waited.
+        let is_suspect = |at: &usize| header_of(&outcomes[*at]).is_some_and(|of| self.is_quarantined(keys[*at], of));
+        let waiting: Vec<usize> = (0..outcomes.len()).filter(is_suspect).collect();
+        if !waiting.iter().any(waits) {
             return;
         }
         while waiting.iter().any(waits) && backend.now_us() < until_us && !backend.shared().is_closed() {
@@ -158,17 +170,13 @@ impl<B: Backend> Client<B> {
     pub(super) fn is_hidden(&self, key: Key<'_>, header: Header) -> bool {
         let shared = self.backend.shared();
         shared.journal.needs_clear()
-            || self.is_covered(&shared.journal.pending_of(key.bytes()), header)
+            || self.is_covered(&self.pending_for(key), header)
             || is_expendable(key, header) && self.doubt(key, header).is_some()
     }
 
     /// Why a record must count as a miss, if it may be stale.
     fn doubt(&self, key: Key<'_>, header: Header) -> Option<Miss> {
         if self.backend.shared().journal.needs_clear() {
-            return Some(Miss::Removed);
-        }
-        // The retry of a key's write will delete its marker.
-        if marker::key_of(key.bytes()).is_some_and(|used| !self.backend.shared().journal.pending_of(used).is_empty()) {
             return Some(Miss::Removed);
         }
         self.is_quarantined(key, header).then_some(Miss::ServerDown)

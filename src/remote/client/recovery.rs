@@ -101,7 +101,7 @@ impl<B: Backend> Client<B> {
                 && !write.key.bytes().starts_with(marker::TAG)
                 && !journal.pending_of(write.key.bytes()).is_empty()
             {
-                let any = Invalidation::RemoveOther { written_ms: u64::MAX, known: None };
+                let any = Invalidation::REMOVE_ANY;
                 self.retry_later(Key::stored(&self.backend.key_marker(write.key)), any, None);
             }
             journal.acknowledged(write.key.bytes(), invalidation, kept(), losses, self.backend.now_us());
@@ -112,10 +112,9 @@ impl<B: Backend> Client<B> {
     fn invalidation_for(&self, timestamp: Timestamp, by_clock: bool, digest: Option<u64>) -> Invalidation {
         match (by_clock, digest) {
             // This process's own clock may be wrong by hours. Its timestamp would remove nothing, or block later puts.
-            (true, _) if !self.backend.shared().clock.is_plausible(timestamp, self.backend.now_us()) => digest
-                .map_or(Invalidation::RemoveOther { written_ms: u64::MAX, known: None }, |_| {
-                    Invalidation::RemoveResult
-                }),
+            (true, _) if !self.backend.shared().clock.is_plausible(timestamp, self.backend.now_us()) => {
+                digest.map_or(Invalidation::REMOVE_ANY, |_| Invalidation::RemoveResult)
+            }
             (true, Some(digest)) => Invalidation::PutCurrent { timestamp, digest },
             (false, Some(digest)) => Invalidation::Put(timestamp, digest),
             // Without a reply, it is unknown which unit the key's timestamps have.

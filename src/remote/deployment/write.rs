@@ -163,7 +163,7 @@ impl<T: Transport> Deployment<T> {
         let replies = self.route(deletions.clone(), Mode::Plain).await;
         for (deletion, reply) in deletions.iter().zip(replies) {
             if let (Request::Delete(marker), Err(_)) = (deletion, reply.response) {
-                let invalidation = Invalidation::RemoveOther { written_ms: u64::MAX, known: None };
+                let invalidation = Invalidation::REMOVE_ANY;
                 self.shared.journal.failed(marker, invalidation, None);
             }
         }

@@ -354,6 +354,10 @@ impl Oracle {
                 && key != MARKER
         };
         let margin_us = |newer: &Entry| match is_cautious(newer) {
+            // It does not stop a running refresh of that value either.
+            false if newer.change == Change::Put && newer.is_undated && put.returned_us > newer.span.ended_us => {
+                read.ended_us
+            }
             true if newer.is_undated => read.ended_us,
             true => self.skew_us + TIMEOUT_US,
             false if is_unseen(newer) => self.skew_us,
