@@ -143,3 +143,13 @@ def test_the_workers_of_the_example_share_reports_and_sessions(tmp_path: Path) -
         wait_until(several_have_answered, seconds=60)
         assert len({answer["report"]["made_by"] for answer in answers}) == 1, output.read_text()
         assert [answer["visits"] for answer in answers] == list(range(1, len(answers) + 1))
+
+
+@pytest.mark.parametrize("method", ["set", "add"])
+def test_value_under_a_key_prefix_lives_as_long_as_its_timeout(method: str) -> None:
+    clock = ManualClock()
+    cache = Cache(f"lifetime of {method}", key_prefix="shop", clock=clock)
+    assert cache.get("key") is None
+    assert getattr(cache, method)("key", "value", 86_400)
+    clock.advance(86_000)
+    assert cache.get("key") == "value"

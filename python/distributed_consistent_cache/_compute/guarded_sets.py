@@ -127,8 +127,7 @@ class GuardedCalls:
         if not self._names:
             return ROOT
         path = await find_path(self._driver, self._names, purpose)
-        for marker in path.markers:
-            await markers.outlast(self._driver, marker, None if ttl is None else _seconds("ttl", ttl))
+        await markers.outlast(self._driver, path.markers, None if ttl is None else _seconds("ttl", ttl))
         return path
 
 

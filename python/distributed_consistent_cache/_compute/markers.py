@@ -21,7 +21,7 @@ from .._transactions.state import open_for, repeat_at_end, suspended
 from . import single_trip
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
 
     from .._core import _Fill
     from .driver import Driver
@@ -68,7 +68,9 @@ def fits_stamp(key: str) -> bool:
     return len(key.encode(errors="surrogatepass")) < _TAG_BYTES_MAX
 
 
-async def outlast(driver: Driver, keys: Sequence[str], ttl: float | None, fill: _Fill | None = None) -> None:
+async def outlast(
+    driver: Driver, keys: list[str] | tuple[str, ...], ttl: float | None, fill: _Fill | None = None
+) -> None:
     """Make markers outlive a value that is about to be stored with this TTL. None is the cache's default.
 
     fill: the value's. It may take the markers' new TTL along, which saves round trips.
