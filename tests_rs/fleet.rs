@@ -545,8 +545,10 @@ const ONCE_BROKEN: [u64; 21] = [
 
 #[test]
 fn seeds_violate_no_invariant_and_are_deterministic() {
-    for (seed, workload) in
-        (0..300).map(|seed| (seed, Workload::Full)).chain(ONCE_BROKEN.map(|seed| (seed, Workload::Basic)))
+    for (seed, workload) in (0..300)
+        .chain([3_383])
+        .map(|seed| (seed, Workload::Full))
+        .chain(ONCE_BROKEN.map(|seed| (seed, Workload::Basic)))
     {
         match fleet::run(seed, workload) {
             Ok(counts) if seed % 50 == 0 => assert_eq!(fleet::run(seed, workload), Ok(counts), "seed {seed} diverged"),

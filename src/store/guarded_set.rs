@@ -112,7 +112,10 @@ impl History {
     pub fn beats(&self, missed: Timestamp, is_add: bool) -> bool {
         // A cache without guarded sets leaves only the key's own tombstone.
         let is_removed = self.last.is_some_and(|last| last.kind() == Kind::Remove && last.timestamp >= missed);
-        let is_released = self.released >= Some(missed);
+        // A fleet dates the tombstone after the record, and the miss can fall in between.
+        let is_of_release =
+            |at: Timestamp| self.last.is_some_and(|last| last.timestamp.get() <= at.get() + SLOW_READ_US);
+        let is_released = self.released.is_some_and(|at| at >= missed || is_add && is_of_release(at));
         self.invalidated >= Some(missed) || if is_add { is_removed && !is_released } else { is_removed || is_released }
     }
 }
