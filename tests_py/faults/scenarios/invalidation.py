@@ -267,19 +267,29 @@ def run(set_up, faults, settings, *, life=None, keeps_results=False, is_nested=F
         ended = time.monotonic()
         load.history.update()
         load.ask("ping")
-        report = _judge(load, ended)
+        report = _judge(load, ended, writers_exit=life == "exiting")
         with Cache.connect(url, timeout=20, **OPTIONS) as cache:
             kept = report.figures["idle results kept"] = len(cache.get_many(IDLE_RESULTS)) / len(IDLE_RESULTS)
         report.expect(kept >= 0.99 or not keeps_results, "the fault has emptied the cache")
         return report
 
 
-def _judge(load, ended):
+def _is_stored_value(read, calls):
+    """Whether a read has found what a writer had put, and not a computed result."""
+    writes = (call for call in calls if call.action != "read" and (call.key, call.rank) == (read.key, read.rank))
+    return read.key.startswith("put:") and any(write.began <= read.computed_at <= write.ended for write in writes)
+
+
+def _judge(load, ended, writers_exit):
     def hit_rate(reads):
         return round(sum(read.is_hit for read in reads) / max(1, len(reads)), 2)
 
     oracle = Oracle(load.history.calls)
-    report = Report(load, oracle)
+    # As on plain Redis, a stored value comes back with old data if the process that overwrote it has ended.
+    stale = [of.subject for of in oracle.violations() if writers_exit and of.rule == "stale"]
+    stored = [read for read in stale if _is_stored_value(read, oracle.calls)]
+    report = Report(load, Oracle([call for call in oracle.calls if call not in stored]))
+    report.figures["old stored values read"] = len(stored)
     rates = {kind: hit_rate([read for read in oracle.reads if read.key.startswith(f"{kind}:")]) for kind in KINDS}
     final_rate = hit_rate([read for read in oracle.reads if read.began > ended - FINAL_SECONDS])
     report.figures["hit rate"] = f"{min(rates.values())} to {max(rates.values())} by kind, {final_rate} at the end"
