@@ -64,8 +64,8 @@ nav:
           - reference/simulation.md
   - Internals:
       - testing.md
-      - reliability.md
-      - fleet-rules.md
+      - source/src/embedded/rules.md
+      - source/src/remote/fleet/rules.md
       - Source map: source/src/README.md
 theme:
   name: material

@@ -1,4 +1,4 @@
-//! Rules of `docs/fleet-rules.md` that few seeds exercise. Each has its own test, on modelled servers.
+//! Rules of `src/remote/fleet/rules.md` that few seeds exercise. Each has its own test, on modelled servers.
 
 use std::time::Duration;
 

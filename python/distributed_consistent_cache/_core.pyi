@@ -532,7 +532,9 @@ class Cache(Generic[_Value]):
         NoLiveNodeError, MemoryError, ValueError, TypeError or
         OverflowError, and nothing was written. Raises QuorumError if too
         few owners have the write. If servers fail a put or a remove, it is
-        retried when they are back, and this process already reads its outcome.
+        retried when they are back, and this process no longer reads the old
+        value. The retry of a value above 16 KiB only deletes the old one. A
+        put is not retried if this process has never reached a server.
 
         >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
         True
@@ -2834,9 +2836,8 @@ class Violation:
         """The seed of the failing run."""
     @property
     def invariant(self) -> str:
-        """The invariant: "I1" to "I21" in docs/reliability.md; "F1" to "F7" for a
-        fleet, in docs/fleet-rules.md; "D1" to "D8" for a deployment, in
-        docs/testing.md; or "a panic".
+        """The invariant: "I1" to "I21" for nodes, "F1" to "F7" for a fleet,
+        "D1" to "D8" for a deployment, or "a panic". See docs/testing.md.
         """
     @property
     def at_seconds(self) -> float:

@@ -126,9 +126,11 @@ def test_the_reference_shows_examples_as_code_and_aliases_by_their_documented_na
     assert ("language-pycon" in text, "<blockquote>" in text, ">_Seconds<" in text) == (True, False, False)
 
 
-@pytest.mark.parametrize(("name", "last"), [("reliability", 18), ("fleet-rules", 22)])
+@pytest.mark.parametrize(("name", "last"), [("embedded", 18), ("remote/fleet", 22)])
 def test_every_rule_number_is_a_heading(site: Path, name: str, last: int) -> None:
-    numbers = re.findall(r"<h3[^>]*>Rule (\d+):", (site / f"{name}.html").read_text(encoding="utf-8"))
+    text = (site / "source" / "src" / name / "rules.html").read_text(encoding="utf-8")
+    assert "<p>|" not in text
+    numbers = re.findall(r"<h3[^>]*>Rule (\d+):", text)
     assert len(numbers) >= last
     assert numbers == [str(number) for number in range(1, len(numbers) + 1)]
 

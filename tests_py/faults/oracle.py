@@ -1,6 +1,6 @@
 """Judges the calls of a run. No verdict depends on the speed of the machine.
 
-    rule          F1 to F5 are the invariants of docs/fleet-rules.md
+    rule          F1 to F5 are the invariants of src/remote/fleet/rules.md
     invented      F1: a value that is read was put under that key before the read ended
     stale         F2: a read is not older than a write that returned more than `staleness` before it began
     own write     on one primary, a read is not older than an earlier write of the same client

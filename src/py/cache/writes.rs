@@ -39,7 +39,9 @@ impl Cache {
     /// NoLiveNodeError, MemoryError, ValueError, TypeError or
     /// OverflowError, and nothing was written. Raises QuorumError if too
     /// few owners have the write. If servers fail a put or a remove, it is
-    /// retried when they are back, and this process already reads its outcome.
+    /// retried when they are back, and this process no longer reads the old
+    /// value. The retry of a value above 16 KiB only deletes the old one. A
+    /// put is not retried if this process has never reached a server.
     ///
     /// >>> cache.put("user:1", {"name": "Ada"}, timestamp=1)
     /// True

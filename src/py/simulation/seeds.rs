@@ -234,9 +234,8 @@ fn options(nodes: Option<&Bound<'_, PyAny>>, replicas: Option<&Bound<'_, PyAny>>
 pub(crate) struct Violation {
     /// The seed of the failing run.
     seed: u64,
-    /// The invariant: "I1" to "I21" in docs/reliability.md; "F1" to "F7" for a
-    /// fleet, in docs/fleet-rules.md; "D1" to "D8" for a deployment, in
-    /// docs/testing.md; or "a panic".
+    /// The invariant: "I1" to "I21" for nodes, "F1" to "F7" for a fleet,
+    /// "D1" to "D8" for a deployment, or "a panic". See docs/testing.md.
     invariant: &'static str,
     /// When it was seen, in seconds of virtual time.
     at_seconds: f64,

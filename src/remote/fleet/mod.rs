@@ -1,5 +1,5 @@
 //! The fleet backend: one cache over independent servers, replicated by the clients on a consistent-hash ring.
-//! Its rules are in `docs/fleet-rules.md`.
+//! Its rules are in `src/remote/fleet/rules.md`.
 //!
 //! ```text
 //!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second

@@ -1,4 +1,4 @@
-//! The oracle for in-process nodes: it knows the whole history, and checks the invariants of `docs/reliability.md`.
+//! The oracle for in-process nodes: it knows the whole history, and checks the invariants of `src/embedded/rules.md`.
 //! ```text
 //!   every write that was ever accepted          everything that each incarnation of each node ever held
 //!                  \                                   /

@@ -1,4 +1,4 @@
-//! The fleet's oracle: it sees inside every server, and checks the invariants of `docs/fleet-rules.md`.
+//! The fleet's oracle: it sees inside every server, and checks the invariants of `src/remote/fleet/rules.md`.
 //! ```text
 //!   acknowledged writes, and the servers that held them      the servers' data losses, and their times
 //!                 \                                              /
