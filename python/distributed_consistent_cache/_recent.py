@@ -100,12 +100,16 @@ def note_misses(cache: Cache[Any], names: Names, keys: Iterable[str], lost: Lost
 
 def note_read(cache: Cache[Any], names: Names, key: str, *, is_found: bool) -> None:
     """Record whether a read has found this key."""
-    (forget_misses if is_found else note_misses)(cache, names, [key])
+    if is_found:
+        forget_miss(cache, key, names)
+    else:
+        note_misses(cache, names, (key,))
 
 
 def note_reads(cache: Cache[Any], names: Names, keys: Collection[str], found: Collection[str]) -> None:
     """Record which of these keys a read has found."""
-    forget_misses(cache, names, found)
+    if _records.get() is not None:
+        forget_misses(cache, names, found)
     if len(found) < len(keys):
         note_misses(cache, names, (key for key in keys if key not in found))
 
@@ -122,10 +126,15 @@ def misses_among(cache: Cache[Any], names: Names, keys: Iterable[str]) -> dict[s
     return {key: miss.timestamp for key, miss in _find(cache, names, keys).items() if miss.lost is None}
 
 
-def lost_counter(cache: Cache[Any], key: str) -> LostCounter | None:
-    """Return the number that the caller's last call for this key has tried to store, if it has lost."""
-    miss = _find(cache, (), [key]).get(key)
-    return None if miss is None else miss.lost
+def miss_of(cache: Cache[Any], key: str) -> _Miss | None:
+    """Return the caller's miss of a key outside all namespaces."""
+    return None if (records := _records.get()) is None else records.misses.get((id(cache), (), key))
+
+
+def forget_miss(cache: Cache[Any], key: str, names: Names = ()) -> None:
+    """`forget_misses` for one key."""
+    if (records := _records.get()) is not None and (entry := (id(cache), names, key)) in records.misses:
+        _own().misses.pop(entry, None)
 
 
 def forget_misses(cache: Cache[Any], names: Names, keys: Iterable[str]) -> None:
@@ -158,13 +167,21 @@ def note_lock(cache: Cache[Any], names: Names, key: str, *, is_shared: bool) -> 
             _shared_locks[:] = {}, _shared_locks[0]
 
 
+def note_delete(cache: Cache[Any], names: Names, key: str) -> bool:
+    """Record that the caller deletes a key. Returns whether that releases a lock."""
+    entry, is_release = (id(cache), names, key), False
+    if (records := _records.get()) is not None and (entry in records.misses or entry in records.locks):
+        records = _own()
+        records.misses.pop(entry, None)
+        is_release = records.locks.pop(entry, False)
+    for table in _shared_locks:
+        is_release |= table.pop(entry, False)
+    return is_release
+
+
 def note_deletes(cache: Cache[Any], names: Names, keys: Collection[Any]) -> list[bool]:
-    """Record that the caller deletes these keys. Returns for each whether that releases a lock."""
-    forget_misses(cache, names, keys)
-    own = [_own().locks] if (records := _records.get()) is not None and records.locks else []
-    tables = [table for table in (*own, *_shared_locks) if table]
-    entries = ((id(cache), names, key if isinstance(key, str) else "") for key in keys)
-    return [sum(table.pop(entry, False) for table in tables) > 0 for entry in entries]
+    """`note_delete` for each key. The cache reports one that is not a str."""
+    return [isinstance(key, str) and note_delete(cache, names, key) for key in keys]
 
 
 def reset(*_: Any, **__: Any) -> None:

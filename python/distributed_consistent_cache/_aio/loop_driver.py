@@ -47,15 +47,21 @@ class LoopDriver:
         """Call a native method of the cache that takes an executor, and wait for its result."""
         answer: Any = method(*args, **kwargs, executor=self.native)
         while True:
-            if answer.number is not None:
-                await self._wait_for_reply(answer, answer.number)
+            if (number := answer.number) is not None:
+                try:
+                    await self._reply(number)
+                except BaseException:
+                    self._waiting.pop(number, None)
+                    self.native.leave(number)
+                    answer.discard()
+                    raise
             result: _Result | _Answer[Any] = answer.take()
             if not isinstance(result, _Answer):
                 return result
             # A bulk call has finished one batch; wait for the next.
             answer = result
 
-    async def _wait_for_reply(self, answer: _Answer[Any], number: int) -> None:
+    def _reply(self, number: int) -> Future[None]:
         loop = self.loop()
         assert loop is not None, "the loop is running"
         if not self._is_poll_scheduled:
@@ -63,13 +69,7 @@ class LoopDriver:
             self._is_poll_scheduled = True
             loop.call_soon(self._poll)
         self._waiting[number] = future = loop.create_future()
-        try:
-            await future
-        except BaseException:
-            self._waiting.pop(number, None)
-            self.native.leave(number)
-            answer.discard()
-            raise
+        return future
 
     def _poll(self) -> None:
         self._is_poll_scheduled = False

@@ -97,8 +97,9 @@ class Shared:
     def __init__(self, location: str | list[str], options: dict[str, Any]) -> None:
         self._location, self._options = location, options
         self._creation_lock = threading.Lock()
-        self._cache: Cache[Any] | None = None
-        self._async_cache: AsyncCache[Any] | None = None
+        # None until `cache` and `open_async_cache` have created them.
+        self.open_cache: Cache[Any] | None = None
+        self.async_cache: AsyncCache[Any] | None = None
         self._error, self._retry_at = CacheError(""), 0.0
         self._next_log_at: dict[str, float] = {}
         # The number of failed calls, by error type.
@@ -115,34 +116,26 @@ class Shared:
 
     def cache(self) -> Cache[Any]:
         """Return the cache. Raises CacheError if it cannot be created, ValueError or TypeError for a bad option."""
-        return self._cache or self._get_or_create()
-
-    def cache_if_open(self) -> Cache[Any] | None:
-        """Return the cache, or None if it has not been created."""
-        return self._cache
-
-    def async_cache(self) -> AsyncCache[Any] | None:
-        """Return the `AsyncCache`, or None if `open_async_cache` has not created it yet."""
-        return self._async_cache
+        return self.open_cache or self._get_or_create()
 
     def open_async_cache(self) -> AsyncCache[Any]:
         """Return the `AsyncCache`, creating it if needed. Blocks and raises as `cache` does."""
         cache = self.cache()
         with holding(self._creation_lock):
-            self._async_cache = self._async_cache or AsyncCache(cache)
-            return self._async_cache
+            self.async_cache = self.async_cache or AsyncCache(cache)
+            return self.async_cache
 
     def _get_or_create(self) -> Cache[Any]:
         with holding(self._creation_lock):
-            if self._cache is None:
+            if self.open_cache is None:
                 if time.monotonic() < self._retry_at:
                     raise self._error
                 try:
-                    self._cache = self._create()
+                    self.open_cache = self._create()
                 except CacheError as error:
                     self._error, self._retry_at = error, time.monotonic() + _INTERVAL_SECONDS
                     raise
-            return self._cache
+            return self.open_cache
 
     def _create(self) -> Cache[Any]:
         location, options = self._location, dict(self._options)

@@ -78,7 +78,7 @@ class Cache(BaseCache):
         return fallback
 
     def _note_reads(self, keys: Collection[str], found: Collection[str]) -> None:
-        if self._guards_sets and (cache := self._shared.cache_if_open()) is not None:
+        if self._guards_sets and (cache := self._shared.open_cache) is not None:
             _recent.note_reads(cache, self._names, keys, found)
 
     def _ttl(self, timeout: int | timedelta | None) -> float:

@@ -1,6 +1,7 @@
 """The backend class: Django's cache API and the extensions of django-redis.
 
-Most methods describe their operation as a `_Call`. `set` runs it on the `Cache`, and `aset` on the `AsyncCache`.
+Most methods describe their operation as a `Call`. `touch` runs it on the `Cache`, and `atouch` on the `AsyncCache`.
+The usual writes try `_direct.py` first.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import functools
 import inspect
 import time
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache, default_key_func
@@ -19,20 +20,22 @@ from django.db.models import Model, QuerySet
 from django.db.models.query import RawQuerySet
 from django.utils.module_loading import import_string
 
-from ... import _recent
+from ... import _core, _recent
 from ..._compute.dependencies import inheriting
 from ..._compute.get_or_compute import resume
 from ..._compute.refresh import may_hold
 from ..._compute.runner import run_async
 from ..._compute.sync_driver import SyncDriver, run_sync
-from ..._core import CacheError, SerializationError, _NoHit
+from ..._core import CacheError, SerializationError, ValueTooLargeError, _NoHit
 from ..._keys.key_function import expect_made_keys, record, recording
 from ..._transactions.state import has_written
 from ..._transactions.view import own_put
-from .._shared import as_ttl
+from .._shared import TTL_MAX_SECONDS, as_ttl
+from . import _direct as direct
 from . import _guarded as guarded
 from . import _operations as operations
-from ._outages import get_after_miss, is_strict, is_strict_entry, run_strictly
+from ._operations import Call
+from ._outages import Failure, get_after_miss, is_strict, is_strict_entry, run_strictly
 from ._patterns import compile_pattern, escape
 from ._scans import delete_matching, scan
 from ._sessions import wrap_session_engine
@@ -42,7 +45,7 @@ from ._transactions import watch_connections
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 
-    from ... import AsyncCache, _core
+    from ... import AsyncCache
     from ..._compute.driver import Driver
     from .lock import Lock
 
@@ -53,19 +56,8 @@ _PLACEHOLDER: Final = "\0"
 _MISSED: Final = object()
 
 
-class _Call(NamedTuple):
-    """A function of `_operations`, its arguments after the cache, and the result if the cache fails."""
-
-    operation: Callable[..., Coroutine[Any, Any, Any]]
-    args: tuple[Any, ...]
-    fallback: Any = False
-
-    def on(self, cache: operations.AnyCache, key: object, *, raises: bool) -> Coroutine[Any, Any, Any]:
-        return run_strictly(cache, self.operation, self.args, key) if raises else self.operation(cache, *self.args)
-
-
-def _sync_method(build_call: Callable[..., _Call]) -> Callable[..., Any]:
-    """Turn a function that builds a `_Call` into a method that runs it."""
+def _sync_method(build_call: Callable[..., Call]) -> Callable[..., Any]:
+    """Turn a function that builds a `Call` into a method that runs it."""
 
     @functools.wraps(build_call)
     def method(self: Cache, *args: Any, **kwargs: Any) -> Any:
@@ -76,7 +68,7 @@ def _sync_method(build_call: Callable[..., _Call]) -> Callable[..., Any]:
 
 def _async_method(sync_method: Callable[..., Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
     """Return the async version of a method that `_sync_method` made."""
-    build_call: Callable[..., _Call] = sync_method.__wrapped__  # type: ignore[attr-defined]
+    build_call: Callable[..., Call] = sync_method.__wrapped__  # type: ignore[attr-defined]
 
     @functools.wraps(build_call)
     async def method(self: Cache, *args: Any, **kwargs: Any) -> Any:
@@ -147,31 +139,67 @@ class Cache(BaseCache):
 
     # ---- running a call
 
-    def _run(self, call: _Call, key: object = None) -> Any:
+    def _run(self, call: Call, key: object = None, first: Failure | None = None) -> Any:
         """Run a call. key: the caller's key, if the call has only one. It decides what an outage does."""
         raises = is_strict(key, by_default=self._is_strict)
+        if first is not None and not raises:
+            return self._fall_back(call, first.error, raises=False)
         try:
-            if self._blocking is None:
-                self._blocking = operations.Blocking(self._shared.cache())
-            return run_sync(call.on(self._blocking, key, raises=raises))
+            if (cache := self._blocking) is None:
+                cache = self._blocking = operations.Blocking(self._shared.cache())
+            return run_sync(run_strictly(cache, call, key, first) if raises else call.operation(cache, *call.args))
         except CacheError as error:
             return self._fall_back(call, error, raises=raises)
 
-    async def _run_async(self, call: _Call, key: object = None) -> Any:
+    async def _run_async(self, call: Call, key: object = None, first: Failure | None = None) -> Any:
         raises = is_strict(key, by_default=self._is_strict)
+        if first is not None and not raises:
+            return self._fall_back(call, first.error, raises=False)
         try:
-            return await call.on(self._shared.async_cache() or await self._open_async_cache(), key, raises=raises)
+            cache = self._shared.async_cache or await self._open_async_cache()
+            return await (run_strictly(cache, call, key, first) if raises else call.operation(cache, *call.args))
         except SynchronousOnlyOperation:
             # Pickling a queryset queries the database.
             return await sync_to_async(self._run, thread_sensitive=True)(call, key)
         except CacheError as error:
             return self._fall_back(call, error, raises=raises)
 
+    def _write(self, write: direct.Write, key: object, *args: Any) -> Any:
+        """Make a write directly, and run what is left of it. key: see `_run`. args: those of its operation."""
+        result, first = direct.UNTRIED, None
+        # Tracking changes the class of a cache.
+        if type(cache := self._shared.open_cache) is _core.Cache:
+            began = time.monotonic()
+            try:
+                result = write.blocking(cache, self._guards_sets, *args)
+            except ValueTooLargeError:
+                # The operation of a put removes the old value.
+                pass
+            except CacheError as error:
+                first = Failure(began, error)
+        if result is direct.UNTRIED:
+            result = Call(getattr(self._operations, write.operation), args, write.fallback)
+        return self._run(result, key, first) if type(result) is Call else result
+
+    async def _write_async(self, write: direct.Write, key: object, *args: Any) -> Any:
+        result, first, tasks = direct.UNTRIED, None, self._shared.async_cache
+        if tasks is not None and tasks._drivers is not None and type(tasks.cache) is _core.Cache:
+            began = time.monotonic()
+            try:
+                result = await write.awaited(tasks._drivers.current().call, tasks.cache, self._guards_sets, *args)
+            except (ValueTooLargeError, SynchronousOnlyOperation):
+                pass
+            except CacheError as error:
+                first = Failure(began, error)
+        if result is direct.UNTRIED:
+            result = Call(getattr(self._operations, write.operation), args, write.fallback)
+        return await self._run_async(result, key, first) if type(result) is Call else result
+
     async def _open_async_cache(self) -> AsyncCache[Any]:
         # Creating the cache may block.
         return await asyncio.to_thread(self._shared.open_async_cache)
 
-    def _fall_back(self, call: _Call, error: CacheError, *, raises: bool) -> Any:
+    def _fall_back(self, call: Call, error: CacheError, *, raises: bool) -> Any:
         if isinstance(error, SerializationError):
             # A value that cannot be pickled is the caller's mistake.
             raise error.__cause__ or error
@@ -203,7 +231,8 @@ class Cache(BaseCache):
 
     def _ttl(self, timeout: Any) -> float:
         """Convert a timeout to a TTL in seconds. 0 or less means that the value must not be stored."""
-        return as_ttl(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
+        given = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return given if type(given) is int and given <= TTL_MAX_SECONDS else as_ttl(given)
 
     # ---- Django's methods
 
@@ -212,7 +241,7 @@ class Cache(BaseCache):
         if (value := self._read(full_key)) is not _MISSED:
             return self._note_read(full_key, value, default) if _recent.has_misses() else value
         if is_strict(key, by_default=self._is_strict):
-            value = self._run(_Call(get_after_miss, (full_key, _MISSED)), key)
+            value = self._run(Call(get_after_miss, (full_key, _MISSED)), key)
         return self._note_read(full_key, value, default)
 
     async def aget(self, key: str, default: Any = None, version: int | None = None) -> Any:
@@ -220,18 +249,18 @@ class Cache(BaseCache):
         if (value := await self._read_async(full_key)) is not _MISSED:
             return self._note_read(full_key, value, default) if _recent.has_misses() else value
         if is_strict(key, by_default=self._is_strict):
-            value = await self._run_async(_Call(get_after_miss, (full_key, _MISSED)), key)
+            value = await self._run_async(Call(get_after_miss, (full_key, _MISSED)), key)
         return self._note_read(full_key, value, default)
 
     def _note_read(self, full_key: str, value: Any, default: Any) -> Any:
         """Record a hit or a miss for guarded sets, and return the result of `get`."""
-        if self._guards_sets and (cache := self._shared.cache_if_open()) is not None:
+        if self._guards_sets and (cache := self._shared.open_cache) is not None:
             _recent.note_read(cache, (), full_key, is_found=value is not _MISSED)
         return default if value is _MISSED else value
 
     def _forget_miss(self, full_key: str) -> None:
-        if _recent.has_misses() and (cache := self._shared.cache_if_open()) is not None:
-            _recent.forget_misses(cache, (), [full_key])
+        if (cache := self._shared.open_cache) is not None:
+            _recent.forget_miss(cache, full_key)
 
     def _read(self, full_key: str) -> Any:
         """Return a key's value, or `_MISSED` after a miss or a failure."""
@@ -243,7 +272,7 @@ class Cache(BaseCache):
 
     async def _read_async(self, full_key: str) -> Any:
         try:
-            cache = self._shared.async_cache() or await self._open_async_cache()
+            cache = self._shared.async_cache or await self._open_async_cache()
             return (await cache.get(full_key, _MISSED))[0]
         except SynchronousOnlyOperation:
             # Unpickling may query the database.
@@ -253,10 +282,9 @@ class Cache(BaseCache):
             return _MISSED
 
     @_sync_method
-    def has_key(self, key: str, version: int | None = None) -> _Call:
-        return _Call(self._operations.has_key, (self.make_and_validate_key(key, version=version),))
+    def has_key(self, key: str, version: int | None = None) -> Call:
+        return Call(self._operations.has_key, (self.make_and_validate_key(key, version=version),))
 
-    @_sync_method
     def set(
         self,
         key: str,
@@ -266,41 +294,66 @@ class Cache(BaseCache):
         *,
         nx: bool = False,
         xx: bool = False,
-    ) -> _Call:
+    ) -> Any:
         """Store a value, and return whether it was stored. nx: only if the key is absent. xx: only if it is present."""
-        if nx and xx:
+        if xx:
+            return self._run(self._replace(key, value, timeout, version, nx), key)
+        full_key = self.make_and_validate_key(key, version=version)
+        return self._write(direct.ADD if nx else direct.PUT, key, full_key, value, self._ttl(timeout))
+
+    async def aset(
+        self,
+        key: str,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> Any:
+        """See `set`."""
+        if xx:
+            return await self._run_async(self._replace(key, value, timeout, version, nx), key)
+        full_key = self.make_and_validate_key(key, version=version)
+        return await self._write_async(direct.ADD if nx else direct.PUT, key, full_key, value, self._ttl(timeout))
+
+    def _replace(self, key: str, value: Any, timeout: Any, version: int | None, nx: bool) -> Call:
+        if nx:
             raise ValueError("nx and xx exclude each other; nothing was stored")
-        operation = self._operations.add if nx else self._operations.replace if xx else self._operations.put
-        return _Call(operation, (self.make_and_validate_key(key, version=version), value, self._ttl(timeout)))
+        full_key = self.make_and_validate_key(key, version=version)
+        return Call(self._operations.replace, (full_key, value, self._ttl(timeout)))
+
+    def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        return self._write(direct.ADD, key, self.make_and_validate_key(key, version=version), value, self._ttl(timeout))
+
+    async def aadd(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
+        full_key = self.make_and_validate_key(key, version=version)
+        return await self._write_async(direct.ADD, key, full_key, value, self._ttl(timeout))
 
     @_sync_method
-    def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
-        return _Call(
-            self._operations.add, (self.make_and_validate_key(key, version=version), value, self._ttl(timeout))
-        )
+    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Call:
+        return Call(self._operations.touch, (self.make_and_validate_key(key, version=version), self._ttl(timeout)))
+
+    def delete(self, key: str, version: int | None = None) -> Any:
+        return self._write(direct.DELETE, key, self.make_and_validate_key(key, version=version))
+
+    async def adelete(self, key: str, version: int | None = None) -> Any:
+        return await self._write_async(direct.DELETE, key, self.make_and_validate_key(key, version=version))
 
     @_sync_method
-    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
-        return _Call(self._operations.touch, (self.make_and_validate_key(key, version=version), self._ttl(timeout)))
+    def get_many(self, keys: Iterable[str], version: int | None = None) -> Call:
+        return Call(self._operations.get_many, (self._names(keys, version),), {})
 
     @_sync_method
-    def delete(self, key: str, version: int | None = None) -> _Call:
-        return _Call(self._operations.delete, (self.make_and_validate_key(key, version=version),))
-
-    @_sync_method
-    def get_many(self, keys: Iterable[str], version: int | None = None) -> _Call:
-        return _Call(self._operations.get_many, (self._names(keys, version),), {})
-
-    @_sync_method
-    def set_many(self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> _Call:
+    def set_many(self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Call:
         names = self._names(data, version)
         items = {full_key: data[key] for full_key, key in names.items()}
-        return _Call(self._operations.put_many, (items, names, self._ttl(timeout)), list(data))
+        return Call(self._operations.put_many, (items, names, self._ttl(timeout)), list(data))
 
     @_sync_method
-    def delete_many(self, keys: Iterable[str], version: int | None = None) -> _Call:
+    def delete_many(self, keys: Iterable[str], version: int | None = None) -> Call:
         """Delete keys, and return how many were present. As in Django, the result is None without keys."""
-        return _Call(self._operations.delete_many, (self._names(keys, version),), 0)
+        return Call(self._operations.delete_many, (self._names(keys, version),), 0)
 
     def _names(self, keys: Iterable[str], version: int | None) -> dict[str, str]:
         """Return the keys by their full keys."""
@@ -312,8 +365,8 @@ class Cache(BaseCache):
         return {self.make_and_validate_key(key, version=version): key for key in keys}
 
     @_sync_method
-    def clear(self) -> _Call:
-        return _Call(operations.clear, (), None)
+    def clear(self) -> Call:
+        return Call(operations.clear, (), None)
 
     def close(self, **kwargs: Any) -> None:
         """Django calls this at the end of a request. The next one starts without its misses. Connections stay open."""
@@ -321,16 +374,15 @@ class Cache(BaseCache):
 
     def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
         """Add to a number atomically, keeping its TTL. Raises ValueError if it is absent, unless `ignore_key_check`."""
-        return _require_found(key, self._run(self._incr(key, delta, version, ignore_key_check)))
+        full_key = self.make_and_validate_key(key, version=version)
+        return _require_found(key, self._write(direct.INCR, None, full_key, delta, ignore_key_check))
 
     async def aincr(
         self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False
     ) -> int:
         """See `incr`."""
-        return _require_found(key, await self._run_async(self._incr(key, delta, version, ignore_key_check)))
-
-    def _incr(self, key: str, delta: int, version: int | None, creates: bool) -> _Call:
-        return _Call(self._operations.incr, (self.make_and_validate_key(key, version=version), delta, creates), None)
+        full_key = self.make_and_validate_key(key, version=version)
+        return _require_found(key, await self._write_async(direct.INCR, None, full_key, delta, ignore_key_check))
 
     def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
         """Move a value and its TTL to another version, and return that. Raises ValueError if it is absent."""
@@ -342,17 +394,17 @@ class Cache(BaseCache):
         call, new_version = self._incr_version(key, delta, version)
         return _require_found(key, new_version if await self._run_async(call) else None)
 
-    def _incr_version(self, key: str, delta: int, version: int | None) -> tuple[_Call, int]:
+    def _incr_version(self, key: str, delta: int, version: int | None) -> tuple[Call, int]:
         old = self.version if version is None else version
         keys = self.make_and_validate_key(key, version=old), self.make_key(key, version=old + delta)
-        return _Call(self._operations.rename, keys), old + delta
+        return Call(self._operations.rename, keys), old + delta
 
     def get_or_set(self, key: str, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         """Like Django's. A callable `default` has stampede protection: concurrent misses of one key call it once."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         self._forget_miss(full_key)
         if _is_constant(default):
-            return self._run(_Call(operations.get_or_add, (full_key, default, ttl), default), key)
+            return self._run(Call(operations.get_or_add, (full_key, default, ttl), default), key)
         factory = default if callable(default) else lambda: default
         try:
             cache = self._shared.cache()
@@ -374,9 +426,9 @@ class Cache(BaseCache):
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         self._forget_miss(full_key)
         if _is_constant(default):
-            return await self._run_async(_Call(operations.get_or_add, (full_key, default, ttl), default), key)
+            return await self._run_async(Call(operations.get_or_add, (full_key, default, ttl), default), key)
         found = await self._read_async(full_key)
-        cache = self._shared.async_cache()
+        cache = self._shared.async_cache
         is_bypassed = ttl > 0 and cache is not None and has_written(cache.cache) and not own_put(cache.cache, full_key)
         # A computation around this call does not learn of a plain read.
         is_nested = ttl > 0 and cache is not None and inheriting(cache.cache) and not own_put(cache.cache, full_key)
@@ -394,19 +446,19 @@ class Cache(BaseCache):
     # ---- the extensions of django-redis
 
     @_sync_method
-    def ttl(self, key: str, version: int | None = None) -> _Call:
+    def ttl(self, key: str, version: int | None = None) -> Call:
         """Return the remaining whole seconds: None without an expiry, and 0 for an absent key."""
-        return _Call(operations.remaining_seconds, (self.make_and_validate_key(key, version=version),), 0)
+        return Call(operations.remaining_seconds, (self.make_and_validate_key(key, version=version),), 0)
 
     @_sync_method
-    def pttl(self, key: str, version: int | None = None) -> _Call:
+    def pttl(self, key: str, version: int | None = None) -> Call:
         """Like `ttl`, in milliseconds."""
-        return _Call(operations.remaining_ms, (self.make_and_validate_key(key, version=version),), 0)
+        return Call(operations.remaining_ms, (self.make_and_validate_key(key, version=version),), 0)
 
     @_sync_method
-    def persist(self, key: str, version: int | None = None) -> _Call:
+    def persist(self, key: str, version: int | None = None) -> Call:
         """Remove a key's TTL. Returns whether it had one."""
-        return _Call(operations.persist, (self.make_and_validate_key(key, version=version),))
+        return Call(operations.persist, (self.make_and_validate_key(key, version=version),))
 
     def expire(self, key: str, timeout: Any, version: int | None = None) -> bool:
         """Set a key's TTL, in seconds or as a timedelta. Returns whether the key is present."""
@@ -434,7 +486,7 @@ class Cache(BaseCache):
         reverse = import_string(reverse) if isinstance(reverse, str) else reverse
         head, _, tail = self.make_key(_PLACEHOLDER, version=version).partition(_PLACEHOLDER)
         for batch in scan(self._shared, self._matcher(search, version, self.key_prefix), is_strict=self._is_strict):
-            for key in self._run(_Call(operations.present, (batch,), ())):
+            for key in self._run(Call(operations.present, (batch,), ())):
                 yield reverse(key) if reverse else key.removeprefix(head).removesuffix(tail)
 
     def delete_pattern(
@@ -444,7 +496,7 @@ class Cache(BaseCache):
         matches = self._matcher(pattern, version, self.key_prefix if prefix is None else prefix)
 
         def delete(keys: list[str]) -> Any:
-            return self._run(_Call(self._operations.delete_many, (keys,), 0))
+            return self._run(Call(self._operations.delete_many, (keys,), 0))
 
         return delete_matching(self._shared, matches, delete, is_strict=self._is_strict)
 
@@ -512,5 +564,5 @@ def _compute(
     return resume(driver, key, factory, no_hit, {"ttl": ttl}, takeover=_TAKEOVER_SECONDS)
 
 
-for _name in ("has_key", "set", "add", "touch", "delete", "get_many", "set_many", "delete_many", "clear"):
+for _name in ("has_key", "touch", "get_many", "set_many", "delete_many", "clear"):
     setattr(Cache, f"a{_name}", _async_method(getattr(Cache, _name)))

@@ -33,7 +33,7 @@ async def get_many(cache: AnyCache, names: Mapping[str, str]) -> dict[str, Any]:
 async def put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
-    if not _recent.has_misses():
+    if _recent.miss_of(cache.cache, key) is None:
         return await operations.put(cache, key, value, ttl)
     try:
         verdict = (await GuardedCalls(driver_of(cache)).decide({key: value}, ttl)).get(key, "unguarded")
@@ -41,10 +41,15 @@ async def put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
         # The plain call removes the old value, and raises this again.
         verdict = "unguarded"
     if verdict == "unguarded":
-        _recent.forget_misses(cache.cache, (), [key])
+        _recent.forget_miss(cache.cache, key)
         return await operations.put(cache, key, value, ttl)
     await _end_miss(cache, key, value, ttl, has_lost=verdict == "lost")
     return verdict == "stored"
+
+
+async def end_lost_put(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
+    await _end_miss(cache, key, value, ttl, has_lost=True)
+    return False
 
 
 async def _end_miss(cache: AnyCache, key: str, value: Any, ttl: float, *, has_lost: bool) -> None:
@@ -52,7 +57,7 @@ async def _end_miss(cache: AnyCache, key: str, value: Any, ttl: float, *, has_lo
     if has_lost and type(value) is int and not await operations.has_key(cache, key):
         _recent.note_misses(cache.cache, (), [key], _recent.LostCounter(value, ttl))
     else:
-        _recent.forget_misses(cache.cache, (), [key])
+        _recent.forget_miss(cache.cache, key)
 
 
 async def put_many(cache: AnyCache, items: Mapping[str, Any], names: Mapping[str, str], ttl: float) -> list[str]:
@@ -88,18 +93,18 @@ async def replace(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
     if is_replaced := await operations.replace(cache, key, value, ttl):
-        _recent.forget_misses(cache.cache, (), [key])
+        _recent.forget_miss(cache.cache, key)
     return is_replaced
 
 
 async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | None:
     total = await operations.incr(cache, key, delta, creates)
-    if total is None and (lost := _recent.lost_counter(cache.cache, key)):
+    if total is None and (miss := _recent.miss_of(cache.cache, key)) and (lost := miss.lost):
         # The caller has just created this counter, and does not expect an error.
         await operations.add(cache, key, lost.number, lost.ttl)
         total = await operations.incr(cache, key, delta, creates)
     if total is not None:
-        _recent.forget_misses(cache.cache, (), [key])
+        _recent.forget_miss(cache.cache, key)
     return total
 
 
@@ -107,7 +112,7 @@ async def touch(cache: AnyCache, key: str, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
     if is_present := await operations.touch(cache, key, ttl):
-        _recent.forget_misses(cache.cache, (), [key])
+        _recent.forget_miss(cache.cache, key)
     return is_present
 
 

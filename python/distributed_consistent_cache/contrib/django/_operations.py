@@ -22,7 +22,7 @@ from ..._transactions import view, writes
 from ..._transactions.state import suspended
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Mapping
+    from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 
     from ... import Cache
     from ..._compute.driver import Driver
@@ -52,6 +52,14 @@ class Blocking:
 AnyCache: TypeAlias = "AsyncCache[Any] | Blocking"
 
 
+class Call(NamedTuple):
+    """An operation, its arguments after the cache, and the result if the cache fails."""
+
+    operation: Callable[..., Coroutine[Any, Any, Any]]
+    args: tuple[Any, ...]
+    fallback: Any = False
+
+
 class Entry(NamedTuple):
     """What a read found. An unreadable entry is not present, but has a timestamp."""
 
@@ -71,7 +79,7 @@ def driver_of(cache: AnyCache) -> Driver:
     return AsyncDriver(cache) if isinstance(cache, AsyncCache) else cache.driver
 
 
-def _is_present(met: single_trip.Met) -> bool:
+def is_present(met: single_trip.Met) -> bool:
     return met[2] != MISS and not isinstance(met[1], SerializationError)
 
 
@@ -142,7 +150,7 @@ async def get_or_add(cache: AnyCache, key: str, value: Any, ttl: float) -> Any:
 async def _add(cache: AnyCache, key: str, value: Any, ttl: float) -> bool:
     if ttl > 0:
         met = await single_trip.add(driver_of(cache), key, value, ttl, decodes=True)
-        if met is not None and (met[0] or _is_present(met)):
+        if met is not None and (met[0] or is_present(met)):
             return met[0]
         if met is None and await cache.compare_and_put(key, value, MISS, ttl=ttl):
             return True
@@ -165,6 +173,11 @@ async def incr(cache: AnyCache, key: str, delta: int, creates: bool) -> int | No
     """Return the sum, or None for an absent key unless `creates` is set. The key keeps its remaining TTL."""
     if (counted := await single_trip.incr(driver_of(cache), key, delta, math.inf, creates=creates)) is not None:
         return counted[0]
+    return await incr_by_swap(cache, key, delta, creates)
+
+
+async def incr_by_swap(cache: AnyCache, key: str, delta: int, creates: bool) -> int | None:
+    """`incr` for a number that no server can add to."""
 
     async def attempt() -> tuple[int | None] | None:
         entry = await read(cache, key)
@@ -187,7 +200,7 @@ async def touch(cache: AnyCache, key: str, ttl: float) -> bool:
     if ttl <= 0:
         return await delete(cache, key)
     if (met := await single_trip.touch(driver_of(cache), key, ttl)) is not None:
-        return met[0] and _is_present(met)
+        return met[0] and is_present(met)
     return (await read(cache, key)).is_present and await cache.touch(key, ttl)
 
 
@@ -209,8 +222,8 @@ async def rename(cache: AnyCache, key: str, new_key: str) -> bool:
     return entry.is_present
 
 
-async def delete(cache: AnyCache, key: str) -> bool:
-    return bool(await delete_many(cache, [key]))
+async def delete(cache: AnyCache, key: str, releases: list[bool] | None = None) -> bool:
+    return bool(await delete_many(cache, [key], releases))
 
 
 async def delete_many(cache: AnyCache, keys: Collection[str], releases: list[bool] | None = None) -> int | None:
@@ -221,7 +234,7 @@ async def delete_many(cache: AnyCache, keys: Collection[str], releases: list[boo
     if not keys:
         return None
     if (all_met := await single_trip.remove(driver_of(cache), keys, releases)) is not None:
-        return sum(met[0] and _is_present(met) for met in all_met)
+        return sum(met[0] and is_present(met) for met in all_met)
     try:
         found = await cache.get_many(keys, on_error="return")
     finally:

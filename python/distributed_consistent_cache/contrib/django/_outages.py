@@ -11,18 +11,18 @@ from __future__ import annotations
 
 import functools
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django.conf import settings
 
-from ..._core import NoLiveNodeError
+from ..._core import CacheError, NoLiveNodeError
 from .._misses import UNREACHABLE, confirm_misses
 from . import _guarded as guarded
 from . import _operations as operations
 from ._sessions import SESSION_ENGINE, note_unreachable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Mapping
+    from collections.abc import Iterable, Mapping
 
 # Longer than a restart or a usual failover. A request can wait three times within a web server's usual 30 s.
 _WAIT_SECONDS: Final = 8.0
@@ -35,7 +35,10 @@ _CACHED_DB_PREFIX: Final = "django.contrib.sessions.cached_db"
 _PAGE_PREFIXES: Final = ("views.decorators.cache.", "template.cache.")
 
 # A second try would take the effect of the first for another caller's.
-_NOT_REPEATABLE: Final = (operations.add, operations.incr, operations.rename, guarded.add, guarded.incr, guarded.rename)
+_NOT_REPEATABLE: Final = (
+    *(operations.add, operations.incr, operations.incr_by_swap, operations.rename),
+    *(guarded.add, guarded.incr, guarded.rename),
+)
 # The calls with which Django creates a session. There is nothing to lose yet, so they do not wait.
 _CREATES_SESSION: Final = (operations.has_key, operations.add, guarded.has_key, guarded.add)
 
@@ -85,17 +88,25 @@ async def get_after_miss(cache: Confirming, key: str, default: Any) -> Any:
     return found[key][0] if found else default
 
 
-async def run_strictly(
-    cache: operations.AnyCache, operation: Callable[..., Coroutine[Any, Any, Any]], args: tuple[Any, ...], key: object
-) -> Any:
-    """Run an operation until its server answers. Raises its last error when the time is up."""
+class Failure(NamedTuple):
+    """The first try of a call, which the backend has made by itself."""
+
+    began: float
+    error: CacheError
+
+
+async def run_strictly(cache: operations.AnyCache, call: operations.Call, key: object, first: Failure | None) -> Any:
+    """Run a call until its server answers. Raises its last error when the time is up."""
+    operation, args, _ = call
     confirming = Confirming(cache)
     # After a QuorumError, the server may have applied the write.
     retry_on = NoLiveNodeError if operation in _NOT_REPEATABLE else UNREACHABLE
     seconds = 0.0 if operation in _CREATES_SESSION and _is_session(key) else _WAIT_SECONDS
-    began, slept = time.monotonic(), 0.0
+    began, slept = time.monotonic() if first is None else first.began, 0.0
     while True:
         try:
+            if first is not None:
+                raise first.error
             return await operation(confirming, *args)
         except retry_on as error:
             # A test may have frozen the clock.
@@ -103,4 +114,4 @@ async def run_strictly(
                 note_unreachable(error)
                 raise
         await confirming.driver.pause(_PAUSE_SECONDS)
-        slept += _PAUSE_SECONDS
+        first, slept = None, slept + _PAUSE_SECONDS
