@@ -4,6 +4,7 @@ CACHES = {"default": {"BACKEND": "distributed_consistent_cache.contrib.django.Ca
 """
 
 from ._backend import Cache
+from ._migration import Migration
 from ._tracking import track_transactions
 
-__all__ = ["Cache", "track_transactions"]
+__all__ = ["Cache", "Migration", "track_transactions"]

@@ -1,0 +1,184 @@
+"""The backend that a site runs while it moves from django-redis or Django's Redis backend to this cache.
+
+  workers of the old backend  <->  `Migration`, before the switch: uses the old cache, and copies writes to the new
+                                   `manage.py dccache_migrate` copies all entries, and switches
+  workers of `Cache`          <->  `Migration`, after the switch: uses the new cache, and copies writes to the old
+
+Invariant: workers that run together read and write the same cache first, so none misses a login or a delete of another.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from django.conf import settings
+from django.core.cache import caches
+from django.core.cache.backends.base import BaseCache, default_key_func
+
+from ..._core import CacheError
+from ._backend import Cache
+from ._mirror import NewStore, OldStore, copy_key
+from ._patterns import escape
+from ._redis_options import lower_case
+from ._settings import SettingsError, TrackedShared
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+_LOG: Final = logging.getLogger("distributed_consistent_cache")
+# Other processes learn of a clear within 2 s.
+_CLEAR_SECONDS: Final = 2.5
+_READS: Final = ("get", "get_many", "has_key", "ttl", "pttl", "keys", "iter_keys", "lock")
+# The methods that write one key, and the position of `version` among their arguments after the key.
+_WRITES: Final = {
+    **dict.fromkeys(("delete", "persist"), 0),
+    **dict.fromkeys(("touch", "incr", "decr", "expire", "pexpire", "expire_at", "pexpire_at"), 1),
+    **dict.fromkeys(("set", "add"), 2),
+}
+
+# The last known state of each switch, for an outage of the old server. Django creates a backend for each thread.
+_was_switched: dict[tuple[str, str], bool] = {}
+
+
+class Migration(BaseCache):
+    """A cache backend that moves a running site to `Cache` without losing sessions, counters or invalidations.
+
+    It takes the settings of `Cache`, and FROM: the alias of the old entry of CACHES, which uses django-redis or
+    Django's Redis backend. Calls go to the old cache until `manage.py dccache_migrate` has copied its entries, and then
+    to the new one. Each write is copied to the other cache. If that fails, a warning is logged.
+
+    Raises ImproperlyConfigured if FROM names no such entry, if the two entries make different keys, if the new cache
+    is private to each process, and with `track_transactions`.
+    """
+
+    def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
+        super().__init__(params)
+        self._alias = params.get("FROM", "")
+        self._new, self._old = Cache(location, params), _old_backend(self._alias)
+        self._prefix = str(lower_case(params.get("OPTIONS", {})).get("prefix", "dcc:"))
+        problem = f"the entry of CACHES that migrates from {self._alias!r} is invalid"
+        if any(getattr(self, name) != getattr(self._old, name) for name in ("key_prefix", "version", "key_func")):
+            raise SettingsError(f"{problem}: give it the KEY_PREFIX, VERSION and KEY_FUNCTION of that entry")
+        if not self._new._shared.is_multiprocess:
+            raise SettingsError(f"{problem}: its cache is private to each process. Set LOCATION to a server")
+        if isinstance(self._new._shared, TrackedShared):
+            raise SettingsError(f"{problem}: turn on track_transactions only after the migration")
+        try:
+            self._old_store = OldStore(self._old)
+        except (AttributeError, NotImplementedError) as error:
+            raise SettingsError(
+                f"{problem}: FROM must name an entry of django-redis or of Django's Redis backend, without sharding"
+            ) from error
+        # redis-py is optional, but the old backend needs it.
+        from redis import RedisError
+
+        self._errors = (CacheError, RedisError)
+
+    def _is_switched(self) -> bool:
+        switch = self._alias, self._prefix
+        try:
+            is_switched = _was_switched[switch] = self._old_store.is_switched(self._prefix)
+        except self._errors:
+            return _was_switched.get(switch, False)
+        return is_switched
+
+    def _write(self, call: Callable[[Any], Any], keys: Iterable[str]) -> Any:
+        """Run a call on the current backend, and copy these full keys to the other."""
+        is_switched = self._is_switched()
+        result = call(self._new if is_switched else self._old)
+        for key in keys:
+            self._copy(key, is_switched=is_switched)
+        return result
+
+    def _copy(self, key: str, *, is_switched: bool) -> None:
+        try:
+            old, new = self._old_store, NewStore(self._new._shared.cache())
+            copy_key(new if is_switched else old, old if is_switched else new, key)
+        except self._errors as error:
+            _LOG.warning(
+                "a write was not copied to the %s cache, which may have an older value: %s",
+                "old" if is_switched else "new",
+                error,
+            )
+
+    def set_many(self, data: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
+        keys = [self.make_key(key, _version(1, args, kwargs)) for key in data]
+        return self._write(lambda backend: backend.set_many(data, *args, **kwargs), keys)
+
+    def delete_many(self, keys: Iterable[str], version: int | None = None) -> Any:
+        keys = list(keys)
+        full_keys = [self.make_key(key, version) for key in keys]
+        return self._write(lambda backend: backend.delete_many(keys, version=version), full_keys)
+
+    def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> Any:
+        old = self.version if version is None else version
+        keys = self.make_key(key, old), self.make_key(key, old + delta)
+        return self._write(lambda backend: backend.incr_version(key, delta, version), keys)
+
+    def delete_pattern(self, *args: Any, **kwargs: Any) -> Any:
+        old, new = [backend.delete_pattern(*args, **kwargs) for backend in (self._old, self._new)]
+        return new if self._is_switched() else old
+
+    def clear(self) -> None:
+        self._old_store.clear()
+        self._new.clear()
+
+    def close(self, **kwargs: Any) -> None:
+        self._new.close(**kwargs)
+
+    def _copy_all(self) -> int:
+        # Nothing is known about the keys of a KEY_FUNCTION.
+        pattern = f"{escape(self.key_prefix)}:*" if self.key_func is default_key_func else "*"
+        new = NewStore(self._new._shared.cache())
+        # The new cache may be in the same database. Its records cannot be decoded, but its leases read as numbers.
+        keys = (key for key in self._old_store.scan(pattern) if not key.startswith(f"{self._prefix}~"))
+        return sum(copy_key(self._old_store, new, key) for key in keys if self._old_store.read(key))
+
+
+def switch(entries: Mapping[str, Migration]) -> dict[str, int]:
+    """Copy and switch the entries that have not switched yet. Returns the number of copied keys for each alias."""
+    waiting = {alias: entry for alias, entry in entries.items() if not entry._old_store.is_switched(entry._prefix)}
+    # Old workers did not copy their deletes. Entries may share a cache, so all are cleared before the first is filled.
+    for entry in waiting.values():
+        entry._new._shared.cache().clear()
+    if waiting:
+        time.sleep(_CLEAR_SECONDS)
+    copied = {alias: entry._copy_all() for alias, entry in waiting.items()}
+    for entry in waiting.values():
+        entry._old_store.set_switched(entry._prefix, is_switched=True)
+    return copied
+
+
+def switch_back(entries: Iterable[Migration]) -> None:
+    """Make the entries use their old caches again."""
+    for entry in entries:
+        entry._old_store.set_switched(entry._prefix, is_switched=False)
+
+
+def _old_backend(alias: str) -> Any:
+    if alias not in settings.CACHES or "FROM" in settings.CACHES[alias]:
+        raise SettingsError(
+            f"an entry of CACHES that uses Migration is invalid: its FROM is {alias!r}. "
+            "Keep the old entry in CACHES under another alias, and set FROM to that"
+        )
+    return caches[alias]
+
+
+def _version(position: int, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+    return args[position] if len(args) > position else kwargs.get("version")
+
+
+def _read(self: Migration, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    return getattr(self._new if self._is_switched() else self._old, name)(*args, **kwargs)
+
+
+def _write_key(self: Migration, name: str, /, key: str, *args: Any, **kwargs: Any) -> Any:
+    full_key = self.make_key(key, _version(_WRITES[name], args, kwargs))
+    return self._write(lambda backend: getattr(backend, name)(key, *args, **kwargs), [full_key])
+
+
+for _name in (*_READS, *_WRITES):
+    setattr(Migration, _name, functools.partialmethod(_write_key if _name in _WRITES else _read, _name))
