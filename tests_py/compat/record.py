@@ -29,6 +29,7 @@ SERVERS = {
     "fleet": {"servers": 3, "compression": "zstd"},
     "fleet-signed": {"servers": 2, "compression": "lz4", "signed": True},
 }
+COMPARED_SERVERS = {"single-signed": {"servers": 1, "signed": True}, "fleet": {"servers": 3}}
 
 
 def signing(facts):
@@ -77,9 +78,26 @@ def _record_servers(folder):
                 written = sample_data.write_entries(cache, compressed=True)
             dumps = [server_dump.dump(server) for server in started]
         _write_json(folder / f"servers-{name}.json", facts | written | {"dumps": dumps})
-    for name, facts in {"single-signed": {"servers": 1, "signed": True}, "fleet": {"servers": 3}}.items():
+    for name, facts in COMPARED_SERVERS.items():
         with server_dump.running(facts["servers"]) as started:
             _write_json(folder / f"fixed-servers-{name}.json", facts | {"dumps": dump_fixed(started, facts)})
+
+
+def _record_nested(path, facts):
+    from helpers import wait_until
+
+    from . import server_dump
+
+    with server_dump.running(facts["servers"]) as started:
+        with server_dump.connect(started, **signing(facts)) as cache:
+            cache.get_or_compute("result before epoch", lambda: 1, ttl=sample_data.LONG_TTL)
+            cache.set("value before epoch", 2)
+        server_dump.restart(started)
+        with server_dump.connect(started, guard_sets=True, **signing(facts)) as cache:
+            wait_until(lambda: all(map(server_dump.epoch_us, started)), seconds=20)
+            assert cache.sync().converged
+            sample_data.write_dependencies(cache)
+        _write_json(path, facts | {"dumps": [server_dump.dump(server) for server in started]})
 
 
 def _write_json(path, data):
@@ -98,6 +116,9 @@ def main(release):
         save_fixed(folder / "fixed-plain.snapshot", {})
         save_fixed(folder / "fixed-signed.snapshot", {"signed": True})
         _record_servers(folder)
+    if hasattr(Cache, "add_tags"):
+        for name, facts in COMPARED_SERVERS.items():
+            _record_nested(folder / f"nested-{name}.json", facts)
 
 
 if __name__ == "__main__":

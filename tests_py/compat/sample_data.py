@@ -254,3 +254,49 @@ def write_fixed(cache):
     cache.put("touched", 2**70, noise.getrandbits(40), ttl=60)
     cache.touch("touched", 30)
     cache.remove("removed", noise.getrandbits(40))
+
+
+def _nested_calls(cache, compute):
+    """Return outer results by name, each with the function that invalidates what it used."""
+
+    def result(key, inner=lambda: None, within=cache, **options):
+        return within.get_or_compute(key, lambda: (inner(), compute())[1], ttl=LONG_TTL, **options)
+
+    def price(product):
+        return compute()
+
+    price.__qualname__ = "price"
+    price, shop, long_key = cache.memoize(ttl=LONG_TTL)(price), cache.namespace("shop"), "ключ" * 60
+    inner = {
+        "key": (lambda: result("inner"), lambda: cache.delete("inner")),
+        "overwritten key": (lambda: result("overwritten"), lambda: cache.set("overwritten", 1)),
+        "long key": (lambda: result(long_key), lambda: cache.delete(long_key)),
+        "three levels": (lambda: result("middle", lambda: result("deep")), lambda: cache.delete("deep")),
+        "tag": (lambda: result("tagged", tags=["inner"]), lambda: cache.clear_tag("inner")),
+        "added tag": (lambda: cache.add_tags("added"), lambda: cache.clear_tag("added")),
+        "namespace": (lambda: result("inner", within=shop), shop.clear),
+        "call": (lambda: price("tea"), lambda: price.invalidate("tea")),
+        "function": (lambda: price("milk"), price.invalidate_all),
+    }
+    return {
+        name: (lambda name=name, call=call: result(f"outer {name}", call), invalidate)
+        for name, (call, invalidate) in inner.items()
+    }
+
+
+def write_dependencies(cache):
+    """Write results that have used other results, and a delete record of each kind. The cache has `guard_sets`."""
+    for outer, _ in _nested_calls(cache, lambda: "stored").values():
+        # The first result with a new tag from `add_tags` is not stored.
+        assert outer() == outer() == "stored"
+    cache.delete("deleted")
+    assert cache.add("lock", "token")
+    cache.delete("lock")
+
+
+def check_dependencies(cache):
+    """Check that each outer result of `write_dependencies` is a hit until what it used is invalidated."""
+    for name, (outer, invalidate) in _nested_calls(cache, lambda: "computed again").items():
+        assert outer() == "stored", name
+        invalidate()
+        assert outer() == "computed again", name

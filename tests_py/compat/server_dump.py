@@ -11,6 +11,7 @@ from distributed_consistent_cache import Cache
 from .sample_data import YEAR
 
 MEMBERSHIP_KEY = "dcc:~ring"
+METADATA_KEY = "dcc:~ledger"
 # Held for seconds by the client that repairs. It is not data.
 _LEASE_KEY = "dcc:~repairs"
 # Of the checksum in the first line of the membership record.
@@ -33,6 +34,19 @@ def connect(started, **options):
     """Connect so that every replica has a write when it returns, and tombstones last as long as they can."""
     urls = [server.url for server in started]
     return Cache.connect(urls, write_quorum="all", remember_removes=10 * YEAR, timeout=10, **options)
+
+
+def restart(started):
+    """Restart each server from an RDB file, which begins a new epoch."""
+    for server in started:
+        server.ask("SAVE")
+        server.kill()
+        server.start(saved=True)
+
+
+def epoch_us(server):
+    """Return when the epoch that a server stores began."""
+    return int(server.ask("HGET", METADATA_KEY, "epoch").partition(b":")[2])
 
 
 def dump(server):

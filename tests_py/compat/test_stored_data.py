@@ -97,7 +97,7 @@ def test_a_snapshot_has_the_released_bytes(path, tmp_path):
 
 def records(dumps):
     """Return each server's entries and tombstones. A fleet's membership record counts too: its clients share it."""
-    ignored = {"dcc:~ledger"} if len(dumps) > 1 else {"dcc:~ledger", server_dump.MEMBERSHIP_KEY}
+    ignored = {server_dump.METADATA_KEY} | (set() if len(dumps) > 1 else {server_dump.MEMBERSHIP_KEY})
     return [{key: dump["keys"][key].get("string") for key in dump["keys"].keys() - ignored} for dump in dumps]
 
 
@@ -107,3 +107,42 @@ def test_records_have_the_released_names_bytes_and_servers(path):
     facts = json.loads(path.read_bytes())
     with server_dump.running(facts["servers"]) as started:
         assert records(dump_fixed(started, facts)) == records(server_dump.relocated(facts["dumps"], started)), CHANGED
+
+
+@needs("server")
+@fixtures("nested-*.json")
+def test_released_dependencies_and_epoch_still_decide_what_is_a_hit(path):
+    facts = json.loads(path.read_bytes())
+    with server_dump.running(facts["servers"]) as started:
+        server_dump.load(facts["dumps"], started)
+        with server_dump.connect(started, **signing(facts)) as cache:
+            assert cache.sync().converged
+            assert (cache.get_value("result before epoch"), cache.get_value("value before epoch")) == (None, 2)
+            sample_data.check_dependencies(cache)
+
+
+@needs("server")
+@fixtures("nested-single*.json")
+def test_released_results_are_misses_after_a_restart_and_stored_values_stay(path):
+    facts = json.loads(path.read_bytes())
+    with server_dump.running(1) as started:
+        server_dump.load(facts["dumps"], started)
+        server_dump.restart(started)
+        with server_dump.connect(started, **signing(facts)) as cache:
+            assert (cache.get_value("value before epoch"), cache.get_value("outer key")) == (2, None)
+
+
+def shared_names(dumps):
+    """Return the generation keys and delete records of each server. Releases must agree on their names."""
+    # The keys of a namespace contain its random generation.
+    return [{key for key in dump["keys"] if key.startswith("dcc:dcc:") and "shop" not in key} for dump in dumps]
+
+
+@needs("server")
+@fixtures("nested-*.json")
+def test_generation_keys_and_delete_records_have_the_released_names(path):
+    facts = json.loads(path.read_bytes())
+    with server_dump.running(facts["servers"]) as started:
+        with server_dump.connect(started, guard_sets=True, **signing(facts)) as cache:
+            sample_data.write_dependencies(cache)
+        assert shared_names(map(server_dump.dump, started)) == shared_names(facts["dumps"]), CHANGED
