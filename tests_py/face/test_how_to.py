@@ -49,6 +49,14 @@ def test_the_documented_commands_succeed(name: str, tmp_path: Path) -> None:
     assert [dccache(call, {"TMPDIR": str(tmp_path)}) for call in calls] == [(0, "")] * len(calls)
 
 
+@outside.needs("server")
+def test_the_documented_report_command_succeeds(url: str) -> None:
+    with Cache.from_url(url, prefix="shop:") as cache:
+        cache.get_or_compute("total", lambda: 84, ttl=60)
+    (call,) = commands("report", "dccache")
+    assert dccache([url if word.startswith("redis://") else word for word in call], {}) == (0, "")
+
+
 def test_the_table_of_options_has_each_option_with_its_default_and_django_name() -> None:
     rows = re.findall(r"^\| `(\w+)`[ †]*\| (.*?) \| `(\w+)`", page("options"), re.MULTILINE)
     defaults = {name: re.findall(r"`(.*?)`", cell.replace('"', "'")) for name, cell, _ in rows}

@@ -22,6 +22,7 @@ pytestmark = [outside.needs("mkdocs"), pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(page.relative_to(ROOT / "docs").with_suffix(".html") for page in (ROOT / "docs").rglob("*.md"))
+PAGES += [Path("source/src/embedded/rules.html"), Path("source/src/remote/fleet/rules.html")]
 
 # What differs from what is behind it by less than 4.5 to 1, as in the guidelines for accessible pages (WCAG 2, 1.4.3).
 TOO_PALE = r"""
@@ -129,7 +130,6 @@ def test_the_reference_shows_examples_as_code_and_aliases_by_their_documented_na
 @pytest.mark.parametrize(("name", "last"), [("embedded", 18), ("remote/fleet", 22)])
 def test_every_rule_number_is_a_heading(site: Path, name: str, last: int) -> None:
     text = (site / "source" / "src" / name / "rules.html").read_text(encoding="utf-8")
-    assert "<p>|" not in text
     numbers = re.findall(r"<h3[^>]*>Rule (\d+):", text)
     assert len(numbers) >= last
     assert numbers == [str(number) for number in range(1, len(numbers) + 1)]

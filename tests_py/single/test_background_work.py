@@ -11,6 +11,8 @@ from helpers import wait_until
 
 pytestmark = outside.needs("server")
 
+METADATA = b"dcc:~ledger"
+
 
 def calls(server):
     """How often the server has run each command."""
@@ -25,9 +27,9 @@ def test_connecting_scans_nothing_and_stores_no_address(start):
         assert cache.servers()[0].state == "live"
         assert cache.sync().converged
     assert "scan" not in calls(server)
-    assert set(server.ask("KEYS", "*")) == {b"other", b"dcc:~ledger"}
-    assert set(server.ask("HKEYS", "dcc:~ledger")) == {b"sweep", b"epoch", b"quarantine"}
-    assert re.fullmatch(rb"0 0,\d+:0", b",".join(server.ask("HMGET", "dcc:~ledger", "sweep", "epoch")))
+    assert set(server.ask("KEYS", "*")) == {b"other", METADATA}
+    assert set(server.ask("HKEYS", METADATA)) == {b"sweep", b"epoch", b"quarantine"}
+    assert re.fullmatch(rb"0 0,\d+:0", b",".join(server.ask("HMGET", METADATA, "sweep", "epoch")))
 
 
 @pytest.mark.slow
@@ -53,8 +55,8 @@ def test_clear_frees_the_memory_of_its_own_keys_and_then_stops_scanning(start):
         assert cache.put("after", 1)
     # Another client finishes what the first one left.
     with Cache.connect(server.url, timeout=20):
-        wait_until(lambda: re.fullmatch(rb"\d{13} 0", server.ask("HGET", "dcc:~ledger", "sweep")))
-        assert set(server.ask("KEYS", "*")) - {b"dcc:~repairs"} == {b"other", b"dcc:after", b"dcc:~ledger"}
+        wait_until(lambda: re.fullmatch(rb"\d{13} 0", server.ask("HGET", METADATA, "sweep")))
+        assert set(server.ask("KEYS", "*")) - {b"dcc:~repairs"} == {b"other", b"dcc:after", METADATA}
         before = calls(server)
         wait_until(lambda: calls(server)["hello"] >= before["hello"] + 2)
         assert calls(server)["scan"] == before["scan"]
@@ -64,9 +66,9 @@ def test_clear_marker_is_stored_again_when_the_server_has_lost_it(start):
     server = start()
     with Cache.connect(server.url, timeout=20) as cache:
         cache.clear()
-        marker = server.ask("HGET", "dcc:~ledger", "cleared")
+        marker = server.ask("HGET", METADATA, "cleared")
         server.ask("FLUSHALL")
-        wait_until(lambda: server.ask("HGET", "dcc:~ledger", "cleared") == marker)
+        wait_until(lambda: server.ask("HGET", METADATA, "cleared") == marker)
 
 
 def test_clear_and_flush_of_another_database_leave_this_one_alone(start):

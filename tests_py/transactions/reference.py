@@ -93,7 +93,7 @@ class Reference:
         return max((tick for context, tick in times if contexts(context)), default=-1)
 
     def deletes_after(self, context, key):
-        """Return the time after which another context's delete beats a set in this one's transaction."""
+        """Return the time after which another context's delete rejects a set in this one's transaction."""
         return max(self.open[context].began, self._last_delete(key, lambda other: other == context))
 
     # ---- Django's methods
