@@ -2,8 +2,9 @@
 
     python benches/fanout.py
 
-One writer without a near cache puts keys, while real clients listen from a second process. The server's own counters
-give the bytes and the CPU time. What the clients cause while idle is measured first, and subtracted from the writes.
+One writer without a near cache puts keys, while real clients listen from a second process. They have
+`near_adaptive=False`, because they would otherwise stop listening. The server's own counters give the bytes and the CPU
+time. What the clients cause while idle is measured first, and subtracted from the writes.
 All connections use loopback TCP, where the sender also pays for the receiver's side of the network stack.
 """
 
@@ -75,7 +76,7 @@ def listen(url: str, count: int, options: dict[str, Any], parent: Connection) ->
 def listening(url: str, count: int, options: dict[str, Any]) -> Iterator[None]:
     """Run this many clients during the block."""
     ours, theirs = multiprocessing.Pipe()
-    arguments = (url, count, {"signing_key": SIGNING_KEY, **options}, theirs)
+    arguments = (url, count, {"signing_key": SIGNING_KEY, "near_adaptive": False, **options}, theirs)
     process = multiprocessing.get_context("spawn").Process(target=listen, args=arguments, daemon=True)
     process.start()
     theirs.close()

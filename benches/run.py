@@ -17,12 +17,14 @@ from comparison import (
     awaited,
     capacity,
     cluster,
+    crowd,
     django_backends,
     failures,
     in_process,
     instructions,
     load,
     memoization,
+    mixed,
     near,
     nodes,
     report,
@@ -34,7 +36,7 @@ from comparison.setup import Setup
 from distributed_consistent_cache._local import HOW_TO_INSTALL
 
 SUITES: Final = {
-    "peers": (memoization.rows, django_backends.rows, round_trips.rows),
+    "peers": (mixed.rows, crowd.rows, django_backends.rows, memoization.rows, round_trips.rows),
     "nodes": (in_process.node_rows, nodes.rows, capacity.rows),
     "threads": (threads.rows,),
     "beside": (in_process.peer_rows, load.rows, near.rows, awaited.rows, failures.rows, cluster.rows),

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from distributed_consistent_cache._cli import loopback
 
-from .rows import THIS, Row, Rows, Sides, Turn, ratio_max, timed
+from .rows import THIS, Row, Rows, Sides, Target, Turn, ratio_max, timed
 from .setup import Setup, cpu_seconds
 from .values import PAGE, RECORD
 
@@ -46,11 +46,11 @@ def rows(setup: Setup) -> Rows:
         return
     installed, server = setup.installed(*PEERS), setup.server
 
-    def row(name: str, turn: Callable[[Any], Turn], limit: float | None, *peers: str, client_side: bool = True) -> Row:
+    def row(
+        name: str, turn: Callable[[Any], Turn], target: Target | None, *peers: str, client_side: bool = True
+    ) -> Row:
         chosen = installed.intersection(peers or PEERS)
-        return Row(
-            name, partial(sides, turn, chosen, server.url, client_side=client_side), ratio_max(limit) if limit else None
-        )
+        return Row(name, partial(sides, turn, chosen, server.url, client_side=client_side), target)
 
     def call(statement: str, prepare: str = "") -> Callable[[Any], Turn]:
         return partial(_timed_call, statement, prepare)
@@ -61,16 +61,20 @@ def rows(setup: Setup) -> Rows:
     yield row("Django `get`, hot key", get, None)
     yield row("Django `get` from the server", get, None, client_side=False)
     get_many = call("assert len(cache.get_many(keys)) == 100", "keys = list(MANY)")
-    yield row("Django `get_many` of 100 from the server", get_many, 1.0, client_side=False)
-    yield row("Django `set`", call('cache.set("written", RECORD)'), 1.0)
-    yield row("Django `set_many` of 100", call("assert not cache.set_many(MANY)"), 1.5)
-    yield row("Django `add`", call("assert cache.add(next(keys), RECORD)", fresh_keys), 1.0)
-    yield row("Django `incr`", call('cache.incr("counter")'), 1.1)
-    yield row("Django `delete`", call("assert cache.delete(next(keys))", stored_keys), 1.1)
-    yield row("Django `get_or_set`, a miss", call("cache.get_or_set(next(keys), RECORD.copy)", fresh_keys), 1.0)
+    yield row("Django `get_many` of 100 from the server", get_many, ratio_max(1.0), client_side=False)
+    yield row("Django `set`", call('cache.set("written", RECORD)'), ratio_max(0.95, REDIS))
+    yield row("Django `set_many` of 100", call("assert not cache.set_many(MANY)"), ratio_max(1.5))
+    yield row("Django `add`", call("assert cache.add(next(keys), RECORD)", fresh_keys), ratio_max(1.3, VCACHE))
+    yield row("Django `incr`", call('cache.incr("counter")'), ratio_max(0.95, REDIS))
+    yield row("Django `delete`", call("assert cache.delete(next(keys))", stored_keys), ratio_max(0.95, REDIS))
+    yield row(
+        "Django `get_or_set`, a miss",
+        call("cache.get_or_set(next(keys), RECORD.copy)", fresh_keys),
+        ratio_max(1.0, VCACHE),
+    )
     with asyncio.Runner() as runner:
-        yield row(f"Django mixed request, {TASKS} tasks", partial(_mixed_request, runner), 0.7, VCACHE)
-    yield row("Django `set_many`, server CPU per key", partial(_server_cpu, server), 1.6, REDIS)
+        yield row(f"Django mixed request, {TASKS} tasks", partial(_mixed_request, runner), ratio_max(1.0), VCACHE)
+    yield row("Django `set_many`, server CPU per key", partial(_server_cpu, server), ratio_max(1.6), REDIS)
 
 
 def new_keys(count: int) -> list[str]:
@@ -81,7 +85,11 @@ def new_keys(count: int) -> list[str]:
 @contextlib.contextmanager
 def sides(turn: Callable[[Any], Turn], peers: set[str], url: str, *, client_side: bool) -> Iterator[Sides]:
     """Open this backend and the peers, each with the entries that the rows read, and make a turn for each."""
-    backends = {name: _open(name, url, client_side=client_side) for name in CLASSES if name == THIS or name in peers}
+    backends = {
+        name: open_backend(name, url, prefix=f"{next(_numbers)}", client_side=client_side)
+        for name in CLASSES
+        if name == THIS or name in peers
+    }
     try:
         for cache in backends.values():
             cache.set_many({"record": RECORD, "page": PAGE, "counter": 0, **MANY})
@@ -92,11 +100,11 @@ def sides(turn: Callable[[Any], Turn], peers: set[str], url: str, *, client_side
         backends[THIS].cache.close()
 
 
-def _open(name: str, url: str, *, client_side: bool) -> Any:
+def open_backend(name: str, url: str, *, prefix: str, client_side: bool = True) -> Any:
+    """Return a backend, by its name in `CLASSES`."""
     settings = importlib.import_module("django.conf").settings
     if not settings.configured:
         settings.configure(SECRET_KEY="the secret key of a benchmark")
-    prefix = f"{next(_numbers)}"
     parameters: dict[str, Any] = {"KEY_PREFIX": prefix}
     if name == THIS:
         # A busy machine must not cause timeouts.

@@ -16,6 +16,7 @@ from .values import PAGE, SHORT
 
 ENTRIES_MAX: Final = 10_000
 TTL_SECONDS: Final = 3600
+PAGES: Final = 300
 
 # The decorator of each peer, from its module. They run without a TTL, which is their fastest setting.
 PEERS: Final[dict[str, Callable[[Any], Any]]] = {
@@ -32,7 +33,10 @@ def rows(setup: Setup) -> Rows:
     installed = setup.installed(*PEERS)
     for call in CALLS:
         yield Row(f"memoized `{call}`", partial(_against_peers, installed, call, SHORT), ratio_max(1.5))
-    yield Row("memoized 11 kB `str`", partial(_against_peers, installed, CALLS[0], PAGE), ratio_max(3))
+    yield Row("memoized 11 kB `str`", partial(_against_peers, installed, CALLS[0], PAGE), ratio_max(2.5))
+    yield Row(
+        f"memoized 11 kB `str`, {PAGES} keys", partial(_against_peers, installed, CALLS[1], PAGE, PAGES), ratio_max(2.5)
+    )
     places: dict[str, Callable[[], Cache[Any]]] = {"": _in_process}
     if setup.has_servers:
         places[", near cache"] = lambda: connect(setup.server.url, prefix="hits:")
@@ -49,31 +53,38 @@ def _in_process() -> Cache[Any]:
 
 
 @contextlib.contextmanager
-def _memoized(decorators: dict[str, Any], call: str, result: str) -> Iterator[Sides]:
-    """Time a call under each decorator, and check afterwards that only the first call missed."""
+def _memoized(decorators: dict[str, Any], call: str, result: str, keys: int = 1) -> Iterator[Sides]:
+    """Time a call under each decorator, and check afterwards that only the first call missed.
+
+    With several keys, the calls go through that many numbers instead.
+    """
     misses = []
 
     def side(name: str) -> Callable[..., str]:
         def report(user: object, year: int = 2024) -> str:
             misses.append(name)
-            return result
+            return result if keys == 1 else f"{user}{result}"
 
         # The name is part of this cache's key, and two sides may share a cache.
         report.__qualname__ = f"report_{list(decorators).index(name)}"
         return decorators[name](report)  # type: ignore[no-any-return]
 
-    yield {name: timed(call, f=side(name)) for name in decorators}
-    assert misses == list(decorators), f"{call} was not always a hit: {misses[:10]}"
+    statement = call if keys == 1 else "for key in keys: f(key)"
+    yield {name: timed(statement, per=keys, f=side(name), keys=list(range(keys))) for name in decorators}
+    assert misses == [name for name in decorators for _ in range(keys)], f"{call} was not always a hit: {misses[:10]}"
 
 
 @contextlib.contextmanager
-def _against_peers(installed: set[str], call: str, result: str) -> Iterator[Sides]:
+def _against_peers(installed: set[str], call: str, result: str, keys: int = 1) -> Iterator[Sides]:
     peers = {
         name: decorator(importlib.import_module(name.replace("-", "_")))
         for name, decorator in PEERS.items()
         if name in installed
     }
-    with _in_process() as cache, _memoized({THIS: cache.memoize(ttl=TTL_SECONDS), **peers}, call, result) as sides:
+    with (
+        _in_process() as cache,
+        _memoized({THIS: cache.memoize(ttl=TTL_SECONDS), **peers}, call, result, keys) as sides,
+    ):
         yield sides
 
 

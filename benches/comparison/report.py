@@ -37,6 +37,7 @@ def _verdict(result: Result) -> tuple[str, str]:
     if target is None:
         return "", ""
     shown = f"{'>=' if target.is_minimum else '<='} {target.limit:g}{' x' if target.is_ratio else ''}"
+    shown += f" {target.peer}" if target.peer else ""
     measured = result.ratio if target.is_ratio else result.this
     if measured is None:
         return shown, ""

@@ -32,11 +32,13 @@ class Target:
     limit: float
     is_ratio: bool = False
     is_minimum: bool = False
+    # The side to compare with, instead of the best one.
+    peer: str | None = None
 
 
-def ratio_max(limit: float) -> Target:
-    """Return the highest acceptable ratio to the best other side."""
-    return Target(limit, is_ratio=True)
+def ratio_max(limit: float, peer: str | None = None) -> Target:
+    """Return the highest acceptable ratio to this peer, or to the best other side."""
+    return Target(limit, is_ratio=True, peer=peer)
 
 
 @dataclass(frozen=True)
@@ -51,8 +53,10 @@ class Result:
 
     @property
     def ratio(self) -> float | None:
-        """This cache's figure divided by the best other one, or None if there is none."""
-        best = (max if self.is_rate else min)(self.others.values(), default=0)
+        """This cache's figure divided by that of the target's peer or the best other one. None if there is none."""
+        peer = self.target and self.target.peer
+        compared = [other for name, other in self.others.items() if peer in (None, name)]
+        best = (max if self.is_rate else min)(compared, default=0)
         return self.this / best if best else None
 
 

@@ -27,10 +27,10 @@ def table(*arguments):
 @outside.needs("server")
 @outside.needs("django_redis")
 def test_only_the_selected_rows_are_measured():
-    words = ["f(1)", "hot key", "server CPU", "trips: Django `set`"]
+    words = ["95 % reads, 1 process", "hot reads", "hot key", "CPU per key", "f(1)", "trips: Django `set`"]
     rows = table("peers", *words)
     assert [word in row[0] for word, row in zip(words, rows, strict=True)] == [True] * len(words)
-    assert "django-redis" in rows[1][1]
+    assert "django-redis" in rows[2][1]
 
 
 @pytest.mark.slow
@@ -52,6 +52,11 @@ def test_a_target_is_judged_against_the_best_peer_and_not_without_one():
     lines = report.text(results).splitlines()
     assert [line.split()[-1] for line in lines[2:7]] == ["met", "MISSED", "x", "MISSED", "MISSED"]
     assert lines[-1] == "1 of 4 targets are met."
+
+
+def test_a_target_can_name_its_peer():
+    target = ratio_max(1.5, "b")
+    assert [Result("row", 3.0, others, target).ratio for others in ({"a": 1.0, "b": 6.0}, {"a": 1.0})] == [0.5, None]
 
 
 def test_figures_are_short():
