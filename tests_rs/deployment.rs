@@ -187,6 +187,9 @@ fn seeds_reach_every_redirect_and_error() {
         "change: Touch {",
         "change: Increment {",
         "Renew {",
+        "listens to no key",
+        "listens to some keys",
+        "listens to all keys again",
     ];
     for seed in 0..500 {
         let (_, log) = deployment::run_with_log(seed, Full);

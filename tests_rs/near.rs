@@ -7,7 +7,7 @@ use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::Value;
 use distributed_consistent_cache::model::version::Timestamp;
 use distributed_consistent_cache::model::write::Write;
-use distributed_consistent_cache::near::{FillToken, Here, Near, Settings, Usage};
+use distributed_consistent_cache::near::{FillToken, Here, Near, Pace, Settings, Usage};
 use distributed_consistent_cache::telemetry::counters::Miss;
 
 const SECOND: u64 = 1_000_000;
@@ -39,6 +39,35 @@ fn read(near: &Near, name: &str, now_us: u64) -> Here {
 
 fn value(timestamp: u64) -> Here {
     Here::Value(Timestamp::new(timestamp).expect("in range"))
+}
+
+#[test]
+fn only_keys_in_the_scope_are_cached_and_a_new_scope_voids_reads_in_flight() {
+    let pace = Pace { window_pushes: 10, window_us: 0, retry_us: SECOND };
+    let near = Near::with_pace(Settings { bytes: 1 << 20, ..Settings::default() }, Some(pace));
+    near.trust(Some((1, 0)), 0);
+    for name in ["page:1", "session:1"] {
+        fetch(&near, name, 5);
+    }
+    for _ in 0..10 {
+        assert_eq!(read(&near, "page:1", 1), value(5));
+        near.note_push([&b"session:2"[..]].into_iter());
+    }
+    assert!(near.review(1, || 0));
+    near.trust(Some((1, 1)), 1);
+    assert_eq!(read(&near, "session:1", 2), Here::Unknown);
+    for name in ["page:1", "session:1"] {
+        fetch(&near, name, 6);
+    }
+    assert_eq!([read(&near, "page:1", 2), read(&near, "session:1", 2)], [value(6), Here::Unknown]);
+
+    let untracked = near.begin(key("session:1"));
+    assert!(near.review(1 + SECOND, || 0) && near.scope().is_all());
+    near.trust(Some((1, SECOND)), SECOND);
+    insert(&near, untracked, "session:1", 6);
+    assert_eq!(read(&near, "session:1", SECOND), Here::Unknown);
+    fetch(&near, "session:1", 7);
+    assert_eq!(read(&near, "session:1", SECOND), value(7));
 }
 
 #[test]

@@ -1607,6 +1607,7 @@ class Cache(Generic[_Value]):
         near: int | str | None = "64MiB",
         staleness: _Seconds = 2.0,
         near_ttl: _Seconds | None = None,
+        near_adaptive: bool = True,
         timeout: _Seconds = 0.25,
         connect_timeout: _Seconds | None = 5.0,
         write_quorum: _Quorum = "one",
@@ -1667,6 +1668,8 @@ class Cache(Generic[_Value]):
         answer is more than this many seconds behind the reachable servers; at
         least 0.1. near_ttl: the longest that an entry stays in the near cache,
         in seconds; None for no limit. A read with a read_quorum bypasses it.
+        near_adaptive: the near cache stops caching, for a while, the keys whose
+        invalidations cost more than their hits save; False always caches all.
 
         on_data_loss: what to do after a failover or a restart from a snapshot.
         With "replay", each process repeats its own recent invalidations.
@@ -1873,8 +1876,8 @@ class NearStats:
         """Entries invalidated by a write."""
     @property
     def emptied(self) -> int:
-        """Flushes: an invalidation connection was opened or lost, or a server
-        missed writes.
+        """Flushes: an invalidation connection was opened or lost, `prefixes`
+        changed, or a server missed writes.
         """
     @property
     def keys(self) -> int:
@@ -1893,6 +1896,17 @@ class NearStats:
         """Whether it receives all invalidations. If not, entries expire after half
         of `staleness`.
         """
+    @property
+    def pushes(self) -> int:
+        """Invalidation messages received. One with many keys counts once per 32."""
+    @property
+    def prefixes(self) -> list[str] | None:
+        """The key prefixes that are cached: None for all keys, and empty while the
+        near cache is paused. See `near_adaptive`.
+        """
+    @property
+    def reason(self) -> str | None:
+        """Why some or all keys are not cached now, or None."""
     def as_dict(self) -> dict[str, Any]:
         """Returns the fields as a dict of plain types."""
     def __eq__(self, other: object, /) -> bool: ...

@@ -17,7 +17,8 @@ use super::write::{Condition, Write};
 pub const TAG: &[u8] = b"dcc:tag:";
 const FUNCTION: &[u8] = b"dcc:tag:dcc:function:";
 const KEY: &[u8] = b"dcc:tag:dcc:key:";
-const NAMESPACE: &str = "dcc:namespace:";
+/// How the keys of the markers of namespaces start, after the prefix of any outer namespace.
+pub const NAMESPACE: &str = "dcc:namespace:";
 
 /// The length of a key marker's hash tag, with its braces.
 const HASH_TAG_BYTES: usize = 6;

@@ -17,7 +17,7 @@ use crate::model::key::Key;
 use crate::observe::Observe;
 use crate::observe::explained::{Explanation, OwnerReport};
 use crate::telemetry::counters::Call;
-use crate::telemetry::near::{NearReport, Staleness};
+use crate::telemetry::near::{NearReport, ScopeReport, Staleness};
 use crate::telemetry::servers::{FleetReport, JournalReport, ServerReport};
 use crate::telemetry::stats::{Figure, Gauges, Latency, NodeReport, ValueStats, figures};
 
@@ -99,6 +99,7 @@ struct Stats {
     fleet: Option<FleetReport>,
     /// The near cache, and its measured staleness.
     near: Option<NearReport>,
+    near_scope: Option<ScopeReport>,
     staleness: Option<Staleness>,
 }
 
@@ -145,6 +146,7 @@ pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &
         journal: report.fleet.as_ref().map(|fleet| fleet.journal),
         fleet: report.fleet,
         near: report.near,
+        near_scope: report.near_scope.clone(),
         staleness: report.near.map(|near| near.staleness),
     }
 }

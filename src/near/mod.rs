@@ -6,16 +6,25 @@
 //!                 otherwise: take a FillToken  ->  read the servers  ->  insert, unless invalidated since the token
 //!   invalidation  deletes the entry and voids the tokens of reads in flight
 //!   a server is silent for `staleness`  ->  no more hits
+//!   pushes outweigh the hits           ->  the scope shrinks: other keys are neither cached nor listened to
 //! ```
 //!
 //! Invariant: no hit is staler than `staleness`, whatever happens to the process, its threads or its connections. Each
 //! read checks the deadline itself, because a background thread could be stalled too.
+//! Every entry is in the [`Scope`], and only listeners for the current scope extend that deadline.
 
 mod meter;
+mod payoff;
+mod policy;
 mod recency;
+mod sampler;
+mod scope;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use arc_swap::ArcSwap;
 
 use crate::embedded::node::Node;
 use crate::embedded::protocol::version_vector::Incarnation;
@@ -24,6 +33,7 @@ use crate::model::hash::KeyHash;
 use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::model::lifetime::Lifetime;
+use crate::model::tokens;
 use crate::model::value::Value;
 use crate::model::version::{Kind, Timestamp, Version};
 use crate::model::write::Write;
@@ -33,11 +43,14 @@ use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::read_mostly::ReadMostly;
 use crate::system::stripes::Striped;
 use crate::telemetry::counters::Miss;
-use crate::telemetry::near::NearReport;
+use crate::telemetry::near::{NearReport, ScopeReport};
 use meter::Meter;
+use payoff::Payoff;
 
 pub use meter::Sample;
+pub use policy::Pace;
 pub use recency::Recency;
+pub use scope::Scope;
 
 /// The number of invalidation counters. Keys that share one cause an occasional extra fetch.
 const CHANGE_COUNTERS: usize = 4096;
@@ -66,6 +79,9 @@ impl Default for Settings {
 pub struct Near {
     settings: Settings,
     node: ReadMostly<Node>,
+    /// Changed only under the lock of `node`, together with a flush.
+    scope: ArcSwap<Scope>,
+    payoff: Payoff,
     /// Invalidation counters, indexed by key hash.
     changes: Box<[AtomicU32]>,
     /// How often the cache was flushed.
@@ -81,6 +97,8 @@ pub struct Near {
     lent_bytes: AtomicUsize,
     hits: Striped<AtomicU64>,
     misses: Striped<AtomicU64>,
+    /// Hits that the statistics leave out. They save a round trip too.
+    uncounted: Striped<AtomicU64>,
     invalidated: AtomicU64,
     meter: Meter,
     recency: Recency,
@@ -118,11 +136,18 @@ pub struct FillToken {
 }
 
 impl Near {
-    /// Creates an empty cache, which serves no hits until [`Near::trust`] is called.
+    /// Creates an empty cache, which serves no hits until [`Near::trust`] is called. Its scope is always all keys.
     pub fn new(settings: Settings) -> Self {
+        Self::with_pace(settings, None)
+    }
+
+    /// Creates an empty cache, whose scope [`Near::review`] adapts at this pace, if there is one.
+    pub fn with_pace(settings: Settings, pace: Option<Pace>) -> Self {
         Self {
             settings,
             node: ReadMostly::new(empty_node(settings.bytes)),
+            scope: ArcSwap::from_pointee(Scope::all()),
+            payoff: Payoff::new(pace),
             changes: (0..CHANGE_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
             emptied: AtomicU32::new(0),
             flushed: AtomicU32::new(0),
@@ -131,6 +156,7 @@ impl Near {
             lent_bytes: AtomicUsize::new(0),
             hits: Striped::default(),
             misses: Striped::default(),
+            uncounted: Striped::default(),
             invalidated: AtomicU64::new(0),
             meter: Meter::default(),
             recency: Recency::default(),
@@ -183,16 +209,19 @@ impl Near {
             Known::Live(version) if !version.lifetime.expires() || !version.lifetime.is_expired(now_ms()) => {
                 if promote {
                     self.recency.note_hit(key, now_us);
-                }
-                if usage == Usage::Counted && self.hits.increment().is_multiple_of(SAMPLE_EVERY) {
-                    self.meter.sample(key, version, now_us);
+                    let is_counted = usage == Usage::Counted;
+                    let number = if is_counted { &self.hits } else { &self.uncounted }.increment();
+                    self.payoff.note_hit(number, key);
+                    if is_counted && number.is_multiple_of(SAMPLE_EVERY) {
+                        self.meter.sample(key, version, now_us);
+                    }
                 }
                 Here::Value(version.timestamp)
             }
             Known::Marker(version) => match decode_miss(version) {
                 Some(why) => {
                     if usage == Usage::Counted {
-                        self.misses.increment();
+                        self.payoff.note_hit(self.misses.increment(), key);
                     }
                     Here::Nothing(why)
                 }
@@ -210,7 +239,7 @@ impl Near {
         }
     }
 
-    /// Caches a value from the servers, unless the key was invalidated since `token` was taken.
+    /// Caches a value from the servers, unless the key is outside the scope, or was invalidated since `token` was taken.
     pub fn insert(&self, token: FillToken, key: Key<'_>, version: Version, value: Value<'_>, now_ms: u64) {
         let mut version = version;
         if let Some(ttl) = self.settings.ttl {
@@ -230,6 +259,10 @@ impl Near {
     }
 
     fn write(&self, token: FillToken, write: Write<'_>, now_ms: u64) {
+        // A change of the scope after this check voids the token.
+        if !self.keeps(write.key) {
+            return self.payoff.note_read_outside(write.key, write.version.timestamp.get());
+        }
         let mut node = self.node.lock();
         // Check under the lock, so that any later invalidation finds the entry.
         if self.begin(write.key) != token {
@@ -260,12 +293,66 @@ impl Near {
 
     /// Flushes the cache.
     pub fn invalidate_all(&self) {
-        self.emptied.fetch_add(1, Ordering::SeqCst);
+        self.flush(None);
+    }
+
+    /// Flushes the cache, and gives it a new scope if there is one.
+    fn flush(&self, scope: Option<Scope>) {
         let fresh = empty_node(self.settings.bytes);
-        // Free the old node outside the lock, because it may be large.
-        let old = std::mem::replace(&mut *self.node.lock(), fresh);
+        let mut node = self.node.lock();
+        if let Some(scope) = scope {
+            self.scope.store(Arc::new(scope));
+        }
+        // After the store, so that no read from before the new scope keeps its token.
+        self.emptied.fetch_add(1, Ordering::SeqCst);
+        let old = std::mem::replace(&mut *node, fresh);
+        drop(node);
         self.flushed.fetch_add(1, Ordering::SeqCst);
+        // Free the old node outside the lock, because it may be large.
         drop(old);
+    }
+
+    /// The keys that are cached, and that listeners must track.
+    pub fn scope(&self) -> Arc<Scope> {
+        self.scope.load_full()
+    }
+
+    /// Whether a key is in the scope.
+    pub fn keeps(&self, key: Key<'_>) -> bool {
+        self.scope.load().contains(key.bytes())
+    }
+
+    /// Counts a push with these keys as a cost. It invalidates nothing.
+    pub fn note_push<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.payoff.note_push(keys);
+    }
+
+    /// Adapts the scope to the hits and pushes so far, and returns whether it has changed. The listeners must then follow.
+    /// Call it about once a second, from one thread.
+    pub fn review(&self, now_us: u64, random: impl FnOnce() -> u64) -> bool {
+        let Some(scope) = self.payoff.review(&self.scope(), self.served(), now_us, random) else { return false };
+        self.flush(Some(scope));
+        self.trusted_until_us.store(0, Ordering::Release);
+        true
+    }
+
+    /// The reads so far that needed no server.
+    fn served(&self) -> u64 {
+        self.hits.sum() + self.misses.sum() + self.uncounted.sum()
+    }
+
+    /// Why some or all keys are not cached. `None` while the scope is all keys.
+    pub fn scope_report(&self, now_us: u64) -> Option<ScopeReport> {
+        let (cause, scope) = (self.payoff.cause()?, Some(self.scope()).filter(|scope| !scope.is_all())?);
+        let text = |prefix: &[u8]| tokens::mask(&String::from_utf8_lossy(prefix)).into_owned();
+        Some(ScopeReport {
+            prefixes: scope.prefixes().map(text).collect(),
+            hits: cause.hits,
+            pushes: cause.pushes,
+            window_ms: cause.window_us / 1000,
+            most_pushed: text(&cause.most_pushed),
+            retry_ms: cause.retry_at_us.saturating_sub(now_us) / 1000,
+        })
     }
 
     /// A number that changes with each invalidation of a key with one of these hashes. Take it before reading those keys.
@@ -285,6 +372,10 @@ impl Near {
     pub fn trust(&self, tracked: Option<(u64, u64)>, now_us: u64) {
         let staleness_us = u64::try_from(self.settings.staleness.as_micros()).unwrap_or(u64::MAX / 2);
         let mut known = self.tracked_servers.lock();
+        if self.scope.load().is_empty() {
+            *known = None;
+            return self.trusted_until_us.store(0, Ordering::Release);
+        }
         let servers = tracked.map(|(servers, _)| servers);
         let is_changed = std::mem::replace(&mut *known, servers) != servers;
         match tracked {
@@ -311,6 +402,7 @@ impl Near {
             hits: self.hits.sum(),
             misses: self.misses.sum(),
             invalidated: self.invalidated.load(Ordering::Relaxed),
+            pushes: self.payoff.pushes(),
             emptied: self.emptied.load(Ordering::Relaxed).into(),
             keys: held.entries,
             bytes_used: held.bytes_used,
@@ -342,14 +434,19 @@ impl Near {
     pub fn locks(&self, each: &mut dyn FnMut(&RawLock)) {
         each(raw(&self.tracked_servers));
         self.node.locks(each);
+        each(self.payoff.lock());
         each(self.meter.lock());
         each(self.recency.lock());
     }
 
-    /// Stops hits in a forked child, which receives no invalidations yet.
+    /// Stops hits in a forked child, which receives no invalidations yet. It has its own workload, so it starts with all keys.
     pub fn in_child(&self) {
         self.trusted_until_us.store(0, Ordering::SeqCst);
         *self.tracked_servers.lock() = None;
+        self.payoff.reset(self.served());
+        if !self.scope().is_all() {
+            self.flush(Some(Scope::all()));
+        }
     }
 
     fn change_counter(&self, hash: KeyHash) -> &AtomicU32 {

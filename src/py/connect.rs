@@ -47,6 +47,7 @@ pub(super) struct Arguments<'a, 'py> {
     pub(super) near: Given<'py>,
     pub(super) staleness: Option<&'a Bound<'py, PyAny>>,
     pub(super) near_ttl: Option<&'a Bound<'py, PyAny>>,
+    pub(super) near_adaptive: Option<&'a Bound<'py, PyAny>>,
     pub(super) timeout: Option<&'a Bound<'py, PyAny>>,
     pub(super) connect_timeout: Given<'py>,
     pub(super) write_quorum: Option<&'a Bound<'py, PyAny>>,
@@ -181,6 +182,7 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
     let near = near_of(&given)?;
     let reporting = reporting_of(&given)?;
     let mut options = Options { only_looks: given.read_only, clock, near, reporting, ..Options::default() };
+    options.near_adaptive = given.near_adaptive.map_or(Ok(true), |adapts| convert::truth("near_adaptive", adapts))?;
     options.timeout = targets.iter().find_map(Target::timeout).unwrap_or(options.timeout);
     options.connect_timeout = targets.iter().find_map(Target::connect_timeout).or(options.connect_timeout);
     if let Some(replicas) = given.replicas {

@@ -34,6 +34,7 @@ pub(super) fn look_at_servers(py: Python<'_>, urls: &Bound<'_, PyAny>, prefix: &
         near: Given(None),
         staleness: None,
         near_ttl: None,
+        near_adaptive: None,
         timeout: None,
         connect_timeout: Given(None),
         write_quorum: None,

@@ -68,7 +68,7 @@ impl Servers {
         *self.reported.lock() = Some(reported);
     }
 
-    /// Starts a listener for each server that has none.
+    /// Starts a listener for each server that has none for the near cache's scope.
     fn track_invalidations(self: &Arc<Self>) {
         let servers = Arc::downgrade(self);
         let on_progress = move || open(&servers).inspect(|servers| servers.trust_near()).is_some();
@@ -76,7 +76,8 @@ impl Servers {
     }
 
     fn trust_near(&self) {
-        self.backend().trust_near(|member_id| self.trackers.tracked_us(member_id));
+        let Some(near) = self.near() else { return };
+        self.backend().trust_near(|member_id| self.trackers.tracked_us(member_id, near));
     }
 }
 

@@ -52,6 +52,8 @@ pub struct Options {
     pub clock: Option<ManualClock>,
     /// The near cache's settings. `None` disables it.
     pub near: Option<near::Settings>,
+    /// Whether the near cache drops the keys whose invalidations cost more than their hits save.
+    pub near_adaptive: bool,
     /// What to do when a server may have lost writes.
     pub on_data_loss: OnDataLoss,
     /// Publishes a summary for `dccache report`. It needs the feature `monitor`.
@@ -73,6 +75,7 @@ impl Default for Options {
             only_local: false,
             clock: None,
             near: Some(near::Settings::default()),
+            near_adaptive: true,
             on_data_loss: OnDataLoss::Replay,
             reporting: None,
         }
@@ -124,6 +127,7 @@ fn backends(targets: &[Target], replicas: u8, options: &Options) -> Result<Selec
         read_only: options.only_looks,
         clock: options.clock.clone(),
         near: options.near.filter(|_| !options.only_looks),
+        near_pace: options.near_adaptive.then(near::Pace::default),
         on_data_loss: options.on_data_loss,
     });
     let timeout_ms = u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX / 2000);

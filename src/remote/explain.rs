@@ -74,6 +74,9 @@ impl Servers {
 
     fn explain_near(&self, near: &Near, key: Key<'_>) -> String {
         let (now_us, now_ms) = (self.backend().now_us(), || self.backend().now_ms());
+        if let Some(scope) = near.scope_report(now_us).filter(|_| !near.keeps(key)) {
+            return format!("not used for this key, so a get asks the servers. {}", scope.reason());
+        }
         let as_of = format!("as of at most {:.1} s ago", near.age_max(now_us).as_secs_f64());
         match near.read(key, (Usage::Peek, true), now_us, now_ms, &mut |_, _| {}) {
             Here::Value(_) => format!("has the value, {as_of}, and a get returns it"),

@@ -9,6 +9,8 @@
 //! It uses broadcast mode, because the default mode leaks the server's tracking table when processes come and go. The connection
 //! is separate, so reads do not queue behind invalidations. An invalidation may therefore overtake the reply to a read, which
 //! [`Near::begin`] makes safe.
+//!
+//! A listener tracks the prefixes of one [`Scope`], and is replaced when that changes. An empty scope has no listeners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use super::protocol::member::{Member, MemberId};
 use super::transport::{RespTransport, run_of};
 use crate::model::hybrid_clock::steady_now_us;
 use crate::model::key::Key;
-use crate::near::Near;
+use crate::near::{Near, Scope};
 use crate::resp::{Commands, List, Reply};
 use crate::system::lock::{Mutex, RawLock, raw};
 use crate::system::signals::begin;
@@ -39,11 +41,11 @@ const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(300);
 type OnProgress = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The state that a listener thread shares with the cache.
-#[derive(Default)]
 struct Tracker {
     /// The server's address and run when the listener was started.
     address: String,
     run: u64,
+    scope: Arc<Scope>,
     /// Every invalidation up to this time has arrived. 0 while some may be missing.
     tracked_us: AtomicU64,
     is_stopped: AtomicBool,
@@ -54,28 +56,35 @@ struct Tracker {
 pub(super) struct Trackers(Mutex<BTreeMap<MemberId, Arc<Tracker>>>);
 
 impl Trackers {
-    /// Starts a listener for each server of the backend that has none, and stops those of servers that left.
+    /// Starts a listener for each server of the backend that has none, and stops those of servers that left or of another scope.
     pub(super) fn follow(&self, backend: &impl Backend<Transport = RespTransport>, on_progress: &OnProgress) {
         let Some(near) = &backend.shared().near else { return };
-        let (roster, transport) = (backend.roster(), backend.transport());
+        let (roster, transport, scope) = (backend.roster(), backend.transport(), near.scope());
         let mut trackers = self.0.lock();
         trackers.retain(|member_id, tracker| {
             // A new run behind the same address is a restart or a failover. After a failover, the old listener is still
             // connected to the old primary.
             let is_same = |of: &ServerState| (of.member.member_id, of.run) == (*member_id, tracker.run);
-            let stays = roster.servers.iter().any(|of| is_same(of) && of.member.address == tracker.address);
+            let stays = tracker.scope == scope
+                && roster.servers.iter().any(|of| is_same(of) && of.member.address == tracker.address);
             tracker.is_stopped.store(!stays, Ordering::Relaxed);
             stays
         });
         for ServerState { member: Member { member_id, address, .. }, run, .. } in roster.up() {
-            if trackers.contains_key(member_id) {
+            if scope.is_empty() || trackers.contains_key(member_id) {
                 continue;
             }
             let (keyspace, target) = (transport.keyspace().clone(), Arc::clone(near));
             let (echoes, finished_us) = (Arc::clone(&backend.shared().echoes), AtomicU64::new(0));
             let on_push = move |push: List<'_>| echoes.pace(&finished_us, || apply_push(&target, &keyspace, push));
             let Some(server) = transport.listener(address, Arc::new(on_push)) else { continue };
-            let tracker = Arc::new(Tracker { address: address.clone(), run: *run, ..Tracker::default() });
+            let tracker = Arc::new(Tracker {
+                address: address.clone(),
+                run: *run,
+                scope: Arc::clone(&scope),
+                tracked_us: AtomicU64::new(0),
+                is_stopped: AtomicBool::new(false),
+            });
             let listener = Listener {
                 near: Arc::clone(near),
                 tracker: Arc::clone(&tracker),
@@ -93,9 +102,11 @@ impl Trackers {
     }
 
     /// The time up to which all invalidations of a server have arrived, or `None` if some may be missing.
-    pub(super) fn tracked_us(&self, member_id: MemberId) -> Option<u64> {
-        let tracked_us = self.0.lock().get(&member_id)?.tracked_us.load(Ordering::Acquire);
-        Some(tracked_us).filter(|&tracked_us| tracked_us > 0)
+    pub(super) fn tracked_us(&self, member_id: MemberId, near: &Near) -> Option<u64> {
+        let tracker = Arc::clone(self.0.lock().get(&member_id)?);
+        let tracked_us = tracker.tracked_us.load(Ordering::Acquire);
+        // The scope is read last. If it changes after that, all its entries are newer than this time.
+        (tracked_us > 0 && tracker.scope == near.scope()).then_some(tracked_us)
     }
 
     /// The lock that `fork` must hold.
@@ -155,8 +166,11 @@ impl Listener {
     /// Turns tracking on, and returns the handshake that identifies the connection.
     fn enable_tracking(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
         let mut commands = Commands::default();
-        commands.command(b"CLIENT", 5).argument(b"TRACKING").argument(b"ON").argument(b"BCAST");
-        commands.argument(b"PREFIX").argument(self.keyspace.prefix());
+        let count = 3 + 2 * self.tracker.scope.prefixes().count();
+        commands.command(b"CLIENT", count).argument(b"TRACKING").argument(b"ON").argument(b"BCAST");
+        for prefix in self.tracker.scope.prefixes() {
+            commands.argument(b"PREFIX").argument(&self.keyspace.of(prefix).concat());
+        }
         let connection = self.request(&commands)?;
         if self.tracker.run != 0 && run_of(&connection) != self.tracker.run {
             // The address led to another server than the one that the client reads from.
@@ -209,8 +223,11 @@ fn apply_push(near: &Near, keyspace: &Keyspace, mut push: List<'_>) {
     }
     match push.next() {
         Some(Reply::List(changed)) => {
-            let keys = changed.filter_map(|name| keyspace.key(name.bytes()?)).filter_map(|key| Key::new(key).ok());
+            let names = changed.filter_map(|name| name.bytes());
+            let keys = names.clone().filter_map(|name| Key::new(keyspace.key(name)?).ok());
             keys.for_each(|key| near.invalidate(key));
+            // The library's own keys, such as leases, cost as much. They belong to no family.
+            near.note_push(names.map(|name| keyspace.key(name).unwrap_or_default()));
         }
         _ => near.invalidate_all(),
     }

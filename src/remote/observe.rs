@@ -78,6 +78,7 @@ impl Observe for Servers {
             report.holds.hold(&node.holds);
         }
         report.near = self.client.near().map(|near| near.report(self.backend().now_us()));
+        report.near_scope = self.client.near().and_then(|near| near.scope_report(self.backend().now_us()));
         // Near-cache hits belong to no server.
         report.total.hits += report.near.map_or(0, |near| near.hits);
         Statistics { nodes, ..report }

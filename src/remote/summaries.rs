@@ -17,7 +17,7 @@ use super::protocol::slot::slot_of;
 use super::protocol::transport::{ServerBatch, Transport};
 use super::publisher::Publisher;
 use crate::model::ids::NodeId;
-use crate::telemetry::near::Staleness;
+use crate::telemetry::near::{ScopeReport, Staleness};
 use crate::telemetry::profile::{KeysSummary, Profile};
 
 /// A summary that a full server evicts is published again for this long after the process was last used.
@@ -34,6 +34,8 @@ struct Summary {
     cleared_ms: u64,
     pending: u64,
     staleness: Staleness,
+    /// `None` unless the near cache has dropped keys.
+    near_scope: Option<ScopeReport>,
     keys: KeysSummary,
 }
 
@@ -74,6 +76,11 @@ impl Servers {
     fn summary_batch(&self) -> Option<ServerBatch<'static>> {
         let (backend, (process, period)) = (self.backend(), self.publishing());
         let (settings, home, time_ms) = (self.publisher.settings?, self.home_of(period)?, backend.time_us() / 1000);
+        let mut near_scope = self.near().and_then(|near| near.scope_report(backend.now_us()));
+        if let Some(scope) = near_scope.as_mut().filter(|_| !settings.shows_keys) {
+            // Their number still tells a paused near cache from one that keeps some keys.
+            scope.prefixes.iter_mut().chain([&mut scope.most_pushed]).for_each(String::clear);
+        }
         let summary = Summary {
             format: 1,
             version: env!("CARGO_PKG_VERSION"),
@@ -82,6 +89,7 @@ impl Servers {
             cleared_ms: backend.last_clear().map_or(0, |cleared| cleared.version.timestamp.get() / 1000),
             pending: backend.shared().journal.report().pending,
             staleness: self.client.near().map(|near| near.report(backend.now_us()).staleness).unwrap_or_default(),
+            near_scope,
             keys: self.client.profile.summary(settings.shows_keys, self.client.near_hits(), time_ms),
         };
         let ttl_ms = ((period + 2) * PERIOD_MS).checked_sub(time_ms)?;

@@ -13,7 +13,9 @@ pub struct NearReport {
     pub misses: u64,
     /// Values that were invalidated by a write.
     pub invalidated: u64,
-    /// Flushes, because an invalidation connection was opened or lost, or a server missed writes.
+    /// Invalidation messages that were received. One with many keys counts once for each 32.
+    pub pushes: u64,
+    /// Flushes, because an invalidation connection was opened or lost, the scope changed, or a server missed writes.
     pub emptied: u64,
     /// Values that it holds.
     pub keys: u64,
@@ -28,6 +30,42 @@ pub struct NearReport {
     /// The measured staleness of its hits.
     #[cfg_attr(feature = "monitor", serde(skip))]
     pub staleness: Staleness,
+}
+
+/// The decision of a near cache to drop some or all keys, whose invalidations cost more than their hits saved.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "monitor", derive(serde::Serialize))]
+pub struct ScopeReport {
+    /// The key prefixes that are still cached. Random tokens are masked.
+    pub prefixes: Vec<String>,
+    /// The reads that needed no server, in the window that led to the decision.
+    pub hits: u64,
+    /// The invalidation messages in that window.
+    pub pushes: u64,
+    /// The length of that window.
+    pub window_ms: u64,
+    /// The key prefix with more than half of those messages, or an empty string.
+    pub most_pushed: String,
+    /// All keys are tried again within this time.
+    pub retry_ms: u64,
+}
+
+impl ScopeReport {
+    /// What was decided and why, in two sentences.
+    pub fn reason(&self) -> String {
+        let Self { prefixes, hits, pushes, window_ms, most_pushed, retry_ms } = self;
+        let what = match prefixes.is_empty() {
+            true => "is paused".to_owned(),
+            false => format!("keeps only keys that start with \"{}\"", prefixes.join("\", \"")),
+        };
+        let most = if most_pushed.is_empty() { String::new() } else { format!(", most for \"{most_pushed}\"") };
+        format!(
+            "The near cache {what}: in {:.1} s it had {hits} hits and received {pushes} invalidations{most}. \
+             It tries all keys again within {} s.",
+            *window_ms as f64 / 1e3,
+            retry_ms.div_ceil(1000)
+        )
+    }
 }
 
 /// Measured staleness: one hit in 256 is compared with the key's replicas.

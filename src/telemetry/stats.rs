@@ -6,7 +6,7 @@ use crate::model::config::Compression;
 use crate::model::ids::NodeId;
 use crate::model::version::Timestamp;
 use crate::telemetry::counters::declared::{Miss, each_counter};
-use crate::telemetry::near::NearReport;
+use crate::telemetry::near::{NearReport, ScopeReport};
 use crate::telemetry::servers::{FleetReport, ServerReport};
 
 /// The categories of memory use.
@@ -247,6 +247,8 @@ pub struct Statistics {
     pub fleet: Option<FleetReport>,
     /// The near cache, if there is one.
     pub near: Option<NearReport>,
+    /// Why the near cache has dropped some or all keys. `None` while it keeps all.
+    pub near_scope: Option<ScopeReport>,
 }
 
 impl Statistics {

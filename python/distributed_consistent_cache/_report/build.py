@@ -13,7 +13,7 @@ from .. import _core
 from .._core import Cache, ServerStatus
 from .causes import Causes, explain
 from .findings import findings, is_full
-from .summary import Group, GroupName, Summary, parse
+from .summary import Group, GroupName, NearScope, Summary, parse
 
 Report: TypeAlias = dict[str, Any]
 
@@ -99,6 +99,21 @@ def _of_processes(summaries: list[Summary]) -> dict[str, Any]:
             "stale": sum(summary.stale for summary in latest),
             "max_seconds": max((summary.stale_max_seconds for summary in latest), default=0.0),
         },
+        "near_scope": _of_near_scopes([summary.near_scope for summary in latest if summary.near_scope]),
+    }
+
+
+def _of_near_scopes(scopes: list[NearScope]) -> dict[str, Any]:
+    def commonest(prefixes: Iterable[str]) -> list[str]:
+        return [prefix for prefix, _ in Counter(filter(None, prefixes)).most_common(_TOP_KEYS)]
+
+    return {
+        "paused": sum(not scope.prefixes for scope in scopes),
+        "narrowed": sum(bool(scope.prefixes) for scope in scopes),
+        "hits": sum(scope.hits for scope in scopes),
+        "pushes": sum(scope.pushes for scope in scopes),
+        "kept": commonest(prefix for scope in scopes for prefix in scope.prefixes),
+        "most_pushed": commonest(scope.most_pushed for scope in scopes),
     }
 
 

@@ -40,7 +40,7 @@ class _Finding(NamedTuple):
 def findings(report: Mapping[str, Any]) -> list[dict[str, str]]:
     """Return the findings, most important first. Each has a `kind`, a `text` and an `action`."""
     groups = [*report["functions"], *report["key_groups"]]
-    found = [*_of_servers(report), *_of_lost_entries(report, groups), *_of_processes(report)]
+    found = [*_of_servers(report), *_of_lost_entries(report, groups), *_of_processes(report), *_of_near(report)]
     found += [finding for group in groups for finding in _of_group(group, report["time"])]
     found.sort(key=lambda finding: (finding.rank, -finding.misses))
     return [{"kind": one.kind, "text": one.text, "action": one.action} for one in found[:_FINDINGS_MAX]]
@@ -169,6 +169,22 @@ def _of_servers(report: Mapping[str, Any]) -> Iterator[_Finding]:
         for advice in server["advice"]:
             problem, _, action = advice.rpartition(": ") if ": " in advice else (advice, "", "correct its settings")
             yield _Finding(_SETTING, 0, "server_setting", f"{name}: {problem}.", f"{action[:1].upper()}{action[1:]}.")
+
+
+def _of_near(report: Mapping[str, Any]) -> Iterator[_Finding]:
+    scope = report["near_scope"]
+    kept, pushed = (", ".join(f"{prefix}*" for prefix in scope[name]) for name in ("kept", "most_pushed"))
+    decisions = {"is paused": scope["paused"], f"keeps only {kept or 'some keys'}": scope["narrowed"]}
+    if decided := " and ".join(f"{what} in {count:,}" for what, count in decisions.items() if count):
+        text = (
+            f"The near cache {decided} of {report['processes']:,} processes: they had {scope['hits']:,} near hits for "
+            f"{scope['pushes']:,} invalidations{f', most for {pushed}' if pushed else ''}."
+        )
+        action = (
+            "Nothing is required: other keys are read from the servers, and each process tries again by itself. To "
+            "spare those tries, give often written keys their own cache, with another prefix and near=None."
+        )
+        yield _Finding(_NOTICE, 0, "near_cache_reduced", text, action)
 
 
 def _of_processes(report: Mapping[str, Any]) -> Iterator[_Finding]:

@@ -71,6 +71,17 @@ class Group(NamedTuple):
     invalidated_by: dict[str, int]
 
 
+class NearScope(NamedTuple):
+    """The decision of a near cache to drop keys, and the counts that led to it."""
+
+    # The key prefixes that it keeps. Each is "" if the process hides its keys.
+    prefixes: list[str]
+    hits: int
+    pushes: int
+    # The key prefix with most of the pushes, or "".
+    most_pushed: str
+
+
 class Summary(NamedTuple):
     """What one process has counted in one period."""
 
@@ -86,6 +97,8 @@ class Summary(NamedTuple):
     groups: list[Group]
     hottest: list[tuple[str, int]]
     largest: list[tuple[str, int]]
+    # None unless the near cache has dropped keys.
+    near_scope: NearScope | None
 
 
 def parse(process: bytes, data: bytes) -> Summary | None:
@@ -110,9 +123,17 @@ def parse(process: bytes, data: bytes) -> Summary | None:
             [_group(group, time_ms) for group in _list(keys["groups"])],
             [(_key(key), _whole(reads)) for key, reads in _list(keys["hottest"])],
             [(_key(key), _whole(size)) for key, size in _list(keys["largest"])],
+            _near_scope(found.get("near_scope")),
         )
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError):
         return None
+
+
+def _near_scope(found: Any) -> NearScope | None:
+    if found is None:
+        return None
+    prefixes = [_key(prefix) for prefix in _list(found["prefixes"])]
+    return NearScope(prefixes, _whole(found["hits"]), _whole(found["pushes"]), _key(found["most_pushed"]))
 
 
 def _group(found: Any, time_ms: int) -> Group:

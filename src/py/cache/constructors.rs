@@ -140,6 +140,8 @@ impl Cache {
     /// answer is more than this many seconds behind the reachable servers; at
     /// least 0.1. near_ttl: the longest that an entry stays in the near cache,
     /// in seconds; None for no limit. A read with a read_quorum bypasses it.
+    /// near_adaptive: the near cache stops caching, for a while, the keys whose
+    /// invalidations cost more than their hits save; False always caches all.
     ///
     /// on_data_loss: what to do after a failover or a restart from a snapshot.
     /// With "replay", each process repeats its own recent invalidations.
@@ -163,9 +165,9 @@ impl Cache {
     /// Unless connect_timeout is None, it also raises what `credentials`
     /// raises. In all these cases nothing was written.
     #[staticmethod]
-    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None, guard_sets=None))]
+    #[pyo3(signature = (urls, *, replicas=None, prefix=None, near=Given(None), staleness=None, near_ttl=None, near_adaptive=None, timeout=None, connect_timeout=Given(None), write_quorum=None, read_quorum=None, remember_removes=None, default_ttl=None, serializer=None, decode=None, compression=Given(None), signing_key=Given(None), unsigned=None, clock=None, credentials=None, on_data_loss=None, copy=None, report_interval=Given(None), report_keys=None, guard_sets=None))]
     #[pyo3(
-        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False)"
+        text_signature = "(urls, *, replicas=None, prefix=\"dcc:\", near=\"64MiB\", staleness=2.0, near_ttl=None, near_adaptive=True, timeout=0.25, connect_timeout=5.0, write_quorum=\"one\", read_quorum=\"one\", remember_removes=3600.0, default_ttl=None, serializer=\"pickle\", decode=\"pickle\", compression=\"lz4\", signing_key=None, unsigned=False, clock=None, credentials=None, on_data_loss=\"replay\", copy=True, report_interval=10.0, report_keys=True, guard_sets=False)"
     )]
     #[expect(clippy::too_many_arguments, reason = "each is an argument of Python, given by its name")]
     fn connect(
@@ -176,6 +178,7 @@ impl Cache {
         near: Given<'_>,
         staleness: Option<&Bound<'_, PyAny>>,
         near_ttl: Option<&Bound<'_, PyAny>>,
+        near_adaptive: Option<&Bound<'_, PyAny>>,
         timeout: Option<&Bound<'_, PyAny>>,
         connect_timeout: Given<'_>,
         write_quorum: Option<&Bound<'_, PyAny>>,
@@ -201,6 +204,7 @@ impl Cache {
             near,
             staleness,
             near_ttl,
+            near_adaptive,
             timeout,
             connect_timeout,
             write_quorum,

@@ -80,7 +80,7 @@ impl Cache {
     /// Whether `get` always asks servers, and `get_many` may stand in for it.
     #[getter]
     fn _always_asks_servers(slf: &Bound<'_, Self>) -> bool {
-        matches!(&slf.get().engine, Some(Engine::Servers(servers)) if servers.near().is_none())
+        matches!(&slf.get().engine, Some(Engine::Servers(servers)) if servers.near().is_none_or(|near| near.scope().is_empty()))
             && Self::reads_natively(slf)
     }
 

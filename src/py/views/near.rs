@@ -4,7 +4,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use super::as_dict::to_dict;
-use crate::telemetry::near::{NearReport, Staleness as Measured};
+use crate::telemetry::near::{NearReport, ScopeReport, Staleness as Measured};
 
 /// Measured staleness of the near cache: one read in 256 is compared with the
 /// key's replicas.
@@ -43,7 +43,7 @@ impl Staleness {
 
 /// Statistics of this process's near cache (client-side cache).
 #[pyclass(frozen, eq, get_all, module = "distributed_consistent_cache")]
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct NearStats {
     /// Hits served without a server request.
     hits: u64,
@@ -51,8 +51,8 @@ pub(crate) struct NearStats {
     misses: u64,
     /// Entries invalidated by a write.
     invalidated: u64,
-    /// Flushes: an invalidation connection was opened or lost, or a server
-    /// missed writes.
+    /// Flushes: an invalidation connection was opened or lost, `prefixes`
+    /// changed, or a server missed writes.
     emptied: u64,
     /// The current number of values.
     keys: u64,
@@ -65,16 +65,60 @@ pub(crate) struct NearStats {
     /// Whether it receives all invalidations. If not, entries expire after half
     /// of `staleness`.
     hears_all: bool,
+    /// Invalidation messages received. One with many keys counts once per 32.
+    pushes: u64,
+    /// The key prefixes that are cached: None for all keys, and empty while the
+    /// near cache is paused. See `near_adaptive`.
+    prefixes: Option<Vec<String>>,
+    /// Why some or all keys are not cached now, or None.
+    reason: Option<String>,
 }
 
-const NEAR_STATS: [&str; 9] =
-    ["hits", "misses", "invalidated", "emptied", "keys", "bytes_used", "bytes_max", "trusted", "hears_all"];
+const NEAR_STATS: [&str; 12] = [
+    "hits",
+    "misses",
+    "invalidated",
+    "emptied",
+    "keys",
+    "bytes_used",
+    "bytes_max",
+    "trusted",
+    "hears_all",
+    "pushes",
+    "prefixes",
+    "reason",
+];
 
-impl From<NearReport> for NearStats {
-    fn from(report: NearReport) -> Self {
-        let NearReport { hits, misses, invalidated, emptied, keys, bytes_used, bytes_max, trusted, hears_all, .. } =
-            report;
-        Self { hits, misses, invalidated, emptied, keys, bytes_used, bytes_max, trusted, hears_all }
+impl NearStats {
+    pub(super) fn new(report: NearReport, scope: Option<&ScopeReport>) -> Self {
+        let NearReport {
+            hits,
+            misses,
+            invalidated,
+            emptied,
+            keys,
+            bytes_used,
+            bytes_max,
+            trusted,
+            hears_all,
+            pushes,
+            ..
+        } = report;
+        let (prefixes, reason) = scope.map(|scope| (scope.prefixes.clone(), scope.reason())).unzip();
+        Self {
+            hits,
+            misses,
+            invalidated,
+            emptied,
+            keys,
+            bytes_used,
+            bytes_max,
+            trusted,
+            hears_all,
+            pushes,
+            prefixes,
+            reason,
+        }
     }
 }
 

@@ -93,6 +93,8 @@ fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
     rows.push(row("  utilization", percent(holds.bytes_used, holds.bytes_max)));
     if let Some(near) = &report.near {
         rows.extend([row("near keys", number(near.keys)), row("  bytes", size(near.bytes_used))]);
+        let kept = |prefixes: usize| if prefixes == 0 { "paused".to_owned() } else { format!("{prefixes} prefixes") };
+        rows.extend(report.near_scope.as_ref().map(|scope| row("  scope", kept(scope.prefixes.len()))));
     }
     rows.push(row("hit rate", percent(done.hits, done.hits + done.misses_in_all())));
     rows

@@ -331,7 +331,7 @@ each_counter! { methods! { Stats {
     /// The statistics of this process's near cache, or None without one.
     #[getter]
     fn near(&self) -> Option<NearStats> {
-        self.report.near.map(NearStats::from)
+        self.report.near.map(|near| NearStats::new(near, self.report.near_scope.as_ref()))
     }
 
     /// The measured staleness of the near cache, or None without one.

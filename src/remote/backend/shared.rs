@@ -41,6 +41,8 @@ pub struct Settings {
     pub clock: Option<ManualClock>,
     /// The near cache's settings. `None` disables it.
     pub near: Option<near::Settings>,
+    /// How quickly the near cache drops keys that do not pay. With `None` it keeps all.
+    pub near_pace: Option<near::Pace>,
     /// What to do when a server may have lost writes.
     pub on_data_loss: OnDataLoss,
 }
@@ -53,6 +55,7 @@ impl Default for Settings {
             read_only: false,
             clock: None,
             near: None,
+            near_pace: None,
             on_data_loss: OnDataLoss::Replay,
         }
     }
@@ -88,7 +91,7 @@ impl Shared {
     pub fn new(settings: Settings) -> Arc<Self> {
         Arc::new(Self {
             counts: Counts::default(),
-            near: settings.near.map(|near| Arc::new(Near::new(near))),
+            near: settings.near.map(|near| Arc::new(Near::with_pace(near, settings.near_pace))),
             clock: Clock::new(settings.clock.clone()),
             journal: Journal::default(),
             history: History::default(),

@@ -74,8 +74,10 @@ impl<B: Backend> Client<B> {
         }
         let (backend, ticket) = (&self.backend, self.ticket());
         let (holder, leases) = (ticket.holder, &backend.shared().leases);
-        let is_unknown =
-            |&marker: &Key<'_>| self.near().is_some() && self.get_near(marker, false, true, &mut |_, _| {}).is_none();
+        let is_unknown = |&marker: &Key<'_>| {
+            self.near().is_some_and(|near| near.keeps(marker))
+                && self.get_near(marker, false, true, &mut |_, _| {}).is_none()
+        };
         let keys: Vec<_> = std::iter::once(key).chain(markers.iter().copied().filter(is_unknown)).collect();
         let (time_us, cleared, mut leased) = (backend.time_us(), backend.last_clear(), None);
         let read = async {

@@ -3,6 +3,7 @@
 use super::Client;
 use crate::remote::backend::{Backend, HEARTBEAT_MS, ServerState};
 use crate::remote::protocol::member::State;
+use crate::remote::protocol::transport::Transport;
 
 impl<B: Backend> Client<B> {
     /// Sends a heartbeat, repeats invalidations, renews leases and repairs replicas. `last_repair_us` starts as `None`.
@@ -13,6 +14,7 @@ impl<B: Backend> Client<B> {
         shared.take_heartbeat_request();
         backend.heartbeat().await;
         self.recover().await;
+        self.review_near();
         listen();
         self.renew_fills().await;
         self.send_touches().await;
@@ -36,6 +38,17 @@ impl<B: Backend> Client<B> {
         if roster.servers.len() - roster.up().count() >= usize::from(roster.replicas) {
             // Other clients wait only briefly for this one to replay its invalidations.
             shared.request_heartbeat();
+        }
+    }
+
+    /// Lets the near cache drop the keys that do not pay, or try them again.
+    fn review_near(&self) {
+        let (Some(near), now_us) = (self.near(), self.backend.now_us()) else { return };
+        if near.review(now_us, || self.backend.transport().ticket()) {
+            match near.scope_report(now_us) {
+                Some(scope) => log::info!("{}", scope.reason()),
+                None => log::info!("The near cache tries all keys again."),
+            }
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Invariant: messages on one connection arrive in order, and none arrives after one that was lost.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use super::network::{Event, Network, Site};
 use super::tracking::{Listener, Push, Stream};
@@ -31,8 +32,12 @@ impl<S: Site> Network<S> {
     }
 
     /// Sends a message to a listener. `None` if it will not arrive.
-    fn push(&mut self, number: u64, message: Push) -> Option<()> {
+    fn push(&mut self, number: u64, mut message: Push) -> Option<()> {
         let (now_us, listener) = (self.events.now_us(), self.listeners.0.get(&number)?);
+        if let Push::Invalidate(keys) = &mut message {
+            keys.retain(|key| listener.scope.contains(key));
+            keys.first()?;
+        }
         let (client, node, run) = (listener.client, listener.stream.as_ref()?.node, listener.run);
         let delay_us = self.delay_us(client, node).filter(|_| self.nodes.server(node).run == run);
         let stream = self.listeners.0.get_mut(&number)?.stream.as_mut()?;
@@ -65,22 +70,36 @@ impl<S: Site> Network<S> {
     }
 }
 
-/// Starts a listener for each server that has none, and stops those of servers that changed.
+/// Starts a listener for each server that has none, and stops those of servers that changed or of another scope.
 pub(super) fn follow(network: &RefCell<Network<impl Site>>, number: usize, backend: &impl Backend) {
-    if backend.shared().near.is_none() {
-        return;
-    }
+    let Some(scope) = backend.shared().near.as_ref().map(|near| near.scope()) else { return };
     let (roster, network) = (backend.roster(), &mut *network.borrow_mut());
+    if network.listeners.0.values().any(|listener| listener.client == number && listener.scope != scope) {
+        let what = match (scope.is_all(), scope.is_empty()) {
+            (true, _) => "all keys again",
+            (_, true) => "no key",
+            _ => "some keys",
+        };
+        network.note(|| format!("client {number} listens to {what}"));
+    }
     network.listeners.0.retain(|_, listener| {
         let is_same = |of: &ServerState| {
             (of.member.member_id, of.run, &of.member.address) == (listener.member_id, listener.run, &listener.address)
         };
-        listener.client != number || roster.servers.iter().any(is_same)
+        listener.client != number || listener.scope == scope && roster.servers.iter().any(is_same)
     });
     for ServerState { member, run, .. } in roster.up() {
-        if network.listeners.find(number, member.member_id).is_none() {
+        if !scope.is_empty() && network.listeners.find(number, member.member_id).is_none() {
             let (member_id, address, id) = (member.member_id, member.address.clone(), network.next_number());
-            let listener = Listener { client: number, member_id, address, run: *run, stream: None, tracked_us: None };
+            let listener = Listener {
+                client: number,
+                member_id,
+                address,
+                run: *run,
+                scope: Arc::clone(&scope),
+                stream: None,
+                tracked_us: None,
+            };
             network.listeners.0.insert(id, listener);
             network.events.after(100, Event::Ping(number, id));
         }
@@ -117,7 +136,10 @@ pub(super) fn receive(
     stream.received_us = now_us;
     match message {
         Push::InvalidateAll => near.invalidate_all(),
-        Push::Invalidate(keys) => keys.iter().filter_map(|key| Key::new(key).ok()).for_each(|key| near.invalidate(key)),
+        Push::Invalidate(keys) => {
+            keys.iter().filter_map(|key| Key::new(key).ok()).for_each(|key| near.invalidate(key));
+            near.note_push(keys.iter().map(|key| &key[..]));
+        }
         Push::Pong(sent_us) => {
             *tracked_us = Some(*sent_us);
             drop(borrowed);

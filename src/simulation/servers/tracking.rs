@@ -1,7 +1,9 @@
 //! The state of the clients' invalidation listeners, which `listeners.rs` drives.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use crate::near::Scope;
 use crate::remote::protocol::member::MemberId;
 
 /// A message to a listener.
@@ -30,6 +32,7 @@ pub(super) struct Listener {
     pub(super) member_id: MemberId,
     pub(super) address: String,
     pub(super) run: u64,
+    pub(super) scope: Arc<Scope>,
     pub(super) stream: Option<Stream>,
     /// Every invalidation up to this time, by the client's clock, has arrived.
     pub(super) tracked_us: Option<u64>,

@@ -21,10 +21,17 @@ use crate::simulation::{Counts, Violation};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClientPlan {
     pub(super) near: Option<near::Settings>,
+    /// See [`near_pace`].
+    pub(super) near_pace: Option<near::Pace>,
     /// How far its clock is ahead.
     pub(super) ahead_us: i64,
     /// In a cluster, it is given two nodes. Otherwise it is given one, and has to detect the cluster.
     pub(super) has_seed_list: bool,
+}
+
+/// In every fourth seed, near caches drop keys and try them again several times in one run.
+pub(super) fn near_pace(seed: u64) -> Option<near::Pace> {
+    (seed % 4 == 3).then_some(near::Pace { window_pushes: 2, window_us: 0, retry_us: 600_000 })
 }
 
 /// What the event loop needs from a simulator.
@@ -190,7 +197,7 @@ impl<S: Simulator> World<S> {
     fn start_client(&mut self, client: usize) {
         let (plan, network, processes) = (self.plans[client], Rc::clone(&self.network), Rc::clone(&self.processes));
         let task = self.tasks.insert(client, async move {
-            let shared = Shared::new(Settings { near: plan.near, ..Settings::default() });
+            let shared = Shared::new(Settings { near: plan.near, near_pace: plan.near_pace, ..Settings::default() });
             let transport = SimulatedTransport::new(client, &network, plan.ahead_us);
             let backend = S::connect(&network, plan, transport, shared).await;
             let process = Rc::new(Process::new(client, backend, network));

@@ -198,7 +198,7 @@ def _failover(load: Traffic, new: Node, affected: frozenset[str]) -> Iterator[No
     The block overwrites the quiet keys as soon as it can, so a client that still trusts the old primary is stale.
     """
     # Entries of this near cache never expire here, so only an invalidation can replace them.
-    with load.connect(staleness=3600) as patient:
+    with load.connect(staleness=3600, near_adaptive=False) as patient:
 
         def check_invalidation() -> None:
             patient.get_many(QUIET_KEYS)

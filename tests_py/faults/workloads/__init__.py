@@ -28,7 +28,8 @@ class Workload:
 
     def connect(self, url: Any, options: dict[str, Any]) -> None:
         self.log = Log(Path.cwd().parent, self.name)
-        self.sync_cache = Cache.connect(url, **options)
+        # These workloads write so often that the near cache, which they check, would pause.
+        self.sync_cache = Cache.connect(url, **{"near_adaptive": False, **options})
         self.cache = AsyncCache(self.sync_cache) if self.is_async else self.sync_cache
 
     async def work(self, number: int, chance: random.Random) -> None:

@@ -12,7 +12,7 @@ use crate::remote::protocol::slot::{SLOTS, Slot};
 use crate::simulation::servers::call::{Call, Workload, index, pick};
 use crate::simulation::servers::network::Event;
 use crate::simulation::servers::workload::RECOVERY_US;
-use crate::simulation::servers::world::ClientPlan;
+use crate::simulation::servers::world::{ClientPlan, near_pace};
 
 /// The clients have connected by this time. Calls and faults begin after it.
 pub(super) const START_US: u64 = 50_000;
@@ -33,10 +33,14 @@ impl Plan {
     pub(super) fn new(seed: u64, workload: Workload) -> Self {
         let chance = &mut Chance::new(seed ^ 0xDE9107);
         let kind = pick(chance, &[Kind::Single, Kind::Sentinel, Kind::Cluster, Kind::Cluster]);
-        let keys: Vec<_> = (0..2 + chance.below(7)).map(|_| format!("k{}", chance.below(1000)).into_bytes()).collect();
+        // A near cache that adapts may keep one family of keys and drop the other.
+        let family = |at: u64| near_pace(seed).map_or("", |_| ["a:", "b:"][at as usize % 2]);
+        let count = 2 + chance.below(7);
+        let keys: Vec<_> = (0..count).map(|at| format!("{}k{}", family(at), chance.below(1000)).into_bytes()).collect();
         let near = |ms| near::Settings { bytes: 16 << 10, ttl: None, staleness: Duration::from_millis(ms) };
         let client = |_| ClientPlan {
             near: pick(chance, &[None, Some(800), Some(1_000), Some(2_000)]).map(near),
+            near_pace: near_pace(seed),
             ahead_us: pick(chance, &[0, 0, 300_000, 3_600_000_000]),
             has_seed_list: chance.permille(500),
         };

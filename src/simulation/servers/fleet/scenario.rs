@@ -12,7 +12,7 @@ use crate::remote::fleet::topology::Topology;
 use crate::simulation::servers::call::Call;
 use crate::simulation::servers::model::Server;
 use crate::simulation::servers::network::{Event, MessageLoss, Network, TIMEOUT_US};
-use crate::simulation::servers::world::{ClientPlan, World};
+use crate::simulation::servers::world::{ClientPlan, World, near_pace};
 use crate::simulation::{Counts, Violation};
 
 /// Clients and servers. Times are virtual, in microseconds since the start.
@@ -35,6 +35,7 @@ impl Scenario {
         let near = near::Settings { bytes: 64 << 10, ..near::Settings::default() };
         let plan = |(client, &ahead_us): (usize, &i64)| ClientPlan {
             near: client.is_multiple_of(2).then_some(near),
+            near_pace: near_pace(seed),
             ahead_us,
             has_seed_list: true,
         };

@@ -1,0 +1,157 @@
+"""A near cache drops the keys whose invalidations cost more than their hits save, and tries them again.
+
+The rules and their times are tested in src/near, without a clock. These tests wait for what real listeners then do.
+"""
+
+import contextlib
+import json
+import os
+import warnings
+
+import pytest
+
+import outside
+import servers
+import topologies
+from distributed_consistent_cache import Cache
+from distributed_consistent_cache.__main__ import main
+from helpers import wait_until
+
+pytestmark = outside.needs("server")
+
+
+@pytest.fixture
+def connect(request):
+    options = {"prefix": f"{request.node.name}-{os.getpid()}:", "unsigned": True, "timeout": 20, "report_interval": 0.1}
+    with contextlib.ExitStack() as stack:
+        yield lambda urls, **others: stack.enter_context(Cache.connect(urls, **options | others))
+
+
+def near(cache):
+    return cache.stats().near
+
+
+def listeners(server):
+    return int(server.ask("INFO", "clients").partition(b"tracking_clients:")[2].split()[0])
+
+
+def save_sessions(writer, *, until, meanwhile=lambda: None):
+    def step():
+        for number in range(20):
+            writer.set(f"session:{number}", number)
+            meanwhile()
+        return until()
+
+    wait_until(step)
+
+
+def is_hit(cache, read):
+    before = near(cache).hits
+    read()
+    return near(cache).hits > before
+
+
+def test_process_without_hits_stops_listening_until_it_would_have_hits(start, connect):
+    server = start()
+    writer, reader = connect(server.url, near=None), connect(server.url)
+    fixed = connect(server.url, near_adaptive=False)
+    assert (near(reader).prefixes, near(reader).reason) == (None, None)
+    save_sessions(writer, until=lambda: near(reader).prefixes == [])
+    assert "is paused" in near(reader).reason
+    assert 'most for "session:"' in near(reader).reason
+    assert near(reader).pushes >= 1000
+    assert "is paused" in reader.explain("price").near
+    wait_until(lambda: listeners(server) == 1)
+    for price in range(50):
+        writer.set("price", price)
+        assert reader.get_value("price") == price
+    assert (near(reader).hits, near(reader).keys, near(reader).trusted) == (0, 0, False)
+
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        child = os.fork()
+    if not child:
+        os._exit(near(reader).prefixes is not None)
+    assert os.waitpid(child, 0)[1] == 0, "a forked child starts with all keys"
+
+    wait_until(lambda: is_hit(reader, lambda: [reader.get("price") for _ in range(200)]) and near(reader).hears_all)
+    assert (near(reader).prefixes, listeners(server)) == (None, 2)
+    writer.set("price", "new")
+    wait_until(lambda: reader.get_value("price") == "new")
+    assert near(fixed).prefixes is None
+    assert near(fixed).pushes >= 1000
+
+
+@pytest.mark.parametrize("kind", ["single", "cluster", "fleet"])
+def test_families_that_pay_are_kept_and_still_invalidated(kind, connect):
+    urls = {
+        "single": lambda: servers.three()[0].url,
+        "cluster": lambda: topologies.shared_cluster().url,
+        "fleet": lambda: [server.url for server in servers.three()],
+    }[kind]()
+    writer, reader = connect(urls, near=None), connect(urls)
+    source = {"price": 0}
+
+    def memoized(cache):
+        return cache.memoize(ttl=600, tags=["prices"])(lambda product: source["price"])
+
+    price, writers_price, users = memoized(reader), memoized(writer), reader.namespace("users")
+    users.set("ada", 1)
+    reader.set("~draft:1", 1)
+
+    def read():
+        return price("tea"), users.get_value("ada"), reader.get_value("~draft:1")
+
+    save_sessions(writer, until=lambda: near(reader).prefixes and near(reader).hears_all, meanwhile=read)
+    assert near(reader).prefixes == ["dcc:namespace:", "dcc:tag:", "single.", "users:", "~"]
+    for number in range(20):
+        writer.set("session:1", -number)
+        assert reader.get_value("session:1") == -number
+
+    changes = [
+        lambda: writers_price.invalidate("tea"),
+        writers_price.invalidate_all,
+        lambda: writer.clear_tag("prices"),
+    ]
+    for number, invalidate in enumerate(changes, 1):
+        wait_until(lambda: is_hit(reader, lambda: price("tea")))
+        source["price"] = number
+        invalidate()
+        wait_until(lambda: price("tea") == source["price"])
+    assert read() == (3, 1, 1)
+    writer.namespace("users").clear()
+    writer.set("~draft:1", 2)
+    wait_until(lambda: read() == (3, None, 2))
+    source["price"] = 4
+    writer.clear()
+    wait_until(lambda: read() == (4, None, None))
+    assert near(reader).prefixes
+
+
+def test_report_says_what_was_decided_and_why(start, connect, capsys):
+    server = start()
+    writer, paused = connect(server.url, prefix="shop:", near=None), connect(server.url, prefix="shop:")
+    narrowed = [connect(server.url, prefix="shop:", report_keys=shows) for shows in (True, False)]
+
+    def read():
+        for cache, key in zip(narrowed, ("page:1", "secret:1"), strict=True):
+            cache.get(key)
+
+    def report():
+        # Only a process that is in use publishes.
+        for cache in (paused, *narrowed):
+            cache.get(f"once{os.urandom(8).hex()}")
+        assert main(["report", "--server", server.url, "--json"]) == 0
+        found.update(json.loads(capsys.readouterr().out))
+        return found["near_scope"]["paused"], found["near_scope"]["narrowed"]
+
+    found = {}
+    save_sessions(writer, until=lambda: all(near(cache).reason for cache in (paused, *narrowed)), meanwhile=read)
+    wait_until(lambda: report() == (1, 2))
+    [text] = [finding["text"] for finding in found["findings"] if finding["kind"] == "near_cache_reduced"]
+    assert "is paused in 1 and keeps only dcc:namespace:*, dcc:tag:*, page:* in 2 of 4 processes" in text
+    assert text.endswith("invalidations, most for session:*.")
+
+
+def test_option_must_be_a_bool(start, connect):
+    with pytest.raises(TypeError, match="near_adaptive"):
+        connect(start().url, near_adaptive="no")
