@@ -1,6 +1,8 @@
-"""Helpers for several test files: the visible state of an in-process cache, and a wait with a hang guard."""
+"""Helpers for several test files: the visible state of an in-process cache, a wait with a hang guard, a profiler."""
 
+import gc
 import inspect
+import sys
 import time
 from collections.abc import Callable
 from typing import Any
@@ -33,6 +35,19 @@ def wait_until(condition: Callable[[], bool], *, seconds: float = 60.0) -> None:
     while not condition():
         assert time.monotonic() < deadline, f"waited {seconds:g} s for {_source_of(condition)}"
         time.sleep(0.005)
+
+
+def functions_called(call: Callable[[], object]) -> list[str]:
+    """The name of each Python function that a call runs."""
+    called: list[str] = []
+    gc.disable()
+    sys.setprofile(lambda frame, event, _: called.append(frame.f_code.co_qualname) if event == "call" else None)
+    try:
+        call()
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return called
 
 
 def _source_of(function: Callable[[], bool]) -> str:

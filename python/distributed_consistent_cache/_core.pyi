@@ -21,6 +21,10 @@ from typing import (
 
 from typing_extensions import TypeVar, disjoint_base
 
+from ._compute.dependencies import Dependencies
+from ._compute.nesting import Frame
+from ._compute.singleflight import Waiter
+from ._compute.usual_miss import Recipe
 from ._memoize import Memoized, MemoizedCoroutine
 from .mapping import CacheMapping
 from .namespace import Namespace
@@ -69,7 +73,9 @@ __all__ = [
     "_CredentialSlot",
     "_Feed",
     "_Fill",
+    "_Lead",
     "_Memo",
+    "_Miss",
     "_NoHit",
     "_Scope",
     "__version__",
@@ -245,6 +251,11 @@ class _Memo:
     @property
     def _hits(self) -> int:
         """The number of calls that were served natively."""
+    @property
+    def _native_misses(self) -> int:
+        """The number of calls whose function was run natively."""
+    def _use_recipe(self, function: Callable[..., Any], recipe: Recipe) -> None:
+        """Runs the usual miss natively from now on, by this `Recipe`."""
     def _use_plan(self, plan: tuple[Any, ...]) -> None:
         """Builds keys natively from now on, by this `KeyPlan`."""
     def _native_text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
@@ -270,6 +281,9 @@ class _NoHit:
     @property
     def found(self) -> tuple[Any, int] | None:
         """The result of `get` for the key, or None if it was not read."""
+    @property
+    def fill(self) -> _Fill | None:
+        """The fill that began with that read. The caller must end it."""
     @property
     def markers(self) -> tuple[tuple[Any, int], ...]:
         """The results of `get` for the markers of its namespaces, outermost
@@ -313,6 +327,62 @@ class _Feed:
         """Returns the registered callbacks."""
 
 @final
+class _Miss:
+    """Stands in for the waiter, the frame and the dependencies of a usual
+    miss until another call needs them.
+    """
+    def scope(self) -> tuple[Frame, Dependencies] | None:
+        """Returns the frame and the dependencies of the computation, and makes
+        them if needed. Returns None if it is too late for that.
+        """
+    def follow(self, spare: Waiter) -> Waiter | None:
+        """Returns the waiter that must lead the key's queue, which is `spare`
+        unless it has one. Returns None if the miss has ended.
+        """
+
+@final
+class _Lead:
+    """The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
+    `finish`. If one returns False, Python code continues. `leave` must follow.
+    """
+    def __new__(cls, cache: Cache[Any], key: str, recipe: Recipe, waiter: Waiter | None) -> Self: ...
+    @property
+    def key(self) -> str:
+        """The key that it computes."""
+    @property
+    def miss(self) -> _Miss:
+        """What other calls see of it."""
+    @property
+    def fill(self) -> _Fill:
+        """The key's fill, from `enter` on."""
+    @property
+    def stamps(self) -> list[tuple[str, bool, int]]:
+        """The argument of `enter`."""
+    @property
+    def started(self) -> int:
+        """The sequence number at which the factory began."""
+    def claim(self) -> bool:
+        """Makes the caller the leader of the key, if its call is a usual one
+        and the key has no leader.
+        """
+    def enter(self, fill: _Fill, stamps: list[tuple[str, bool, int]]) -> None:
+        """Begins the computation. The fill must be `is_vacant`. Each stamp is the
+        key of a tag's marker, whether a clear has written it, and its timestamp.
+        """
+    def exit(self) -> None:
+        """Ends the computation without a value. Does nothing if it has ended."""
+    def stage(self, value: Any) -> bool:
+        """Ends the computation, and gives the value to the fill, which the
+        caller then ends.
+        """
+    def finish(self, is_stored: bool) -> bool:
+        """Takes the fill's result. Returns True if the value is stored and no
+        other call waits for it.
+        """
+    def leave(self) -> None:
+        """Abandons the fill, and lets the next caller lead."""
+
+@final
 class _Fill:
     """A fill that has begun. Its value is stored only if its key is not
     written, removed or evicted until then.
@@ -326,6 +396,9 @@ class _Fill:
     @property
     def timestamp(self) -> int:
         """The timestamp for the value."""
+    @property
+    def is_vacant(self) -> bool:
+        """The key had no value, and no other process is computing it."""
     def set(
         self, cache: Cache[Any], value: Any, timestamp: int, ttl: float | None, stamps: list[tuple[str, int]]
     ) -> None:
@@ -1221,6 +1294,10 @@ class Cache(Generic[_Value]):
     def _find_fresh(self, key: str, ttl: Any, stale: Any, refresh_ahead: Any, copy: bool | None) -> Any:
         """Returns a fresh value if this process has it, or a `_NoHit`. The
         arguments are those of `get_or_compute`.
+        """
+    def _lead_miss(self, key: str, factory: Callable[[], Any], no_hit: _NoHit, recipe: Recipe) -> Any:
+        """Continues a call from its `_NoHit` by a `Recipe`. Returns the value, or
+        a `_NoHit` for Python code if the factory has not run.
         """
     def _get_here(
         self, key: str, default: Any, read_quorum: _Quorum | None, copy: bool | None = None

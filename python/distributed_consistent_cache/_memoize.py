@@ -1,7 +1,7 @@
 """`Cache.memoize`: wrappers that cache the results of a function.
 
-The native base classes build the key of a usual call and serve its hit. `_keys/` builds the other keys. A miss goes
-through `get_or_compute`, which gives it stampede protection.
+The native base classes build the key of a usual call, serve its hit and run its usual miss. `_keys/` builds the other
+keys. Other misses go through `get_or_compute`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from ._compute.get_or_compute import read, recompute, resolve
 from ._compute.policy import NEVER_FRESH, Policy, parse_tags
 from ._compute.runner import Call, run_async, run_sync
 from ._compute.sync_driver import SyncDriver
+from ._compute.usual_miss import Recipe
 from ._core import Cache, CacheError, _BoundMemo, _Memo, _NoHit
 from ._hints import unexpected_keyword
 from ._keys.calls import KeyBuilder, parse_ignore
@@ -172,7 +173,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         path = await find_path(driver, names, Purpose.FILL, no_hit.markers) if names else ROOT
         key = path.prefix + text
         tags = self._results.known_tags(path)
-        found, fill = (no_hit.found, None) if no_hit.found else await read(driver, key, self._copy, path, tags)
+        found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, self._copy, path, tags)
         next(self._calls)
         is_hit, results = found[1] >= 0 and not has_written(self._cache), self._results
         if is_hit and not results.is_surely_valid(path, found[1]):
@@ -248,7 +249,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
     def cache_info(self) -> MemoizeInfo:
         """Return the number of hits and misses in this process."""
         calls, misses = (_peek(counter) for counter in (self._calls, self._misses))
-        return MemoizeInfo(self._hits + max(0, calls - misses), misses)
+        return MemoizeInfo(self._hits + max(0, calls - misses), misses + self._native_misses)
 
     def __repr__(self) -> str:
         return f"<{self._key_builder.name}, memoized>"
@@ -447,4 +448,6 @@ def memoized(
     kind = MemoizedCoroutine if inspect.iscoroutinefunction(function) else Memoized
     wrapper: Memoized[..., Any] = kind(cache, function, key_builder, policy, namespace, copy)
     wrapper._tags_of = tags_of
+    if kind is Memoized and tags_of is None and not (namespace or callable(policy.ttl)):
+        wrapper._use_recipe(function, Recipe(cache, wrapper._results.policy_of(ROOT, policy.tags), copy))
     return wrapper

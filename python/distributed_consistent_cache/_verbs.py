@@ -15,9 +15,11 @@ from ._compute.get_or_compute import resolve_many, resume
 from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
+from ._compute.usual_miss import Recipe, recipe_of
 from ._core import Cache
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
+from ._keys.key_function import check_keys
 from ._memoize import OMITTED, memoizer
 from .mapping import CacheMapping
 
@@ -73,6 +75,16 @@ def delete(self: Cache[Any], key: str) -> bool:
 def _note_clear(self: Cache[Any]) -> None:
     """Keep the caller's sets from losing to its own `clear`."""
     _recent.forget_all(self)
+
+
+def _recipe(self: Cache[Any], key: str, ttl: Any) -> Recipe | None:
+    """Return how the native `get_or_compute` runs a miss that has only a ttl, or None if `_compute` must."""
+    check_keys(self, "get_or_compute", (key,))
+    try:
+        return recipe_of(self, ttl) if ttl is None or type(ttl) in (int, float) else None
+    except ValueError:
+        # Only a miss reports that.
+        return None
 
 
 def _compute(self: Cache[Any], key: str, factory: Callable[[], Any], no_hit: _NoHit, options: dict[str, Any]) -> Any:
@@ -341,7 +353,7 @@ def _set_attribute(self: Cache[Any], name: str, value: object) -> None:
 _set_attribute.__name__ = "__setattr__"
 
 _METHODS: tuple[Callable[..., Any], ...] = (
-    *(set, get_value, delete, _compute, get_or_compute_many, memoize, mapping, clear_tag, add_tags),
+    *(set, get_value, delete, _recipe, _compute, get_or_compute_many, memoize, mapping, clear_tag, add_tags),
     *(add, replace, incr, pop, get_and_touch, clear_tags, _note_clear, _set_attribute),
 )
 for _method in _METHODS:

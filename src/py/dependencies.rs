@@ -49,6 +49,11 @@ impl Cache {
     }
 }
 
+/// Tells the hit path how to find out whether its caller is inside a computation.
+pub(super) fn note_recording_getter(getter: impl FnOnce() -> PyResult<Py<PyAny>>) -> PyResult<()> {
+    RECORDING.get_or_try_init(getter).map(drop)
+}
+
 #[inline(never)]
 fn is_recording(py: Python<'_>) -> bool {
     RECORDING.get().is_some_and(|get| !call(get.bind(py), &[]).is_ok_and(|found| found.is_none()))

@@ -52,7 +52,7 @@ pub(super) struct Fill {
     remaining: Option<f64>,
     /// The timestamp for the value.
     #[pyo3(get)]
-    timestamp: u64,
+    pub(super) timestamp: u64,
     /// `None` once the fill has ended.
     state: Mutex<Option<(Open, Option<Computed>)>>,
 }
@@ -67,10 +67,38 @@ impl Fill {
         let start = fill.start;
         Self::new(Open::Server(Arc::clone(servers), fill), start)
     }
+
+    /// Sets the value to store.
+    pub(super) fn hold(&self, computed: Computed) {
+        if let Some((_, slot)) = &mut *self.state.lock() {
+            *slot = Some(computed);
+        }
+    }
+}
+
+/// Serializes the value of a fill. `tags`: its stamps, as they are stored.
+pub(super) fn serialized(
+    cache: &Cache,
+    value: &Bound<'_, PyAny>,
+    timestamp: Timestamp,
+    ttl: Ttl,
+    tags: Vec<u8>,
+) -> PyResult<Computed> {
+    let handle = cache.handle()?;
+    let encoded = handle.format.encode(value)?;
+    let value = encoded.value()?;
+    let value = (shortage::joined(Need::Value, &[value.bytes()]).map_err(raise)?, value.form());
+    Ok(Computed { value, timestamp, lifetime: handle.store().lifetime(ttl), tags })
 }
 
 #[pymethods]
 impl Fill {
+    /// The key had no value, and no other process is computing it.
+    #[getter]
+    pub(super) fn is_vacant(&self) -> bool {
+        self.is_granted && self.remaining == seconds_left(None)
+    }
+
     /// Serializes the value to store. Each stamp is the key and the timestamp
     /// of a marker. Raises as `Cache.put` does.
     fn set(
@@ -81,23 +109,17 @@ impl Fill {
         ttl: Option<&Bound<'_, PyAny>>,
         stamps: Vec<(PyBackedStr, u64)>,
     ) -> PyResult<()> {
-        let (handle, timestamp, ttl) = (cache.get().handle()?, convert::timestamp(timestamp)?, convert::ttl(ttl)?);
-        let encoded = handle.format.encode(value)?;
-        let value = encoded.value()?;
-        let value = (shortage::joined(Need::Value, &[value.bytes()]).map_err(raise)?, value.form());
+        let (timestamp, ttl) = (convert::timestamp(timestamp)?, convert::ttl(ttl)?);
         let tags = tags::write(
             stamps.iter().map(|(marker, stamp)| (marker.as_bytes(), Timestamp::new(*stamp).unwrap_or_default())),
         );
-        let computed = Computed { value, timestamp, lifetime: handle.store().lifetime(ttl), tags };
-        if let Some((_, slot)) = &mut *self.state.lock() {
-            *slot = Some(computed);
-        }
+        self.hold(serialized(cache.get(), value, timestamp, ttl, tags)?);
         Ok(())
     }
 
     /// When the value is stored, gives each marker the TTL `ttl` if it has less
     /// than `least`. Returns the markers for which the caller must do that.
-    fn extend_markers<'py>(
+    pub(super) fn extend_markers<'py>(
         &self,
         mut markers: Vec<Bound<'py, PyAny>>,
         least: &Bound<'py, PyAny>,
@@ -119,7 +141,7 @@ impl Fill {
 
     /// Ends the fill without storing a value and without waiting for a server.
     /// Does nothing if it has ended.
-    fn abandon(&self) {
+    pub(super) fn abandon(&self) {
         let state = self.state.lock().take();
         drop(state);
     }
@@ -149,7 +171,11 @@ impl Cache {
     /// Begins to fill keys. On servers this takes their leases, which are
     /// renewed until the fills end.
     #[pyo3(signature = (keys, executor=None))]
-    fn _begin_fills(slf: &Bound<'_, Self>, keys: Vec<Bound<'_, PyAny>>, executor: Option<&LoopExecutor>) -> Reply {
+    pub(super) fn _begin_fills(
+        slf: &Bound<'_, Self>,
+        keys: Vec<Bound<'_, PyAny>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
         let keys = keys_of(&keys)?;
         let servers = match slf.get().engine()? {
             Engine::Nodes(cluster) => {
@@ -167,7 +193,11 @@ impl Cache {
     /// Stores the values that were set, and ends the fills. Returns for each
     /// whether a value was stored, or the exception that prevented it.
     #[pyo3(signature = (fills, executor=None))]
-    fn _end_fills(slf: &Bound<'_, Self>, fills: Vec<Bound<'_, Fill>>, executor: Option<&LoopExecutor>) -> Reply {
+    pub(super) fn _end_fills(
+        slf: &Bound<'_, Self>,
+        fills: Vec<Bound<'_, Fill>>,
+        executor: Option<&LoopExecutor>,
+    ) -> Reply {
         let (py, engine, codec) = (slf.py(), slf.get().engine()?, Arc::clone(&slf.get().codec));
         let states = Vec::from_iter(fills.iter().map(|fill| fill.get().state.lock().take())).into_iter();
         let Some(servers) = engine.servers().cloned() else {

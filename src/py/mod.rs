@@ -28,6 +28,7 @@ mod key_text;
 mod keys;
 mod lookup;
 mod memo;
+mod miss;
 mod monitor;
 mod namespace;
 mod node;
@@ -63,6 +64,8 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<keys::KeyIterator>()?;
     module.add_class::<memo::BoundMemo>()?;
     module.add_class::<memo::Memo>()?;
+    module.add_class::<miss::Lead>()?;
+    module.add_class::<miss::StandIn>()?;
     module.add_class::<namespace::Scope>()?;
     module.add_class::<read_through::NoHit>()?;
     module.add_class::<monitor::ServerHandle>()?;

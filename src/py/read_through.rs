@@ -1,13 +1,14 @@
 //! The hit path of read-through calls: `get_or_compute` and memoized functions, in a namespace or not. A fresh hit is
 //! returned at once. For anything else Python code gets a `_NoHit`, which holds what has been read so far.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::types::{PyFloat, PyString, PyTuple};
 
 use super::convert;
 use super::errors::{is_unreadable, raise};
+use super::fill::Fill;
 use super::generations::{Levels, Seen};
 use super::handle::Cache;
 use super::hot::{Atoms, Call};
@@ -15,14 +16,17 @@ use super::key_text::KeyText;
 use super::lookup::{Lookup, Options, Reader};
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
-use crate::system::stripes::Striped;
+use crate::system::stripes::{FREE_THREADED, Striped};
 
 /// What the native hit path has read for a call that it cannot answer.
 #[pyclass(frozen, name = "_NoHit", module = "distributed_consistent_cache")]
 pub(super) struct NoHit {
     /// The result of `get` for the key, or None if it was not read.
     #[pyo3(get)]
-    found: Option<Py<PyTuple>>,
+    pub(super) found: Option<Py<PyTuple>>,
+    /// The fill that began with that read. The caller must end it.
+    #[pyo3(get)]
+    fill: Option<Py<Fill>>,
     /// The results of `get` for the markers of its namespaces, outermost
     /// first, as far as they were read.
     #[pyo3(get)]
@@ -35,7 +39,17 @@ impl NoHit {
         found: Option<Bound<'py, PyTuple>>,
         seen: &Seen,
     ) -> PyResult<Bound<'py, PyAny>> {
-        Ok(Bound::new(py, Self { found: found.map(Bound::unbind), markers: seen.entries(py)?.unbind() })?.into_any())
+        let markers = seen.entries(py)?.unbind();
+        Ok(Bound::new(py, Self { found: found.map(Bound::unbind), fill: None, markers })?.into_any())
+    }
+
+    /// For a key outside all namespaces that was read from the servers too.
+    pub(super) fn of_read<'py>(
+        found: Bound<'py, PyTuple>,
+        fill: Option<Bound<'py, Fill>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (py, fill) = (found.py(), fill.map(Bound::unbind));
+        Ok(Bound::new(py, Self { found: Some(found.unbind()), fill, markers: PyTuple::empty(py).unbind() })?.into_any())
     }
 }
 
@@ -202,13 +216,23 @@ impl ReadThrough<'_> {
         };
         let found = match found {
             Ok(Lookup::Hit(value, _, lifetime)) if is_fresh(lifetime) => {
-                self.hits.map(|hits| hits.increment());
+                self.hits.inspect(|hits| count(hits));
                 return Ok(value);
             }
             Ok(found) => no_hit(reader, Ok(found), seen),
             Err(error) => no_hit(reader, Err(error), seen),
         };
         Err(found.map_err(Box::new))
+    }
+}
+
+/// Counts a hit. The GIL, where there is one, spares the atomic addition.
+#[inline(always)]
+fn count(hits: &Striped<AtomicU64>) {
+    if FREE_THREADED {
+        hits.increment();
+    } else {
+        hits.own().store(hits.own().load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 }
 

@@ -13,7 +13,7 @@ import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib.django import Cache as Backend
-from helpers import wait_until
+from helpers import functions_called, wait_until
 
 from .rewriting_proxy import RewritingProxy
 
@@ -174,6 +174,23 @@ def test_django_call_takes_one_round_trip(proxy, style, name):
 
     with backend.cache:
         assert proxy.round_trips(check, lambda key: prepare(backend, key)) == 1
+
+
+@pytest.mark.parametrize("key", ["row", "django.contrib.sessions.cache1"])
+def test_django_writes_and_misses_run_few_python_functions(proxy, key):
+    if not settings.configured:
+        settings.configure(SECRET_KEY="of tests")
+        django.setup()
+    backend, results = Backend(proxy.url, {"OPTIONS": {"prefix": f"django{next(NUMBERS)}:", "timeout": 20}}), []
+    calls = [("add", 1), ("set", 2), ("incr",), ("delete",), ("get_or_set", int), ("delete",)]
+
+    def count(method, *arguments):
+        return len(functions_called(lambda: results.append(getattr(backend, method)(key, *arguments))))
+
+    with backend.cache:
+        rounds = [[count(*call) for call in calls] for _ in range(5)]
+    assert results == [True, True, 3, True, 0, True] * 5
+    assert max(map(min, zip(*rounds, strict=True))) <= 16
 
 
 def test_lease_of_a_new_key_is_not_a_key_of_its_own(proxy, cache):

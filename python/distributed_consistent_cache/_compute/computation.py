@@ -17,13 +17,13 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import CacheError, QuorumError, SerializationError
+from .._core import Cache, CacheError, QuorumError, SerializationError
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import has_written, repeat_at_end, suspended
 from . import markers
 from .dependencies import inheriting, invalidate_dependents
-from .fills import Fills
+from .fills import Fills, log_unstorable
 from .nesting import Frame
 from .patience import Patience
 from .runner import Raised
@@ -33,7 +33,7 @@ from .singleflight import Outcome, Waiter, next_sequence, singleflight_of
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 
-    from .._core import _Fill
+    from .._core import _Fill, _Lead
     from .dependencies import Stamps
     from .driver import Driver
     from .policy import Policy
@@ -351,12 +351,15 @@ class Computation:
 
     async def _compute_and_store(self, computing: list[Wanted], fills: Fills) -> None:
         await fills.read_markers()
-        started, span = next_sequence(), self._singleflight.span
+        started = next_sequence()
         for one in computing:
             self._count(one.key, "computed")
             if one.is_refresh:
                 self._count(one.key, "refreshes")
-        began = time.perf_counter()
+        await self._run_and_store(computing, fills, started)
+
+    async def _run_and_store(self, computing: list[Wanted], fills: Fills, started: int) -> None:
+        began, span = time.perf_counter(), self._singleflight.span
         try:
             with contextlib.nullcontext() if span is None else span(computing[0].key):
                 values = await self._run_factory([one.key for one in computing], fills)
@@ -382,8 +385,11 @@ class Computation:
         for one in computing:
             self._pass_on(stamps[one.key])
             self._complete(one, values.get(one.key, ABSENT), started, stamps[one.key], is_stored=one.key in stored)
-        if not lost:
-            return
+        if lost:
+            await self._take_newer(lost, timestamps)
+
+    async def _take_newer(self, lost: list[str], timestamps: Mapping[str, int]) -> None:
+        """Count the fills that have lost, and take the values that they have lost to."""
         for key in lost:
             self._count(key, "fills_lost")
         # A read that misses would count the call as a second miss. A batch is not worth a request for each key.
@@ -394,6 +400,39 @@ class Computation:
             # A value that was put during the computation is newer.
             if timestamp >= timestamps[key]:
                 self._results[key] = value
+
+    def _leader_of(self, lead: _Lead) -> Wanted:
+        one, waiter = Wanted(lead.key), self._singleflight.leader_of(lead.key, lead.miss)
+        assert waiter is not None, "the miss has not ended"
+        one.waiter, one.is_leader = waiter, True
+        return one
+
+    async def after_factory(self, lead: _Lead) -> Any:
+        """Continue a usual miss. `compute` must repeat the outcome of its factory. Returns the value, or `Raised`."""
+        one = self._leader_of(lead)
+        async with Fills(self._driver, self._policy) as fills:
+            fills.adopt(one.key, lead.fill)
+            fills.adopt_stamps(one.key, lead.stamps)
+            if (scope := lead.miss.scope()) is not None:
+                self._frame, fills.dependencies = scope
+            one.waiter.frame = self._frame
+            if type(self._driver.cache) is not Cache:
+                # The factory has begun to track transactions, so it is unknown which it has read from.
+                fills.dependencies.is_spoiled = True
+            await self._run_and_store([one], fills, lead.started)
+        raised, self._raised = self._raised, None
+        return self._results[one.key] if raised is None else raised
+
+    async def after_store(self, lead: _Lead, result: bool | Exception) -> Any:
+        """Continue a usual miss whose fill has ended with this result. `compute` must repeat its value."""
+        one, key = self._leader_of(lead), lead.key
+        if isinstance(result, Exception):
+            log_unstorable(self._driver.cache, key, result)
+        stamps = None if result is False else {marker: timestamp for marker, _, timestamp in lead.stamps}
+        self._complete(one, (await self._compute([key]))[key], lead.started, stamps, is_stored=result is True)
+        if result is not True:
+            await self._take_newer([key], {key: lead.fill.timestamp})
+        return self._results[key]
 
     async def _stamps_to_pass_on(self, one: Wanted, fills: Fills) -> Stamps | None:
         # For a value from a snapshot this may take a round trip, and followers get no such value.

@@ -17,7 +17,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from .._context import context_variable
-from .._core import CacheError, _Conversations
+from .._core import CacheError, _Conversations, _Miss
 from .._text import quoted
 from . import markers, single_trip
 from .singleflight import singleflight_of
@@ -50,16 +50,25 @@ _BATCH_STAMPS_MAX: Final = 40_000
 # Hits are confirmed in one batch when the computation ends. One that expires sooner than this might be gone by then.
 _DEFERRED_TTL_SECONDS_MIN: Final = 10.0
 
-_current: Final[contextvars.ContextVar[Dependencies | None]] = context_variable("dcc_dependencies", default=None)
+_current: Final[contextvars.ContextVar[Dependencies | _Miss | None]] = context_variable(
+    "dcc_dependencies", default=None
+)
 
 
 class TooManyDependencies(Warning):
     """Identifies the warning about a result that has more dependencies than it can store."""
 
 
+def _innermost() -> Dependencies | None:
+    found = _current.get()
+    if isinstance(found, _Miss):
+        return None if (scope := found.scope()) is None else scope[1]
+    return found
+
+
 def running(cache: Cache[Any]) -> Dependencies | None:
     """Return the dependencies of the innermost computation on this cache that the caller is part of."""
-    found = _current.get()
+    found = _innermost()
     while found is not None and found._cache is not cache:
         found = found._outer
     return found
@@ -103,13 +112,13 @@ class Dependencies:
 
     def recording(self, cache: Cache[Any], results: int = 1) -> Dependencies:
         """Return the context manager in which to run the factory of this many results."""
-        self._cache, self._outer = cache, _current.get()
+        self._cache, self._outer = cache, _innermost()
         if self._outer is not None and self._outer._cache is not None:
             self._depth = self._outer._depth + 1
         else:
             self._outer = None
         limit = _DEEP_STAMPS_MAX if self._depth >= _DEEP else STAMPS_MAX
-        self._limit = min(limit, _BATCH_STAMPS_MAX // results)
+        self._limit = min(self._limit, limit, _BATCH_STAMPS_MAX // results)
         return self
 
     def __enter__(self) -> None:

@@ -26,7 +26,7 @@ from .singleflight import singleflight_of
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
 
-    from .._core import _Fill
+    from .._core import Cache, _Fill
     from .dependencies import Stamps
     from .driver import Driver
     from .policy import Policy
@@ -34,6 +34,12 @@ if TYPE_CHECKING:
 _MISS: Final = -1
 # An older snapshot fills nothing: by default, tombstones and unused markers expire after this long.
 _SNAPSHOT_AGE_MAX_US: Final = 3600 * 1_000_000
+
+
+def log_unstorable(cache: Cache[Any], key: str, error: Exception) -> None:
+    """Log why a computed value was rejected, once for each type of error."""
+    if singleflight_of(cache).should_log(type(error)):
+        log_raised(f"{quoted(key)} was computed but cannot be stored, so every call recomputes it", error)
 
 
 class Fills:
@@ -81,6 +87,11 @@ class Fills:
     def adopt(self, key: str, fill: _Fill) -> None:
         """Take over a fill that began with the read of its key."""
         self._open[key] = fill
+
+    def adopt_stamps(self, key: str, stamps: list[tuple[str, bool, int]]) -> None:
+        """Stand in for `read_markers`, with the stamps of a `_Lead`."""
+        self._stamps[key] = {marker: timestamp for marker, _, timestamp in stamps}
+        self._cleared.update(marker for marker, is_cleared, _ in stamps if is_cleared)
 
     async def end(self, keep: Container[str] = ()) -> dict[str, bool | Exception]:
         """End all fills except those to `keep`. Returns whether each stored a value, or its error."""
@@ -271,5 +282,4 @@ class Fills:
 
     def _log(self, key: str, error: Exception) -> None:
         self._unstorable.add(key)
-        if singleflight_of(self._driver.cache).should_log(type(error)):
-            log_raised(f"{quoted(key)} was computed but cannot be stored, so every call recomputes it", error)
+        log_unstorable(self._driver.cache, key, error)

@@ -2,7 +2,7 @@
 
   hit, within its TTL   ->  return the value; refresh it if it is about to expire (refresh.py)
   hit, but stale        ->  one caller recomputes; the others get the stale value
-  miss                  ->  one caller computes, per process and across processes (computation.py)
+  miss                  ->  one caller computes, per process and across processes (usual_miss.py, computation.py)
 
 The logic is written as coroutines over a `Driver`, so threads and tasks share it. runner.py runs them.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from .._core import QuorumError, SerializationError
+from .._core import Cache, QuorumError, SerializationError
 from .._keys.key_function import check_keys
 from .._text import quoted
 from .._threads import log_raised
@@ -26,6 +26,7 @@ from .policy import Policy, require_ttl, system_random
 from .refresh import may_outlive_request
 from .runner import Call, Raised
 from .singleflight import singleflight_of
+from .usual_miss import Unusual, try_to_lead
 from .verify import verified
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ async def resume(
     check_keys(driver.cache, "get_or_compute", [key])
     copy, tags = options.pop("copy", None), options.get("tags")
     known_tags = [tag for tag in tags if isinstance(tag, str)] if isinstance(tags, tuple | list) else ()
-    found, fill = (no_hit.found, None) if no_hit.found else await read(driver, key, copy, path, known_tags)
+    found, fill = (no_hit.found, no_hit.fill) if no_hit.found else await read(driver, key, copy, path, known_tags)
     is_hit = found[1] != _MISS and not has_written(driver.cache)
     serves_any_hit = options.get("stale") is options.get("refresh_ahead") is None
     if is_hit and (outer := inheriting(driver.cache)) is not None:
@@ -130,8 +131,17 @@ async def resolve(
         if wanted is None and policy.verify and system_random.random() < policy.verify:
             return await verified(driver, key, factory, policy, found)
         return found[0]
+    if wanted.fallback is None and type(driver.cache) is Cache:
+        outcome = await try_to_lead(driver, key, factory, policy, fill)
+        if type(outcome) is not Unusual:
+            return outcome
+        fill = outcome.fill
     wanted.fill = fill
-    results = await _of_one(driver, factory, policy).run([wanted])
+    try:
+        results = await _of_one(driver, factory, policy).run([wanted])
+    finally:
+        if fill is not None:
+            fill.abandon()
     return results if isinstance(results, Raised) else results[key]
 
 

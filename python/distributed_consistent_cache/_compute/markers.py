@@ -14,7 +14,7 @@ import contextlib
 import functools
 import hashlib
 import math
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from .._core import CacheError, SerializationError
 from .._transactions.state import open_for, repeat_at_end, suspended
@@ -23,7 +23,7 @@ from . import single_trip
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from .._core import _Fill
+    from .._core import Cache, _Fill
     from .driver import Driver
 
 # The value that `clear_tag` writes to a marker. It is a str, which almost every serializer accepts.
@@ -68,6 +68,17 @@ def fits_stamp(key: str) -> bool:
     return len(key.encode(errors="surrogatepass")) < _TAG_BYTES_MAX
 
 
+def seconds_of(cache: Cache[Any], ttl: float | None) -> float:
+    """Return how long a value with this TTL lives. None is the cache's default."""
+    return (cache._default_ttl or math.inf) if ttl is None else ttl
+
+
+def extension(seconds: float) -> tuple[float, float]:
+    """Return the least TTL of a marker whose value lives this long, and the TTL to give one that has less."""
+    extended = ttl_outlasting(seconds)
+    return extended if extended == math.inf else seconds + _MARGIN_SECONDS, extended
+
+
 async def outlast(
     driver: Driver, keys: list[str] | tuple[str, ...], ttl: float | None, fill: _Fill | None = None
 ) -> None:
@@ -75,10 +86,10 @@ async def outlast(
 
     fill: the value's. It may take the markers' new TTL along, which saves round trips.
     """
-    seconds = (driver.cache._default_ttl or math.inf) if ttl is None else ttl
-    extended = ttl_outlasting(seconds)
+    seconds = seconds_of(driver.cache, ttl)
+    least, extended = extension(seconds)
     if fill is not None:
-        keys = fill.extend_markers(keys, extended if extended == math.inf else seconds + _MARGIN_SECONDS, extended)
+        keys = fill.extend_markers(keys, least, extended)
     for key in keys:
         remaining = await driver.ttl(key)
         if remaining is not None and 0 <= remaining < seconds + _MARGIN_SECONDS:

@@ -11,6 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from .._context import context_variable
+from .._core import _Miss
 from .._text import quoted
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 # recursion gets our message before it gets Python's. Nested tasks have no other limit.
 _PYTHON_FRAMES_PER_LEVEL: Final = 20
 
-_innermost: Final[contextvars.ContextVar[Frame | None]] = context_variable("dcc_frame", default=None)
+_innermost: Final[contextvars.ContextVar[Frame | _Miss | None]] = context_variable("dcc_frame", default=None)
 
 
 class Frame:
@@ -36,6 +37,8 @@ class Frame:
         self._keys: Collection[str] = ()
         # A task that a factory has started may outlive that factory.
         parent = _innermost.get()
+        if isinstance(parent, _Miss):
+            parent = None if (scope := parent.scope()) is None else scope[0]
         while parent is not None and not parent._keys:
             parent = parent.parent
         self.parent: Frame | None = parent

@@ -4,6 +4,7 @@
   followers   join  ->  sleep  . . . . . . . . .  ->  take the outcome, or become the leader if the leader left
 
 Each call that misses is a `Waiter` in the key's queue. Threads and tasks share a queue; they differ in how they wake.
+The leader of a usual miss (usual_miss.py) leaves a `_Miss` in place of a queue, and its first follower makes the queue.
 
 Invariant: the first waiter in the queue computes. If it leaves for any reason, the next does. A follower computes only
 when it may wait no longer (patience.py). It stays in the queue, and the first result that is ready completes all.
@@ -19,6 +20,8 @@ import weakref
 from abc import abstractmethod
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from .._core import _Miss
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,12 +47,8 @@ _FAILURES_MAX: Final = 3
 # reentrant because a finalizer may call a cache at any point.
 _lock = threading.RLock()
 
-_sequence = count()
-
-
-def next_sequence() -> int:
-    """Return an increasing number that orders the events of this process."""
-    return next(_sequence)
+# Returns an increasing number that orders the events of this process.
+next_sequence: Final = count().__next__
 
 
 def counting() -> AbstractContextManager[object]:
@@ -111,11 +110,20 @@ class Waiter:
         return () if self.frame is None else self.frame.ancestors()
 
 
+class _BlockingLeader(Waiter):
+    """The waiter of a usual miss in a thread. It never sleeps."""
+
+    __slots__ = ()
+
+    def wake(self) -> bool:
+        return True
+
+
 class SingleFlight:
     """The keys of one cache that are being computed, and their waiters."""
 
     def __init__(self) -> None:
-        self._queues: dict[str, dict[Waiter, None]] = {}
+        self._queues: dict[str, dict[Waiter, None] | _Miss] = {}
         # By key: when its background refresh started, and until when it backs off after a failed factory.
         self._refreshing: dict[str, float] = {}
         self._backoff_until: dict[str, float] = {}
@@ -124,6 +132,8 @@ class SingleFlight:
         self.generations: dict[str, tuple[str, int]] = {}
         # By function: the timestamp of its last in-process `invalidate_all`. The key None stands for all others.
         self._scans: dict[str | None, int] = {None: -1}
+        # See `usual_miss.recipe_of`.
+        self.recipes: dict[tuple[float | None, float | None], Any] = {}
         # Creates the tracing span around a computation. Set by otel.py.
         self.span: Callable[[str], AbstractContextManager[Any]] | None = None
 
@@ -134,14 +144,27 @@ class SingleFlight:
         """
         with _lock:
             waiter.outcome = None
-            waiter.queue = self._queues.setdefault(key, {})
-            waiter.queue[waiter] = None
+            # A miss that has just ended is about to remove itself.
+            while isinstance(queue := self._queues.setdefault(key, {}), _Miss):
+                self.leader_of(key, queue)
+            waiter.queue = queue
+            queue[waiter] = None
             if waiter._leader() is waiter:
                 return True
             waiter.has_followed = True
             for ancestor in waiter._ancestors():
                 ancestor.needs[waiter] = None
             return False
+
+    def leader_of(self, key: str, miss: _Miss) -> Waiter | None:
+        """Replace a usual miss by a queue that it leads, and return its waiter. Returns None if it has ended."""
+        with _lock:
+            scope, leader = miss.scope(), miss.follow(_BlockingLeader())
+            if leader is not None and self._queues.get(key) is miss:
+                leader.frame = None if scope is None else scope[0]
+                leader.queue[leader] = None
+                self._queues[key] = leader.queue
+            return leader
 
     def would_deadlock(self, waiter: Waiter) -> bool:
         """Return whether a follower's leader cannot finish while the follower waits.

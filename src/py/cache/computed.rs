@@ -1,4 +1,4 @@
-//! `Cache.get_or_compute`: its hit path. `_verbs.py` handles misses and stale values.
+//! `Cache.get_or_compute`: its hit path. `miss/` runs the usual miss, and `_verbs.py` everything else.
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
@@ -6,8 +6,10 @@ use pyo3::types::{PyBytes, PyDict, PyString};
 use crate::py::convert::Given;
 use crate::py::generations::Seen;
 use crate::py::handle::Cache;
+use crate::py::miss::{Ended, Missed};
 use crate::py::read_through::{Freshness, NoHit, ReadThrough, is_verified};
-use crate::py::runtime::unwinding::Run;
+use crate::py::runtime::once::intern;
+use crate::py::runtime::unwinding::{Run, call};
 
 #[pymethods]
 impl Cache {
@@ -81,7 +83,7 @@ impl Cache {
         let options = slf.get().read_options(None, copy)?;
         let read =
             ReadThrough { levels: None, freshness: Freshness::of(ttl, stale, refresh_ahead), options, hits: None };
-        let compute = |no_hit| {
+        let compute = |mut no_hit| {
             let arguments = [
                 ("ttl", Some(ttl)),
                 ("stale", stale),
@@ -95,6 +97,15 @@ impl Cache {
                 ("verify", verify),
                 ("inherit", inherit),
             ];
+            if let (Ok(key), true) = (key.cast::<PyString>(), arguments[1..].iter().all(|(_, given)| given.is_none())) {
+                let recipe = slf.getattr(intern!(slf.py(), "_recipe"))?.run((key, ttl))?;
+                if !recipe.is_none() {
+                    match (Missed { cache: slf, key, recipe: &recipe }).run(no_hit, || call(factory, &[]))? {
+                        Ended::Value(value) => return Ok(value),
+                        Ended::Unusual(read) => no_hit = read,
+                    }
+                }
+            }
             let policy = PyDict::new(slf.py());
             for (name, value) in arguments {
                 value.map_or(Ok(()), |value| policy.set_item(name, value))?;
@@ -107,6 +118,20 @@ impl Cache {
             Some(key) if !is_verified(verify) => read.find(slf, key.as_bytes(), compute),
             _ => compute(NoHit::object(slf.py(), None, &Seen::default())?),
         }
+    }
+
+    /// Continues a call from its `_NoHit` by a `Recipe`. Returns the value, or
+    /// a `_NoHit` for Python code if the factory has not run.
+    fn _lead_miss<'py>(
+        slf: &Bound<'py, Self>,
+        key: &Bound<'py, PyString>,
+        factory: &Bound<'py, PyAny>,
+        no_hit: Bound<'py, PyAny>,
+        recipe: &Bound<'py, PyAny>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (Ended::Value(result) | Ended::Unusual(result)) =
+            Missed { cache: slf, key, recipe }.run(no_hit, || call(factory, &[]))?;
+        Ok(result)
     }
 
     /// Returns a value as the serializer encodes it.

@@ -35,7 +35,7 @@ impl Cache {
     /// >>> cache.get("missing")
     /// (None, -1)
     #[pyo3(signature = (key, default=None, *, read_quorum=None, copy=None))]
-    fn get<'py>(
+    pub(in crate::py) fn get<'py>(
         slf: &Bound<'py, Self>,
         key: &Bound<'py, PyAny>,
         default: Option<&Bound<'py, PyAny>>,
@@ -57,7 +57,7 @@ impl Cache {
     /// Returns the result of `get` if this process has it, or None if the
     /// servers must be asked.
     #[pyo3(signature = (key, default, read_quorum, copy=None))]
-    fn _get_here<'py>(
+    pub(in crate::py) fn _get_here<'py>(
         &self,
         py: Python<'py>,
         key: &Bound<'py, PyAny>,

@@ -176,7 +176,7 @@ impl Cache {
     /// Reads a key from its server. Returns what `get` does, and a fill if it
     /// missed and got the lease. `markers` are read into the near cache.
     #[pyo3(signature = (key, markers, executor=None))]
-    fn _get_or_begin_fill(
+    pub(in crate::py) fn _get_or_begin_fill(
         slf: &Bound<'_, Self>,
         key: &Bound<'_, PyAny>,
         markers: Vec<Bound<'_, PyAny>>,

@@ -36,14 +36,13 @@ struct Put<'a, 'py> {
     by_clock: bool,
     only: Condition,
     ttl: Ttl,
-    tags: Vec<u8>,
     quorum: Option<Quorum>,
     /// Whether a rejection may be a mistake that deserves a warning.
     warns: bool,
 }
 
 impl<'a, 'py> Put<'a, 'py> {
-    /// An unconditional put without tags.
+    /// An unconditional put.
     #[inline]
     fn new(
         cache: &Cache,
@@ -56,11 +55,11 @@ impl<'a, 'py> Put<'a, 'py> {
         let (key, by_clock, timestamp) =
             (convert::key(key)?, timestamp.is_none(), cache.handle()?.timestamp(timestamp)?);
         let (only, ttl) = (Condition::Always, convert::ttl(ttl)?);
-        Ok(Self { key, value, timestamp, by_clock, only, ttl, tags: Vec::new(), quorum, warns: true })
+        Ok(Self { key, value, timestamp, by_clock, only, ttl, quorum, warns: true })
     }
 
     fn run(self, slf: &Bound<'_, Cache>, executor: Option<&LoopExecutor>) -> Reply {
-        let Self { key, value, timestamp, by_clock, only, ttl, tags, quorum, warns } = self;
+        let Self { key, value, timestamp, by_clock, only, ttl, quorum, warns } = self;
         let (py, cache) = (slf.py(), slf.get().handle()?);
         let timed = cache.engine.servers().and_then(|servers| Timed::begin(servers, Call::Put));
         let encoded = cache.format.encode(value)?;
@@ -78,10 +77,10 @@ impl<'a, 'py> Put<'a, 'py> {
         let (Engine::Servers(servers), Some(_)) = (cache.engine, executor) else {
             let written = wait_for(py, || match cache.engine {
                 Engine::Nodes(cluster) => {
-                    nodes::put_waiting(&**cluster, cache.codec, stamp.put(key, value), &tags, quorum)
+                    nodes::put_waiting(&**cluster, cache.codec, stamp.put(key, value), &[], quorum)
                 }
                 Engine::Servers(servers) => {
-                    block_on(servers.client.put(cache.codec, stamp.put(key, value), &tags, quorum))
+                    block_on(servers.client.put(cache.codec, stamp.put(key, value), &[], quorum))
                 }
             });
             return finish(py, cache.store(), key, written?.map_err(raise)?);
@@ -89,7 +88,7 @@ impl<'a, 'py> Put<'a, 'py> {
         let is_long = value.bytes().len() >= LARGE_BYTES || cache.codec.packs_long(value);
         let (servers, codec, put) =
             (Arc::clone(servers), Arc::clone(&slf.get().codec), OwnedPut::new(key, value, stamp));
-        let put = async move { Ok((servers.client.put(&codec, put.write()?, &tags, quorum).await?, put.key)) };
+        let put = async move { Ok((servers.client.put(&codec, put.write()?, &[], quorum).await?, put.key)) };
         Caller { timed, is_long, ..Caller::writing(slf, executor) }.run(put, move |cache, (written, key)| {
             finish(cache.py(), cache.get().engine()?.store(), Key::new(&key).map_err(raise)?, written)
         })
@@ -137,7 +136,7 @@ impl Cache {
         let (quorum, store) = (slf.get().quorum("write_quorum", write_quorum)?, slf.get().engine()?.store());
         let (key, only, ttl) = (convert::key(key)?, convert::expected(expected)?, convert::ttl(ttl)?);
         let (by_clock, timestamp) = compare::of_put(only, || store.now());
-        Put { key, value, timestamp, by_clock, only, ttl, tags: Vec::new(), quorum, warns: by_clock }.run(slf, executor)
+        Put { key, value, timestamp, by_clock, only, ttl, quorum, warns: by_clock }.run(slf, executor)
     }
 
     /// See `put_many`.

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   report("ada")  ->  its key, shop.report('ada')                ->  a fresh hit: the result
-//!                      from a hot value, plan.rs, or else `_text`      anything else: `_resolve` in _memoize.py
+//!                      from a hot value, plan.rs, or else `_text`      the usual miss: miss/
+//!                                                                      anything else: `_resolve` in _memoize.py
 //! ```
 
 mod plan;
@@ -21,6 +22,7 @@ use super::handle::Cache;
 use super::hot::Atoms;
 use super::key_text::KeyText;
 use super::lookup::Options;
+use super::miss::{Ended, Missed};
 use super::read_through::{Freshness, NoHit, ReadThrough};
 use super::runtime::once::intern;
 use super::runtime::refcounts::ForeignCalls;
@@ -44,7 +46,10 @@ pub(super) struct Memo {
     awaiting: Option<Py<PyAny>>,
     bound_class: Py<PyAny>,
     plan: OnceLock<Plan>,
+    /// The function and its `Recipe`, if its misses can run natively.
+    recipe: OnceLock<(Py<PyAny>, Py<PyAny>)>,
     hits: Striped<AtomicU64>,
+    misses: AtomicU64,
     foreign_calls: ForeignCalls,
 }
 
@@ -109,9 +114,20 @@ impl Memo {
             // The lookup waits until the coroutine runs, so that it sees what was invalidated before.
             return awaiting.bind(py).run((slf, key, args, kwargs));
         }
-        let found = no_hit.map_or_else(|| memo.read_through().find_object(memo.cache.bind(py), &key), Ok)?;
+        let mut found = no_hit.map_or_else(|| memo.read_through().find_object(memo.cache.bind(py), &key), Ok)?;
         if !found.is_exact_instance_of::<NoHit>() {
             return Ok(found);
+        }
+        if let Some((function, recipe)) = memo.recipe.get() {
+            let factory = || {
+                memo.misses.fetch_add(1, Ordering::Relaxed);
+                function.bind(py).run_with(&args, arguments.kwargs)
+            };
+            let missed = Missed { cache: memo.cache.bind(py), key: key.cast()?, recipe: recipe.bind(py) };
+            match missed.run(found, factory)? {
+                Ended::Value(value) => return Ok(value),
+                Ended::Unusual(read) => found = read,
+            }
         }
         // Two calls in a row, so that a recursive function has one Python frame less for each level.
         let coroutine = slf.getattr(intern!(py, "_resolve"))?.run((key, found, args, kwargs))?;
@@ -144,7 +160,9 @@ impl Memo {
             awaiting,
             bound_class,
             plan: OnceLock::new(),
+            recipe: OnceLock::new(),
             hits: Striped::default(),
+            misses: AtomicU64::new(0),
             foreign_calls: ForeignCalls::new(),
         })
     }
@@ -153,6 +171,11 @@ impl Memo {
     fn _use_plan(&self, plan: Plan) {
         // Two threads may both make the first call. Their plans are equal.
         let _ = self.plan.set(plan);
+    }
+
+    /// Runs the usual miss natively from now on, by this `Recipe`.
+    fn _use_recipe(&self, function: Py<PyAny>, recipe: Py<PyAny>) {
+        let _ = self.recipe.set((function, recipe));
     }
 
     /// Returns the key of a call if it can be built natively, or None.
@@ -172,6 +195,12 @@ impl Memo {
     #[getter]
     fn _hits(&self) -> u64 {
         self.hits.sum()
+    }
+
+    /// The number of calls whose function was run natively.
+    #[getter]
+    fn _native_misses(&self) -> u64 {
+        self.misses.load(Ordering::Relaxed)
     }
 
     /// Return the cached result for these arguments, or call the function.
@@ -199,6 +228,9 @@ impl Memo {
         visit.call(&self.cache)?;
         visit.call(&self.awaiting)?;
         visit.call(&self.bound_class)?;
+        self.recipe
+            .get()
+            .map_or(Ok(()), |(function, recipe)| visit.call(function).and_then(|()| visit.call(recipe)))?;
         self.plan.get().map_or(Ok(()), |plan| plan.traverse(&visit))
     }
 }

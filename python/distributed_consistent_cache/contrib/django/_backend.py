@@ -26,6 +26,7 @@ from ..._compute.get_or_compute import resume
 from ..._compute.refresh import may_hold
 from ..._compute.runner import run_async
 from ..._compute.sync_driver import SyncDriver, run_sync
+from ..._compute.usual_miss import recipe_of
 from ..._core import CacheError, SerializationError, ValueTooLargeError, _NoHit
 from ..._keys.key_function import expect_made_keys, record, recording
 from ..._transactions.state import has_written
@@ -403,7 +404,7 @@ class Cache(BaseCache):
         """Like Django's. A callable `default` has stampede protection: concurrent misses of one key call it once."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         self._forget_miss(full_key)
-        if _is_constant(default):
+        if not callable(default) and _is_constant(default):
             return self._run(Call(operations.get_or_add, (full_key, default, ttl), default), key)
         factory = default if callable(default) else lambda: default
         try:
@@ -411,10 +412,12 @@ class Cache(BaseCache):
         except CacheError as error:
             self._shared.record_failure(error)
             return factory()
-        if ttl <= 0 or own_put(cache, full_key):
+        if ttl <= 0 or (type(cache) is not _core.Cache and own_put(cache, full_key)):
             found = self._read(full_key)
             return factory() if found is _MISSED else found
         found = cache._find_fresh(full_key, ttl, None, None, None)
+        if type(found) is _NoHit and type(ttl) in (int, float) and isinstance(full_key, str):
+            found = cache._lead_miss(full_key, factory, found, recipe_of(cache, ttl, _TAKEOVER_SECONDS))
         if type(found) is not _NoHit:
             return found
         return run_sync(_compute(SyncDriver(cache), full_key, factory, found, ttl))
@@ -425,7 +428,7 @@ class Cache(BaseCache):
         """See `get_or_set`. `default` may also be a coroutine function."""
         full_key, ttl = self.make_and_validate_key(key, version=version), self._ttl(timeout)
         self._forget_miss(full_key)
-        if _is_constant(default):
+        if not callable(default) and _is_constant(default):
             return await self._run_async(Call(operations.get_or_add, (full_key, default, ttl), default), key)
         found = await self._read_async(full_key)
         cache = self._shared.async_cache
@@ -545,8 +548,8 @@ def _has_plain_characters(key: str) -> bool:
 
 
 def _is_constant(default: Any) -> bool:
-    """Return whether the default of `get_or_set` is a plain value. Querysets and rows count as computed results."""
-    if callable(default) or inspect.isawaitable(default):
+    """Return whether a default that is not callable is a plain value. Querysets and rows count as computed results."""
+    if inspect.isawaitable(default):
         return False
     return not may_hold([default], lambda part: isinstance(part, Model | QuerySet | RawQuerySet))
 

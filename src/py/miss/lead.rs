@@ -1,0 +1,259 @@
+//! The class `_Lead`: the steps of a usual miss. None of them waits for a server, so threads and tasks share them.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use pyo3::exceptions::{PyException, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyString, PyTuple};
+use pyo3::{PyTraverseError, PyVisit, ffi};
+
+use super::stand_in::StandIn;
+use crate::model::lifetime::Ttl;
+use crate::model::version::Timestamp;
+use crate::py::convert;
+use crate::py::dependencies::note_recording_getter;
+use crate::py::fill::{Fill, serialized};
+use crate::py::handle::Cache;
+use crate::py::runtime::once::intern;
+use crate::py::runtime::unwinding::{Run, call};
+use crate::store::fill::Computed;
+use crate::values::tags;
+
+/// The key of a tag's marker, whether a clear has written it, and its timestamp.
+pub(super) type TagStamp = (String, bool, u64);
+
+/// The time in which the factory runs and its value is serialized.
+struct Entered {
+    began: Instant,
+    /// Each context variable, and the token that resets it.
+    tokens: Vec<(Py<PyAny>, Py<PyAny>)>,
+    is_recording: bool,
+}
+
+/// The leader of a usual miss. Its steps are `claim`, `enter`, `stage` and
+/// `finish`. If one returns False, Python code continues. `leave` must follow.
+#[pyclass(name = "_Lead", module = "distributed_consistent_cache")]
+pub(in crate::py) struct Lead {
+    cache: Py<Cache>,
+    recipe: Py<PyAny>,
+    /// The key that it computes.
+    #[pyo3(get)]
+    key: Py<PyString>,
+    /// What other calls see of it.
+    #[pyo3(get)]
+    miss: Py<StandIn>,
+    /// The key's fill, from `enter` on.
+    #[pyo3(get)]
+    fill: Option<Py<Fill>>,
+    /// The argument of `enter`.
+    #[pyo3(get)]
+    stamps: Vec<TagStamp>,
+    /// The sequence number at which the factory began.
+    #[pyo3(get)]
+    started: u64,
+    /// The queues by key, while it leads one.
+    queues: Option<Py<PyDict>>,
+    entered: Option<Entered>,
+}
+
+/// The context variables of the innermost frame and of its dependencies.
+fn variables<'py>(recipe: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyTuple>> {
+    Ok(recipe.getattr(intern!(recipe.py(), "variables"))?.cast_into()?)
+}
+
+/// Whether a call is on a plain cache, and is not nested in a computation.
+pub(super) fn is_usual(cache: &Bound<'_, Cache>, recipe: &Bound<'_, PyAny>) -> PyResult<bool> {
+    for variable in variables(recipe)? {
+        if !call(&variable.getattr(intern!(cache.py(), "get"))?, &[])?.is_none() {
+            return Ok(false);
+        }
+    }
+    Ok(cache.is_exact_instance_of::<Cache>())
+}
+
+/// Whether the class of a value has `__await__`.
+fn is_awaitable(value: &Bound<'_, PyAny>) -> bool {
+    // Safety: the class is alive, and the slot's number is valid.
+    #[expect(unsafe_code, reason = "pyo3 has no binding, and `hasattr` on a class creates an AttributeError")]
+    unsafe {
+        !ffi::PyType_GetSlot(value.get_type_ptr(), ffi::Py_am_await).is_null()
+    }
+}
+
+impl Lead {
+    /// Makes the caller the leader of its key, unless the key has one or computations are traced.
+    pub(super) fn join(&mut self, py: Python<'_>) -> PyResult<bool> {
+        let singleflight = self.recipe.bind(py).getattr(intern!(py, "singleflight"))?;
+        if !singleflight.getattr(intern!(py, "span"))?.is_none() {
+            return Ok(false);
+        }
+        let queues = singleflight.getattr(intern!(py, "_queues"))?;
+        // One call, so that it is atomic without the GIL too.
+        if queues.getattr(intern!(py, "setdefault"))?.run((&self.key, &self.miss))?.is(&self.miss) {
+            self.queues = Some(queues.cast_into()?.unbind());
+        }
+        Ok(self.queues.is_some())
+    }
+
+    fn serialize(&self, value: &Bound<'_, PyAny>, fill: &Fill) -> PyResult<Computed> {
+        let ttl = self.recipe.bind(value.py()).getattr(intern!(value.py(), "ttl"))?;
+        let ttl = if ttl.is_callable() { call(&ttl, &[value.as_ptr()])? } else { ttl };
+        let timestamp = |us| Timestamp::new(us).unwrap_or_default();
+        let tags = tags::write(self.stamps.iter().map(|(marker, _, us)| (marker.as_bytes(), timestamp(*us))));
+        let ttl = convert::ttl(Some(&ttl).filter(|ttl| !ttl.is_none()))?;
+        serialized(self.cache.get(), value, timestamp(fill.timestamp), ttl, tags)
+    }
+
+    /// Makes the markers outlive the value. Returns false if that takes a call of its own: see `markers.outlast`.
+    fn extend_markers(&self, py: Python<'_>, fill: &Fill) -> PyResult<bool> {
+        let extension = self.recipe.bind(py).getattr(intern!(py, "extension"))?;
+        if extension.is_none() {
+            return Ok(true);
+        }
+        let (markers, least, ttl): (Vec<_>, Bound<'_, PyAny>, Bound<'_, PyAny>) = extension.extract()?;
+        let (left, engine) = (fill.extend_markers(markers, &least, &ttl)?, self.cache.get().engine()?);
+        if left.is_empty() || engine.servers().is_some() {
+            return Ok(left.is_empty());
+        }
+        let (least, keys) = (convert::ttl(Some(&least))?, left.iter().map(convert::key).collect::<PyResult<Vec<_>>>()?);
+        let lasts = |&key| match (engine.store().time_left(key), least) {
+            (Ok(Some(Some(left))), Ttl::For(least)) => left >= least,
+            (left, _) => matches!(left, Ok(Some(None))),
+        };
+        Ok(py.detach(|| keys.iter().all(lasts)))
+    }
+
+    /// Removes the stand-in from the queues, if it is still there.
+    fn dequeue(&mut self, py: Python<'_>) -> PyResult<()> {
+        let Some(queues) = self.queues.take().map(|queues| queues.into_bound(py)) else { return Ok(()) };
+        if queues.get_item(&self.key)?.is_some_and(|first| first.is(&self.miss)) {
+            queues.del_item(&self.key)?;
+        }
+        Ok(())
+    }
+}
+
+#[pymethods]
+impl Lead {
+    /// waiter: the caller's, if followers must be able to ask it about its
+    /// event loop.
+    #[new]
+    pub(super) fn new(
+        cache: &Bound<'_, Cache>,
+        key: &Bound<'_, PyString>,
+        recipe: &Bound<'_, PyAny>,
+        waiter: Option<Py<PyAny>>,
+    ) -> PyResult<Self> {
+        let source = || (recipe.clone().unbind(), cache.clone().unbind(), key.clone().unbind());
+        let (miss, (recipe, cache, key)) = (Py::new(cache.py(), StandIn::new(source(), waiter))?, source());
+        Ok(Self { cache, recipe, key, miss, fill: None, stamps: Vec::new(), started: 0, queues: None, entered: None })
+    }
+
+    /// Makes the caller the leader of the key, if its call is a usual one
+    /// and the key has no leader.
+    fn claim(&mut self, py: Python<'_>) -> PyResult<bool> {
+        let is_str = self.key.bind(py).is_exact_instance_of::<PyString>();
+        Ok(is_str && is_usual(self.cache.bind(py), self.recipe.bind(py))? && self.join(py)?)
+    }
+
+    /// Begins the computation. The fill must be `is_vacant`. Each stamp is the
+    /// key of a tag's marker, whether a clear has written it, and its timestamp.
+    pub(super) fn enter(&mut self, fill: &Bound<'_, Fill>, stamps: Vec<TagStamp>) -> PyResult<()> {
+        let py = fill.py();
+        let (cache, recipe, key) = (self.cache.get(), self.recipe.bind(py), convert::key(self.key.bind(py))?);
+        (self.fill, self.stamps) = (Some(fill.clone().unbind()), stamps);
+        self.started = call(&recipe.getattr(intern!(py, "next_sequence"))?, &[])?.extract()?;
+        let (engine, variables) = (cache.engine()?, variables(recipe)?);
+        engine.counters().count(engine.store().first_owner(key), |of| &of.computed);
+        engine.servers().inspect(|servers| servers.profile().add(key, "computed", 1));
+        let is_recording = recipe.getattr(intern!(py, "inherit"))?.is_truthy()?;
+        if is_recording {
+            note_recording_getter(|| variables.get_item(1)?.getattr("get").map(Bound::unbind))?;
+            cache.recordings.fetch_add(1, Ordering::Relaxed);
+        }
+        let entered = self.entered.insert(Entered { began: Instant::now(), tokens: Vec::new(), is_recording });
+        for variable in variables {
+            let token = call(&variable.getattr(intern!(py, "set"))?, &[self.miss.as_ptr()])?;
+            entered.tokens.push((variable.unbind(), token.unbind()));
+        }
+        Ok(())
+    }
+
+    /// Ends the computation without a value. Does nothing if it has ended.
+    pub(super) fn exit(&mut self, py: Python<'_>) -> PyResult<()> {
+        let Some(Entered { began, tokens, is_recording }) = self.entered.take() else { return Ok(()) };
+        let cache = self.cache.get();
+        self.miss.get().close();
+        cache.recordings.fetch_sub(isize::from(is_recording), Ordering::Relaxed);
+        for (variable, token) in tokens {
+            match call(&variable.bind(py).getattr(intern!(py, "reset"))?, &[token.as_ptr()]) {
+                // A task whose event loop is gone is finalized in another context.
+                Err(error) if !error.is_instance_of::<PyValueError>(py) => return Err(error),
+                _ => {}
+            }
+        }
+        if let Some(servers) = cache.engine().ok().and_then(|engine| engine.servers()) {
+            servers.profile().add(convert::key(self.key.bind(py))?, "compute_us", began.elapsed().as_micros() as u64);
+        }
+        Ok(())
+    }
+
+    /// Ends the computation, and gives the value to the fill, which the
+    /// caller then ends.
+    pub(super) fn stage(&mut self, value: &Bound<'_, PyAny>) -> PyResult<bool> {
+        let py = value.py();
+        let Some(fill) = self.fill.as_ref().map(|fill| fill.clone_ref(py)) else { return Ok(false) };
+        let is_plain = !self.miss.get().has_scope() && !is_awaitable(value);
+        let computed = is_plain.then(|| self.serialize(value, fill.get()));
+        self.exit(py)?;
+        let computed = match computed {
+            Some(Ok(computed)) => computed,
+            Some(Err(error)) if !error.is_instance_of::<PyException>(py) => return Err(error),
+            // Python code serializes it again, and handles the error.
+            _ => return Ok(false),
+        };
+        // Serializing may make nested calls too, and the factory may have begun to track transactions.
+        let is_undisturbed = !self.miss.get().has_scope() && self.cache.bind(py).is_exact_instance_of::<Cache>();
+        let is_staged = is_undisturbed && self.extend_markers(py, fill.get()).unwrap_or(false);
+        if is_staged {
+            fill.get().hold(computed);
+        }
+        Ok(is_staged)
+    }
+
+    /// Takes the fill's result. Returns True if the value is stored and no
+    /// other call waits for it.
+    pub(super) fn finish(&mut self, py: Python<'_>, is_stored: bool) -> PyResult<bool> {
+        if !is_stored {
+            return Ok(false);
+        }
+        let on_new = self.recipe.bind(py).getattr(intern!(py, "on_new"))?;
+        if !on_new.is_none() {
+            call(&on_new, &[])?;
+        }
+        let is_alone = self.miss.get().end_unless_followed(py).is_none();
+        if is_alone {
+            self.dequeue(py)?;
+        }
+        Ok(is_alone)
+    }
+
+    /// Abandons the fill, and lets the next caller lead.
+    pub(super) fn leave(&mut self, py: Python<'_>) -> PyResult<()> {
+        let exited = self.exit(py);
+        self.fill.take().inspect(|fill| fill.get().abandon());
+        let left = self.miss.get().end_unless_followed(py).map_or(Ok(()), |waiter| {
+            let singleflight = self.recipe.bind(py).getattr(intern!(py, "singleflight"))?;
+            singleflight.run_method("leave", (&self.key, waiter)).map(drop)
+        });
+        let dequeued = self.dequeue(py);
+        self.miss.get().clear();
+        exited.and(left).and(dequeued)
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        // A token refers to its context, which may refer to the task that holds this object.
+        self.entered.iter().flat_map(|entered| &entered.tokens).try_for_each(|(_, token)| visit.call(token))
+    }
+}

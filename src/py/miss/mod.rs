@@ -1,0 +1,22 @@
+//! The usual miss of `get_or_compute` and memoized functions: one caller computes one key, and nothing interferes.
+//!
+//! ```text
+//!   claim the key  ->  begin its fill  ->  enter  ->  the factory  ->  stage  ->  end the fill  ->  finish
+//!        |                                   |                           |                            |
+//!        +-----------------------------------+---- anything else --------+----------------------------+
+//!                                          `Computation` in _compute/computation.py continues from there
+//! ```
+//!
+//! It shares the single-flight queues, the context variables and the fills with that class, but does not make its Python objects. A
+//! follower or a nested call makes them when it meets the `_Miss` that stands in for them, much as a JIT compiler deoptimizes.
+//!
+//! Invariant: a value is staged here only if no such object was made before its serialization ended. So it depends on nothing but its
+//! own tags. A cache that tracks transactions has another class, and never gets here.
+
+mod blocking;
+mod lead;
+mod stand_in;
+
+pub(super) use blocking::{Ended, Missed};
+pub(super) use lead::Lead;
+pub(super) use stand_in::StandIn;

@@ -1,0 +1,89 @@
+//! The class `_Miss`: what other callers see of a usual miss, in its key's queue and in the context of its factory.
+
+use pyo3::prelude::*;
+use pyo3::types::PyString;
+
+use crate::py::handle::Cache;
+use crate::py::runtime::once::intern;
+use crate::py::runtime::unwinding::Run;
+use crate::system::lock::Mutex;
+
+/// What a scope is made from: the `Recipe`, the cache and the key.
+pub(super) type Source = (Py<PyAny>, Py<Cache>, Py<PyString>);
+
+/// No object is dropped under its lock.
+#[derive(Default)]
+struct State {
+    /// `None` once no scope may be made. A task that outlives the factory then does not keep the cache alive.
+    source: Option<Source>,
+    scope: Option<Py<PyAny>>,
+    waiter: Option<Py<PyAny>>,
+    is_followed: bool,
+    has_ended: bool,
+}
+
+/// Stands in for the waiter, the frame and the dependencies of a usual
+/// miss until another call needs them.
+#[pyclass(frozen, name = "_Miss", module = "distributed_consistent_cache")]
+pub(in crate::py) struct StandIn(Mutex<State>);
+
+impl StandIn {
+    pub(super) fn new(source: Source, waiter: Option<Py<PyAny>>) -> Self {
+        Self(Mutex::new(State { source: Some(source), waiter, ..State::default() }))
+    }
+
+    pub(super) fn has_scope(&self) -> bool {
+        self.0.lock().scope.is_some()
+    }
+
+    /// Lets no scope be made from now on.
+    pub(super) fn close(&self) {
+        let source = self.0.lock().source.take();
+        drop(source);
+    }
+
+    /// Accepts no first follower from now on. Returns the leader's waiter if it has followers.
+    pub(super) fn end_unless_followed(&self, py: Python<'_>) -> Option<Py<PyAny>> {
+        let mut state = self.0.lock();
+        state.has_ended = !state.is_followed;
+        state.waiter.as_ref().filter(|_| state.is_followed).map(|waiter| waiter.clone_ref(py))
+    }
+
+    /// Drops all that it holds.
+    pub(super) fn clear(&self) {
+        let state = std::mem::replace(&mut *self.0.lock(), State { has_ended: true, ..State::default() });
+        drop(state);
+    }
+}
+
+#[pymethods]
+impl StandIn {
+    /// Returns the frame and the dependencies of the computation, and makes
+    /// them if needed. Returns None if it is too late for that.
+    fn scope(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        let (recipe, cache, key) = match &*self.0.lock() {
+            State { scope: Some(scope), .. } => return Ok(Some(scope.clone_ref(py))),
+            State { source: Some((recipe, cache, key)), .. } => {
+                (recipe.clone_ref(py), cache.clone_ref(py), key.clone_ref(py))
+            }
+            _ => return Ok(None),
+        };
+        let made = recipe.bind(py).getattr(intern!(py, "new_scope"))?.run((cache, key))?;
+        let mut state = self.0.lock();
+        if state.scope.is_none() && state.source.is_some() {
+            state.scope = Some(made.clone().unbind());
+        }
+        Ok(state.scope.as_ref().map(|scope| scope.clone_ref(py)))
+    }
+
+    /// Returns the waiter that must lead the key's queue, which is `spare`
+    /// unless it has one. Returns None if the miss has ended.
+    fn follow(&self, spare: &Bound<'_, PyAny>) -> Option<Py<PyAny>> {
+        let mut state = self.0.lock();
+        if state.has_ended {
+            return None;
+        }
+        state.is_followed = true;
+        Some(state.waiter.get_or_insert_with(|| spare.clone().unbind()).clone_ref(spare.py()))
+    }
+}
