@@ -80,6 +80,34 @@ pub fn now_ms() -> u64 {
     steady_now_us() / 1000
 }
 
+/// A time that is not before [`now_ms`], and at most a second after it. It costs a quarter as much, and is enough to show that an
+/// entry has not expired.
+///
+/// The exact clock is read once for each tick of the kernel's coarse one, which is every 10 ms or sooner.
+#[cfg(target_os = "linux")]
+#[inline]
+pub fn now_ms_at_most() -> u64 {
+    // A hundred ticks, because a virtual machine may deliver some late.
+    const SLACK_MS: u64 = 1000;
+    static TICK: AtomicU64 = AtomicU64::new(u64::MAX);
+    static BOUND_MS: AtomicU64 = AtomicU64::new(0);
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: it writes one `timespec`, which `time` is; any thread may call it at any time.
+    if unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut time) } != 0 {
+        return now_ms();
+    }
+    // About milliseconds, for systems whose coarse clock is exact.
+    let tick = ((time.tv_sec as u64) << 10) | (time.tv_nsec as u64 >> 20);
+    if TICK.load(Ordering::Acquire) != tick {
+        BOUND_MS.fetch_max(now_ms() + SLACK_MS, Ordering::Relaxed);
+        TICK.store(tick, Ordering::Release);
+    }
+    BOUND_MS.load(Ordering::Relaxed)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub use now_ms as now_ms_at_most;
+
 /// The clock of [`now_ms`], in microseconds.
 pub fn steady_now_us() -> u64 {
     static BEGAN: OnceLock<(u64, u64)> = OnceLock::new();
@@ -143,6 +171,16 @@ mod tests {
 
     fn at(timestamp: u64) -> Timestamp {
         Timestamp::new(timestamp).expect("small")
+    }
+
+    #[test]
+    fn cheap_bound_is_never_behind_the_exact_clock() {
+        let began = now_ms();
+        while now_ms() < began + 1100 {
+            let (before, bound) = (now_ms(), now_ms_at_most());
+            assert!((before..=now_ms() + 1000).contains(&bound), "{bound} at {before}");
+            std::thread::sleep(Duration::from_micros(300));
+        }
     }
 
     #[test]

@@ -93,6 +93,16 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<views::statistics::NodeStats>()?;
     module.add_class::<views::statistics::Stats>()?;
     module.add_class::<timestamps::ManualClock>()?;
+    add_functions(module)?;
+    // Look it up now: its first use may be during shutdown, when imports fail.
+    PyMapping::type_object(module.py());
+    hot::prepare(module.py())?;
+    runtime::process::watch(module.py())?;
+    runtime::logging::start(module.py());
+    Ok(())
+}
+
+fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(simulation::scenario::run_scenario, module)?)?;
     module.add_function(wrap_pyfunction!(simulation::seeds::shrink, module)?)?;
     module.add_function(wrap_pyfunction!(simulation::seeds::simulate, module)?)?;
@@ -115,11 +125,6 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;
     module.add_function(wrap_pyfunction!(timestamps::seconds, module)?)?;
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
-    // Look it up now: its first use may be during shutdown, when imports fail.
-    PyMapping::type_object(module.py());
-    hot::prepare(module.py())?;
-    runtime::process::watch(module.py())?;
-    runtime::logging::start(module.py());
     Ok(())
 }
 

@@ -48,7 +48,7 @@ _FAILURES_MAX: Final = 3
 _lock = threading.RLock()
 
 # Returns an increasing number that orders the events of this process.
-next_sequence: Final = count().__next__
+next_sequence: Final[Callable[[], int]] = count().__next__
 
 
 def counting() -> AbstractContextManager[object]:

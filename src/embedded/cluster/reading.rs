@@ -29,7 +29,8 @@ impl<R: Runtime> Cluster<R> {
         self.read_as_of(key, promote, quorum, wait, || self.runtime.now_ms(), visit)
     }
 
-    /// [`Cluster::read`] for a caller that may have read the clock already. `now_ms` is called for an entry with a TTL.
+    /// [`Cluster::read`] for a caller that may have read the clock already. `now_ms` is called for an entry with a TTL. It may
+    /// be ahead: an entry that has expired by it is checked again.
     #[inline(always)]
     pub fn read_as_of(
         &self,

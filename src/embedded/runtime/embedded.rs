@@ -108,6 +108,12 @@ impl Embedded {
         self.told_ms.store(now_ms, Ordering::Relaxed);
     }
 
+    /// A time that is not before [`Runtime::now_ms`], and is cheaper to read.
+    #[inline(always)]
+    pub fn now_ms_at_most(&self) -> u64 {
+        if matches!(self.clock, TimeSource::Process) { hybrid_clock::now_ms_at_most() } else { self.now_ms() }
+    }
+
     /// Makes each node lend this many bytes, even after a restart, and returns the total that is free. Never blocks: a
     /// busy node keeps lending its previous amount, and is not counted.
     pub fn lend(&self, bytes_each: usize) -> usize {

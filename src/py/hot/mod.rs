@@ -4,7 +4,8 @@
 //! engine's. The memory comes out of the engine's capacity: nodes lend free space, and later writes evict to keep it free.
 //!
 //! Invariant: an object is returned only for the stored value that it was decoded from, and a mutable one only to callers
-//! that asked for no copy. No Python code runs under the lock, so no object is dropped there.
+//! that asked for no copy. No Python code runs under the lock, so no object is dropped there. Only threads that are attached
+//! to Python touch a table, and none detaches while it holds one.
 //!
 //! On free-threaded Python, the first contention splits the table: one for large values, and one for each core. A thread
 //! then has its own objects, so that threads do not contend for their reference counts either.
@@ -17,7 +18,6 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::lock_api::MappedMutexGuard;
 use pyo3::prelude::*;
 use pyo3::{PyTraverseError, PyVisit};
 
@@ -67,30 +67,34 @@ pub(super) enum Heat {
     Cold,
 }
 
-/// The entry of a call. The table is locked while this lives.
-pub(super) struct HotCall<'a>(MappedMutexGuard<'a, RawLock, Entry>);
+/// The entry of a call. While this lives, the rules of the table's lock apply, and the thread must not use the hot values again.
+pub(super) struct HotCall<'a> {
+    entry: &'a mut Entry,
+    /// `None` where the GIL guards the table.
+    _lock: Option<MutexGuard<'a, Table>>,
+}
 
 impl HotCall<'_> {
     #[inline(always)]
     pub(super) fn key(&self) -> Key<'_> {
-        self.0.identity.key()
+        self.entry.identity.key()
     }
 
     /// Whether the entry was decoded from this stored value.
     #[inline(always)]
     pub(super) fn has_value(&self, version: Version, stored: Value<'_>) -> bool {
-        self.0.identity.has_value(version, stored)
+        self.entry.identity.has_value(version, stored)
     }
 
     /// Marks the entry as used, and returns what [`Heat::Hot`] would.
     #[inline(always)]
     pub(super) fn take(&mut self, py: Python<'_>) -> (FetchedValue, Markers) {
-        self.0.is_used = true;
-        let content = match &self.0.content {
+        self.entry.is_used = true;
+        let content = match &self.entry.content {
             Content::Immutable(object) | Content::Mutable(object) => FetchedValue::Object(object.clone_ref(py)),
             Content::Unpacked(bytes) => FetchedValue::Bytes(bytes.clone_ref(py)),
         };
-        (content, self.0.markers.clone())
+        (content, self.entry.markers.clone())
     }
 }
 
@@ -199,18 +203,34 @@ impl HotValues {
         if fits && table.note_read(place, version, limit, shares) { Heat::Warm } else { Heat::Cold }
     }
 
-    /// Finds the entry of a call, and keeps the table locked while the caller reads its key from the engine without waiting.
+    /// Finds the entry of a call, and holds the table while the caller reads its key from the engine without waiting.
     #[inline(always)]
-    pub(super) fn find_call(&self, call: &Call<'_, '_>) -> Option<HotCall<'_>> {
-        let own = MutexGuard::try_map(self.try_table(0)?, |table| table.find_call(call)).ok().map(HotCall);
-        if FREE_THREADED && own.is_none() { self.find_large_call(call) } else { own }
+    pub(super) fn find_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
+        let own = self.hold_call(py, 0, call);
+        if FREE_THREADED && own.is_none() { self.find_large_call(py, call) } else { own }
     }
 
-    fn find_large_call(&self, call: &Call<'_, '_>) -> Option<HotCall<'_>> {
+    /// Looks in the table of [`Self::table_for`]. The GIL, where there is one, spares the two atomic operations of its lock.
+    #[inline(always)]
+    fn hold_call<'a>(&'a self, _: Python<'a>, stored_bytes: usize, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
+        let lock = match FREE_THREADED {
+            true => Some(self.try_table(stored_bytes)?),
+            false if self.common.is_locked() => return None,
+            false => None,
+        };
+        let table = lock.as_ref().map_or(&self.common, MutexGuard::mutex).data_ptr();
+        // Safety: the table is locked, and not used through its guard. Or it has no guard, and this thread keeps the GIL, which
+        // every user of a table needs. The fork handler may take the lock without the GIL, but does not touch the table.
+        #[expect(unsafe_code, reason = "the GIL guards the table")]
+        let table = unsafe { &mut *table };
+        Some(HotCall { entry: table.find_call(call)?, _lock: lock })
+    }
+
+    fn find_large_call<'a>(&'a self, py: Python<'a>, call: &Call<'_, '_>) -> Option<HotCall<'a>> {
         if !(self.has_large.load(Ordering::Relaxed) && self.is_split.load(Ordering::Relaxed)) {
             return None;
         }
-        MutexGuard::try_map(self.try_table(COMMON_FROM_BYTES)?, |table| table.find_call(call)).ok().map(HotCall)
+        self.hold_call(py, COMMON_FROM_BYTES, call)
     }
 
     /// Decodes a value as [`Format::decode`] does, and keeps the result if it can be shared and there is room.

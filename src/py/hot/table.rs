@@ -17,10 +17,10 @@ use crate::model::hash::KeyHash;
 use crate::model::key::Key;
 use crate::model::value::{Form, Value};
 use crate::model::version::{Timestamp, Version};
-use crate::values::layout::tags_of;
+use crate::values::layout::{LENGTH_BYTES_MAX, SIGNATURE_BYTES, tags_of};
 
-/// This many stored bytes are compared on a hit, and the tags in addition. They include the signature.
-const HEAD_BYTES: usize = 192;
+/// This many stored bytes are compared on a hit, and the tags in addition: the flag, the signature and the length of the tags.
+const HEAD_BYTES: usize = 1 + SIGNATURE_BYTES + LENGTH_BYTES_MAX;
 
 /// A full table considers one candidate in this many.
 const FULL_ADMITS_ONE_IN: u32 = 16;

@@ -39,7 +39,7 @@ impl<'py> Reader<'_, 'py> {
         then: impl Then<'py, R>,
     ) -> R {
         let _timer = self.timer(options.asks_servers);
-        let Some(mut entry) = self.cache.hot.find_call(call) else {
+        let Some(mut entry) = self.cache.hot.find_call(self.py, call) else {
             return then(self.get_by_key(call, write_key, options));
         };
         let (mut lifetime, mut other) = (Lifetime::NONE, None);

@@ -111,7 +111,7 @@ pub(super) struct Reader<'c, 'py> {
     pub(super) py: Python<'py>,
     pub(super) cache: &'c Cache,
     pub(super) engine: &'c Engine,
-    /// Milliseconds for nodes, microseconds for servers. 0 until it is needed.
+    /// For nodes, milliseconds that may be ahead. For servers, exact microseconds. 0 until it is needed.
     now: Cell<u64>,
 }
 
@@ -125,7 +125,7 @@ impl<'c, 'py> Reader<'c, 'py> {
     fn now(&self) -> u64 {
         if self.now.get() == 0 {
             self.now.set(match self.engine {
-                Engine::Nodes(cluster) => cluster.runtime().now_ms(),
+                Engine::Nodes(cluster) => cluster.runtime().now_ms_at_most(),
                 Engine::Servers(servers) => servers.now_us(),
             });
         }
@@ -135,11 +135,12 @@ impl<'c, 'py> Reader<'c, 'py> {
     /// Whether an entry lives for more than this many milliseconds.
     #[inline(always)]
     pub(super) fn outlives(&self, lifetime: Lifetime, margin_ms: u64) -> bool {
-        let now_ms = || match self.engine {
-            Engine::Nodes(_) => self.now(),
-            Engine::Servers(servers) => servers.lifetime_ms(self.now()),
-        };
-        !lifetime.expires() || lifetime.expires_at_ms().saturating_sub(now_ms()) > margin_ms
+        let outlives = |now_ms| lifetime.expires_at_ms().saturating_sub(now_ms) > margin_ms;
+        !lifetime.expires()
+            || match self.engine {
+                Engine::Nodes(cluster) => outlives(self.now()) || outlives(cluster.runtime().now_ms()),
+                Engine::Servers(servers) => outlives(servers.lifetime_ms(self.now())),
+            }
     }
 
     /// Reads a key without waiting, which counts as a use. [`Answer::Busy`] also means that the servers must be asked.
