@@ -22,6 +22,9 @@ CHROMIUM = "/usr/bin/chromium"
 # The oldest supported server. `.ci/run` installs it.
 REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 
+# A Redis that has `SET IFEQ`. `.ci/run` installs it.
+REDIS_8 = os.environ.get("DCC_REDIS_8")
+
 # The package of the previous release. `make test-full` builds it from the git history.
 PREVIOUS_RELEASE = Path(__file__).parent.parent / "target/released/c1dfd77/site"
 
@@ -66,6 +69,9 @@ def _why_missing(what: str) -> str | None:
         case "redis 6.2":
             if not _works(REDIS_6_2):
                 return "DCC_REDIS_6_2 does not name a Redis 6.2 server (conda-forge: redis-server=6.2)"
+        case "redis 8":
+            if not _works(REDIS_8):
+                return "DCC_REDIS_8 does not name a Redis 8 server (conda-forge: redis-server=8)"
         case "previous release":
             if not PREVIOUS_RELEASE.with_name("installed").exists():
                 return "the previous release is not built (make test-full builds it if the clone has commit c1dfd77)"

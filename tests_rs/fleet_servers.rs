@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use distributed_consistent_cache::embedded::runtime::simulated::Chance;
-use distributed_consistent_cache::model::hash::KeyPrint;
+use distributed_consistent_cache::model::hash::{KeyPrint, digest};
 use distributed_consistent_cache::model::key::Key;
 use distributed_consistent_cache::model::lifetime::Lifetime;
 use distributed_consistent_cache::model::value::{Form, Value};
@@ -125,6 +125,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
                 cleared,
                 uses_metadata,
                 missed,
+                marker: None,
             })
         }
     }
@@ -186,18 +187,23 @@ fn edit(chance: &mut Chance) -> Request<'static> {
 }
 
 /// A real server and its model.
-struct Compared(RespTransport, Direct);
+pub(crate) struct Compared(RespTransport, Direct);
 
 impl Compared {
-    fn new(server: &RealServer) -> Self {
+    pub(crate) fn new(server: &RealServer) -> Self {
         let (real, model) = (transport(&[server.url()]), Direct::new(1));
         real.set_members(&Topology::first(&[server.url()], 1, 1).expect("valid").members);
         model.set_members(&Topology::first(&model.addresses(), 1, 1).expect("valid").members);
         Self(real, model)
     }
 
+    /// Sends requests that the model need not see.
+    pub(crate) fn send_to_real(&self, requests: Vec<Request<'static>>) {
+        block_on(self.0.execute(vec![ServerBatch::new(0, requests)])).remove(0).reply.expect("it is up");
+    }
+
     /// Sends requests to both, and returns the responses, which must be the same.
-    fn send(&self, requests: &[Request<'static>]) -> Vec<Response> {
+    pub(crate) fn send(&self, requests: &[Request<'static>]) -> Vec<Response> {
         let batches = || vec![ServerBatch::new(0, requests.to_vec())];
         let responses = |mut batches: Vec<ServerBatch<'_>>| batches.remove(0).reply.expect("it is up").responses;
         let (said, expected) =
@@ -238,6 +244,9 @@ fn shown(answer: &Response) -> String {
             format!("{:?} {:?} {:?} {:?}", heartbeat.filled, heartbeat.missed, heartbeat.topology, heartbeat.cleared)
         }
         Response::Epoch(report) => format!("{:?}", EpochReport { connection_id: 0, ..*report }),
+        Response::Record(Some(record)) if record.value.len() > 1_000 => {
+            format!("{:?} {}", record.header, digest(&record.value))
+        }
         other => format!("{other:?}"),
     }
 }

@@ -13,6 +13,8 @@ mod convergence;
 mod deployment;
 mod dictionaries;
 #[cfg(all(feature = "fleet", unix))]
+mod encodings;
+#[cfg(all(feature = "fleet", unix))]
 mod event_loop;
 mod expiry;
 #[cfg(all(feature = "fleet", unix))]

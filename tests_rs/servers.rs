@@ -33,6 +33,15 @@ pub(crate) fn with_each(options: &[&str], test: impl Fn(&RealServer)) {
     }
 }
 
+/// Runs a test with each kind of server, and with the releases that `DCC_REDIS_6_2` and `DCC_REDIS_8` name.
+pub(crate) fn with_each_release(test: impl Fn(&RealServer)) {
+    with_each(&[], &test);
+    for program in ["DCC_REDIS_6_2", "DCC_REDIS_8"].into_iter().filter_map(std::env::var_os).map(PathBuf::from) {
+        println!("with {}", program.display());
+        test(&RealServer::start(&program, &[]));
+    }
+}
+
 /// A running server.
 pub(crate) struct RealServer {
     process: Child,

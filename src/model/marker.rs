@@ -7,8 +7,6 @@
 //!   dcc:namespace:users              a namespace, which `clear` overwrites
 //! ```
 
-use std::io::Write as _;
-
 use super::hash::KeyHash;
 use super::key::Key;
 use super::write::{Condition, Write};
@@ -52,15 +50,19 @@ pub fn is_invalidation(write: &Write<'_>) -> bool {
 
 /// The marker of a key. It is in this cluster slot, so that one pipeline can change both.
 pub fn of_key(key: Key<'_>, slot: u16) -> Vec<u8> {
-    let bytes = key.bytes();
-    // The marker must be UTF-8 too, so a character of up to four bytes is not split.
-    let is_inside = |at: &usize| bytes.get(*at).is_some_and(|byte| byte & 0xC0 == 0x80);
-    let end = KEY_BYTES_MAX - (KEY_BYTES_MAX - 2..=KEY_BYTES_MAX).rev().take_while(is_inside).count();
-    let mut marker = [KEY, &hash_tag(slot), &bytes[..end.min(bytes.len())]].concat();
-    if bytes.len() > KEY_BYTES_MAX {
-        let _ = write!(marker, "#{:016x}", key.hash().0);
+    lend_of_key(key.bytes(), slot, |parts| parts.concat())
+}
+
+/// Lends the parts of the name that [`of_key`] returns.
+#[inline]
+pub fn lend_of_key<T>(key: &[u8], slot: u16, with: impl FnOnce([&[u8]; 4]) -> T) -> T {
+    if key.len() <= KEY_BYTES_MAX {
+        return with([KEY, &hash_tag(slot), key, &[]]);
     }
-    marker
+    // The marker must be UTF-8 too, so a character of up to four bytes is not split.
+    let end =
+        KEY_BYTES_MAX - (KEY_BYTES_MAX - 2..=KEY_BYTES_MAX).rev().take_while(|&at| key[at] & 0xC0 == 0x80).count();
+    with([KEY, &hash_tag(slot), &key[..end], format!("#{:016x}", KeyHash::of(key).0).as_bytes()])
 }
 
 /// The key of a key marker, or its shortened form. `None` for any other marker.

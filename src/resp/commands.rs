@@ -39,26 +39,56 @@ impl Commands {
 
     /// The next argument.
     pub fn argument(&mut self, bytes: &[u8]) -> &mut Self {
-        self.argument_of(&[bytes])
+        self.count_argument(bytes.len());
+        // Many are flags or single digits, and a copy of a constant size needs no call.
+        match *bytes {
+            [] => self.bytes.extend_from_slice(b"$0\r\n\r\n"),
+            [byte] => self.bytes.extend_from_slice(&[b'$', b'1', b'\r', b'\n', byte, b'\r', b'\n']),
+            _ => {
+                self.head(b'$', bytes.len());
+                self.bytes.extend_from_slice(bytes);
+                self.bytes.extend_from_slice(b"\r\n");
+            }
+        }
+        self
     }
 
     /// The next argument, concatenated from `parts`.
     pub fn argument_of(&mut self, parts: &[&[u8]]) -> &mut Self {
-        debug_assert!(self.missing > 0, "the command has too many arguments");
-        self.missing = self.missing.saturating_sub(1);
-        let len = parts.iter().map(|part| part.len()).sum();
-        self.longest_argument = self.longest_argument.max(len);
+        let mut len = 0;
+        for part in parts {
+            len += part.len();
+        }
+        self.count_argument(len);
         self.head(b'$', len);
-        parts.iter().for_each(|part| self.bytes.extend_from_slice(part));
+        if len > KEPT_BYTES_MAX {
+            // With room for the next commands, so that a large value is copied only once.
+            self.bytes.reserve(len + KEPT_BYTES_MAX);
+        }
+        for part in parts {
+            if !part.is_empty() {
+                self.bytes.extend_from_slice(part);
+            }
+        }
         self.bytes.extend_from_slice(b"\r\n");
         self
     }
 
     /// The next argument, in decimal digits.
     pub fn number(&mut self, number: i64) -> &mut Self {
+        if let Ok(digit @ 0..10) = u8::try_from(number) {
+            return self.argument(&[b'0' + digit]);
+        }
         let (digits, from) = decimal(number.unsigned_abs());
         let sign: &[u8] = if number < 0 { b"-" } else { b"" };
         self.argument_of(&[sign, &digits[from..]])
+    }
+
+    #[inline]
+    fn count_argument(&mut self, len: usize) {
+        debug_assert!(self.missing > 0, "the command has too many arguments");
+        self.missing = self.missing.saturating_sub(1);
+        self.longest_argument = self.longest_argument.max(len);
     }
 
     fn head(&mut self, kind: u8, len: usize) {

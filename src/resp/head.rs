@@ -50,7 +50,7 @@ pub(super) fn line(bytes: &[u8], searched: usize) -> Result<Option<(&[u8], usize
     match window.iter().skip(searched).position(|&byte| byte == b'\n') {
         Some(at) => {
             let end = searched + at + 1;
-            let Some(line) = window[..end].strip_suffix(END) else {
+            let [line @ .., b'\r', _] = &window[..end] else {
                 return Err(no_reply(window).unwrap_or(Malformed::Line));
             };
             Ok(Some((line, end)))
@@ -121,6 +121,12 @@ fn is_whole_number(text: &[u8]) -> bool {
 }
 
 fn number(text: &[u8]) -> Option<i64> {
+    // Most are the lengths of short strings and lists.
+    match *text {
+        [ones @ b'0'..=b'9'] => return Some(i64::from(ones - b'0')),
+        [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => return Some(i64::from((tens - b'0') * 10 + (ones - b'0'))),
+        _ => {}
+    }
     if !is_whole_number(text) {
         return None;
     }
@@ -143,7 +149,7 @@ mod tests {
 
     #[test]
     fn number_parses_valid_integers_and_rejects_the_rest() {
-        for text in ["0", "-0", "+7", "007", "9223372036854775807", "-9223372036854775808"] {
+        for text in ["0", "-0", "+7", "99", "007", "9223372036854775807", "-9223372036854775808"] {
             assert_eq!(number(text.as_bytes()), text.parse().ok(), "{text}");
         }
         for text in ["", "-", "+", "+-1", "1 ", "a", "9223372036854775808", "-9223372036854775809"] {

@@ -308,8 +308,7 @@ fn hello(reply: Reply<'_>, accepts: Accepts, info: &mut ServerInfo) -> Result<()
 
 /// Other software has version numbers of its own, so only Redis is checked.
 fn is_too_old_for_fleet(info: &ServerInfo) -> bool {
-    let mut numbers = info.version.split('.').map(|number| number.parse().unwrap_or(0));
-    info.software == "redis" && (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < FLEET_VERSION_MIN
+    info.software == "redis" && info.release() < FLEET_VERSION_MIN
 }
 
 fn text(reply: Reply<'_>) -> String {

@@ -113,6 +113,21 @@ impl ServerInfo {
     pub fn run(&self) -> u64 {
         self.run_id.as_ref().map_or(0, |run| digest(run.as_bytes()) | 1)
     }
+
+    /// Its major and minor version. A part that is not a number is 0.
+    pub fn release(&self) -> (u32, u32) {
+        let mut numbers = self.version.split('.').map(|number| number.parse().unwrap_or(0));
+        (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+    }
+
+    /// Whether it has `SET IFEQ`. Other software is not tried, because it might ignore the condition.
+    pub fn has_set_if_equal(&self) -> bool {
+        match self.software.as_str() {
+            "valkey" => self.release() >= (8, 1),
+            "redis" => self.release() >= (8, 4),
+            _ => false,
+        }
+    }
 }
 
 /// A server's state as this process knows it.

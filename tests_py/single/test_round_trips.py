@@ -1,7 +1,5 @@
 """Each call takes one round trip to a single server, and a fill two."""
 
-import itertools
-import re
 import socket
 
 import django
@@ -15,35 +13,9 @@ from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib.django import Cache as Backend
 from helpers import functions_called, wait_until
 
-from .rewriting_proxy import RewritingProxy
+from .counting import NUMBERS, CountingProxy
 
 pytestmark = outside.needs("server")
-
-NUMBERS = itertools.count()
-
-
-class CountingProxy(RewritingProxy):
-    """Counts the messages that read or write entries. Heartbeats do neither."""
-
-    def __init__(self, server):
-        self.messages = []
-        super().__init__(server, rb"(?!)", b"")
-
-    def forward(self, data):
-        if re.search(rb"\*\d+\r\n\$\d+\r\n(EVALSHA|M?GET|GETRANGE)\r\n", data):
-            self.messages.append(data)
-        return data
-
-    def round_trips(self, call, prepare=lambda key: None):
-        """The least of three tries on new keys, since a background check may fall into one of them."""
-        counts = []
-        for _ in range(3):
-            key = f"key:{next(NUMBERS)}"
-            prepare(key)
-            before = len(self.messages)
-            call(key)
-            counts.append(len(self.messages) - before)
-        return min(counts)
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Invariant: in these orders, either the computation sees the write, or the write deletes the marker that the result depends on.
-//! A deployment deletes the marker in the write's pipeline. A fleet looks for it in the write's round trip, and then removes it.
+//! A deployment deletes the marker in the write's script or pipeline. A fleet looks for it in the write's round trip, and then removes it.
 
 use std::collections::BTreeMap;
 

@@ -124,7 +124,10 @@ impl<B: Backend> Client<B> {
         let (time_us, cleared) = (backend.time_us(), backend.last_clear());
         let mut all = backend.lease(&requests).await;
         if backend.last_clear() != cleared {
-            // The guards are from before a clear that the client has only now learned of.
+            // The guards are from before a clear that the client has only now learned of. A fill that gets a placeholder
+            // instead must hold no separate lease, because it will not release one.
+            let releases: Vec<_> = requests.iter().map(|&of| LeaseRequest { ms: 0, guards: false, ..of }).collect();
+            backend.lease(&releases).await;
             all = backend.lease(&requests).await;
         }
         let all = keys.iter().zip(tickets).zip(all);

@@ -124,11 +124,16 @@ impl<T: Transport> Deployment<T> {
         let (mut unread, mut reads, mut ending) = (keys, Vec::new(), self.end_of_fills(writes, options));
         let mut late = Vec::new();
         while all.iter().any(|writing| writing.result.is_none()) || !unread.is_empty() || !ending.is_empty() {
-            let mut requests = self.put_requests(&mut all, now_ms, options);
-            requests.splice(..0, unread.iter().map(|key| Request::Read(Cow::Borrowed(key.bytes()))));
+            let mut requests = Vec::with_capacity(unread.len() + all.len() + ending.len());
+            for key in unread {
+                requests.push(Request::Read(Cow::Borrowed(key.bytes())));
+            }
+            let deletes_markers = self.add_puts(&mut requests, &mut all, now_ms, options);
             let puts = requests.len() - unread.len();
-            let open = all.iter().filter(|writing| writing.result.is_none());
-            requests.extend(open.filter_map(|writing| self.marker_deletion(&writing.write, options)));
+            if !deletes_markers {
+                let open = all.iter().filter(|writing| writing.result.is_none());
+                requests.extend(open.filter_map(|writing| self.marker_deletion(&writing.write, options)));
+            }
             requests.append(&mut ending);
             let mut replies = self.route(requests, Mode::ReadsClear).await;
             if !unread.is_empty() {
@@ -138,7 +143,8 @@ impl<T: Transport> Deployment<T> {
             let layout = self.layout.load();
             let mut deletions = replies.split_off(puts).into_iter();
             for (writing, reply) in all.iter_mut().filter(|writing| writing.result.is_none()).zip(replies) {
-                let deletion = writes::invalidates(&writing.write, options).then(|| deletions.next()).flatten();
+                let has_deletion = !deletes_markers && writes::invalidates(&writing.write, options);
+                let deletion = has_deletion.then(|| deletions.next()).flatten();
                 // A redirect may have delayed the write until after the deletion.
                 if deletion.is_some_and(|of| reply.is_migrating || reply.response.is_ok() && of.response.is_err()) {
                     late.extend(self.marker_deletion(&writing.write, options));
@@ -178,20 +184,29 @@ impl<T: Transport> Deployment<T> {
         options.extensions.iter().filter_map(extend).chain(writes.iter().zip(&options.releases).map(release)).collect()
     }
 
-    /// The requests for the writes that have no result yet.
-    fn put_requests<'a>(&self, all: &mut [Writing<'a>], now_ms: u64, options: &WriteOptions) -> Vec<Request<'a>> {
+    /// Adds the requests for the writes that have no result yet. Returns whether they delete the markers of their keys. In a cluster
+    /// they cannot, because a script may name only one key of a migrating slot.
+    fn add_puts<'a>(
+        &self,
+        requests: &mut Vec<Request<'a>>,
+        all: &mut [Writing<'a>],
+        now_ms: u64,
+        options: &WriteOptions,
+    ) -> bool {
         let layout = self.layout.load();
+        let deletes_markers = !layout.is_cluster && self.transport.ignores_slots();
         let written_ms = writes::written_ms(now_ms, layout.cleared, options);
         let is_slow = |key| {
             let owner = layout.primary(self.first_owner(key));
             owner.is_some_and(|owner| skew::is_slow(owner.clock.skew_us(self.shared.clock.ahead_us())))
         };
-        let request = |writing: &mut Writing<'a>| {
+        for writing in all.iter_mut().filter(|writing| writing.result.is_none()) {
             let (write, header) = (writing.write, writes::header_of(&writing.write, written_ms));
             writing.header = header;
             let tombstone_ms = writes::tombstone_ms(write.key, self.config.tombstone_ms);
             let is_copy = !write.only.is_condition() && (options.as_copy || options.since_ms.is_some());
-            Request::Put(PutRequest {
+            let has_marker = deletes_markers && writes::invalidates(&write, options);
+            requests.push(Request::Put(PutRequest {
                 key: Cow::Borrowed(write.key.bytes()),
                 record: Record { header, value: Cow::Borrowed(write.value.map_or(&[], |value| value.bytes())) },
                 keep_ms: header.keep_ms(now_ms, tombstone_ms).map(|ms| ms.max(1)),
@@ -202,9 +217,10 @@ impl<T: Transport> Deployment<T> {
                 cleared: layout.cleared,
                 uses_metadata: false,
                 missed: Vec::new(),
-            })
-        };
-        all.iter_mut().filter(|writing| writing.result.is_none()).map(request).collect()
+                marker: has_marker.then(|| self.partition_of(write.key)),
+            }));
+        }
+        deletes_markers
     }
 
     pub(super) async fn touch_key(&self, key: Key<'_>, held: Header, header: Header) -> bool {

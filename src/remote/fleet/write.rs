@@ -158,6 +158,7 @@ impl<'a> PendingWrite<'a> {
                 cleared: view.cleared,
                 uses_metadata: true,
                 missed: missed.clone(),
+                marker: None,
             };
             fan_out.add(server, index, Request::Put(put));
         }

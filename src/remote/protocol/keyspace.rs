@@ -99,6 +99,11 @@ impl Keyspace {
         [&self.lease(LeaseKind::Fill(print))[..], &plain_tag_for(slot)].concat()
     }
 
+    /// The key that holds a large value until the put script renames it to `key`. It is in the slot of `key`.
+    pub fn staging(&self, key: &[u8], ticket: u64) -> Vec<u8> {
+        [&self.ours(&format!("staged:{ticket:016x}"))[..], &plain_tag_for(self.slot(key))].concat()
+    }
+
     /// Two names of ours that are never stored. They have different slots, unless the prefix has a hash tag.
     pub fn in_two_slots(&self) -> [Vec<u8>; 2] {
         ["slot:a", "slot:b"].map(|name| self.ours(name))

@@ -8,6 +8,7 @@ pub mod edit;
 pub mod keyspace;
 pub mod member;
 pub mod monitoring;
+mod put;
 pub mod record;
 mod reports;
 pub mod request;

@@ -1,4 +1,4 @@
-//! The requests that a backend sends to a server, and their responses. A transport turns each into one command or script.
+//! The requests that a backend sends to a server, and their responses. A transport turns each into a command or a script.
 //!
 //! Invariant: each [`Request`] is atomic on its server.
 
@@ -9,13 +9,13 @@ use super::durability::{EpochReport, Persistence, Replication, StoredEpoch};
 use super::edit::{Change, Edit, Edited};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
+pub use super::put::{PutRequest, PutResult};
 use super::record::{Header, Record};
 pub use super::reports::{
     ClearState, ClusterInfo, ClusterNode, Heartbeat, Hello, Memory, Missed, NodeName, SlotReport, Sweep,
 };
 use super::slot::Slot;
 use crate::model::hash::KeyPrint;
-use crate::model::write::Condition;
 use crate::wire::ServerError;
 
 /// A key or a value, borrowed from the caller or taken from a response.
@@ -35,66 +35,6 @@ pub const PLACEHOLDER_MS: u64 = 60_000;
 
 /// The number of a metadata key. Number 0 is the usual one. In a cluster, each primary has one in a slot that it owns.
 pub type MetadataKey = u16;
-
-/// A conditional write of one record.
-#[derive(Clone, Debug)]
-pub struct PutRequest<'a> {
-    /// The key.
-    pub key: Bytes<'a>,
-    /// The record, or a tombstone for a remove.
-    pub record: Record<'a>,
-    /// The server-side TTL. `None` keeps the record until it is evicted.
-    pub keep_ms: Option<u64>,
-    /// The condition.
-    pub only: Condition,
-    /// For a fill: the exact header that the key must have.
-    pub guard: Option<Header>,
-    /// For a remove without a timestamp: the server stores [`Header::removing`].
-    pub removes_current: bool,
-    /// The timestamp is a clock's, so the server rejects it if it is more than [`AHEAD_MAX_MS`] ahead.
-    pub by_clock: bool,
-    /// The latest clear that the client knows of.
-    pub cleared: Option<Header>,
-    /// The script also reads the server's own clear marker, and updates it from `cleared`. A deployment cannot do that,
-    /// because the marker may be in another slot.
-    pub uses_metadata: bool,
-    /// Owners that did not get the write. The server stores a hint for each. Needs `uses_metadata`.
-    pub missed: Vec<MemberId>,
-}
-
-impl<'a> PutRequest<'a> {
-    fn into_owned(self) -> PutRequest<'static> {
-        PutRequest {
-            key: Cow::Owned(self.key.into_owned()),
-            record: self.record.into_owned(),
-            keep_ms: self.keep_ms,
-            only: self.only,
-            guard: self.guard,
-            removes_current: self.removes_current,
-            by_clock: self.by_clock,
-            cleared: self.cleared,
-            uses_metadata: self.uses_metadata,
-            missed: self.missed,
-        }
-    }
-
-    /// A copy of a record that another replica has.
-    pub const fn copy(key: Bytes<'a>, record: Record<'a>, keep_ms: Option<u64>, cleared: Option<Header>) -> Self {
-        let only = Condition::Copy;
-        Self {
-            key,
-            record,
-            keep_ms,
-            only,
-            guard: None,
-            removes_current: false,
-            by_clock: false,
-            cleared,
-            uses_metadata: true,
-            missed: Vec::new(),
-        }
-    }
-}
 
 /// A key and the header of the write that a server missed.
 pub type Hint = (Vec<u8>, Header);
@@ -245,21 +185,6 @@ pub enum Subject {
     Own(u64, MemberId),
     /// Another member, which missed more writes than hints can hold.
     Other(MemberId),
-}
-
-/// The result of a put.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PutResult {
-    /// The header that the key had. The record was stored if it is newer.
-    Before(Option<Header>),
-    /// The server is full. An older value was deleted, because a miss is better than a stale value.
-    NoRoom,
-    /// The timestamp is too far ahead of the server's clock. Nothing changed.
-    Ahead,
-    /// The condition failed on this header. Nothing changed.
-    Unmet(Option<Header>),
-    /// This clear is newer than the record, or than its clock timestamp. Nothing changed.
-    Cleared(Header),
 }
 
 /// A server's response to one request.

@@ -80,6 +80,11 @@ pub trait Transport {
     /// Reaches the member with the address `stored` at the address `given` from now on.
     fn set_alias(&self, _stored: &str, _given: &str) {}
 
+    /// Whether the servers take keys of any slots in one script call, unless they are a cluster. A proxy may not.
+    fn ignores_slots(&self) -> bool {
+        true
+    }
+
     /// Closes the connections to a server. The next request resolves its name again.
     fn reconnect(&self, _server: NodeId) {}
 

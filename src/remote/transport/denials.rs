@@ -10,6 +10,7 @@ use arc_swap::ArcSwapOption;
 
 use crate::remote::protocol::monitoring::Monitoring;
 use crate::remote::protocol::request::Request;
+use crate::wire::{ServerError, ServerErrorKind};
 
 /// The first and the longest pause for a request that the client can do without.
 const OPTIONAL_PAUSES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
@@ -34,7 +35,9 @@ impl Command {
     fn of(request: &Request<'_>) -> Option<Self> {
         use Request::{Evictions, KeysWithoutTtl, Memory, Monitor, Persistence, Replication};
         match request {
-            Request::Read(_) | Request::Head(_) | Request::ReadMarker(_) | Request::Scan(_) => None,
+            Request::Read(_) | Request::Head(_) | Request::ReadMarker(_) | Request::Scan(_) | Request::Delete(_) => {
+                None
+            }
             Request::Put(_) | Request::Edit(..) | Request::Guard(..) | Request::Renew { .. } => None,
             Request::Clear(..) | Request::Lease { .. } | Request::Forget(..) | Request::StoreTopology(_) => None,
             Memory | Replication | Persistence | Evictions | KeysWithoutTtl | Monitor(Monitoring::Info(_)) => {
@@ -84,6 +87,13 @@ impl Denials {
     pub(super) fn denies_writes(&self) -> bool {
         let probe = Command::of(&Request::ProbeWrite(0));
         self.0.load().iter().flat_map(|all| all.iter()).any(|of| Some(of.command) == probe && of.is_recent())
+    }
+
+    /// Records an error reply to `request`, if it is a denial.
+    pub(super) fn record_if_denied(&self, request: &Request<'_>, error: &[u8], is_optional: bool) {
+        if ServerError::of(error).kind == ServerErrorKind::NoPermission {
+            self.record(request, error, is_optional);
+        }
     }
 
     /// Records that the server has denied `request`. The pause doubles if it was the first try after the last one.

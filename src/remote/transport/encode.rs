@@ -4,26 +4,22 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::model::version::Timestamp;
-use crate::model::write::Condition;
+use super::plan::{Encoding, Plan};
 use crate::remote::protocol::edit::{Change, Claim, Edit};
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::MemberId;
-use crate::remote::protocol::record::{DIGEST, HEADER_BYTES, Header, MARK, STAMP};
-use crate::remote::protocol::request::{HINTS_MAX, LeaseKind, PutRequest, Request, Subject};
+use crate::remote::protocol::record::{HEADER_BYTES, Header};
+use crate::remote::protocol::request::{LeaseKind, Request, Subject};
 use crate::remote::protocol::script::Script;
 use crate::remote::protocol::slot::slot_of;
 use crate::remote::protocol::transport::ServerBatch;
 use crate::resp::Commands;
 
 /// The most records in one script call. The server does nothing else meanwhile, for about half a millisecond.
-const RECORDS_MAX: usize = 100;
+pub(super) const RECORDS_MAX: usize = 100;
 
 /// A batch of this many requests reads with `MGET`, which takes a key of another type for a missing one.
 const READS_MIN: usize = 32;
-
-/// The most bytes of values in a script call with several records: half of the lowest `client-query-buffer-limit`.
-const RECORDS_BYTES_MAX: usize = 512 << 10;
 
 /// The page sizes of `SCAN` and of reading hints.
 pub(super) const KEYS_PER_PAGE: i64 = 1_000;
@@ -32,7 +28,7 @@ const HINTS_PER_PAGE: i64 = 500;
 /// The longest TTL that is sent to a server: 100 years.
 const KEEP_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
 
-/// For each command of a pipeline, the requests that it carries.
+/// For each command of a pipeline, the requests that it carries. A put may have two commands.
 pub(super) type Carried = SmallVec<[Range<usize>; 2]>;
 
 /// Writes the commands of one pipeline.
@@ -52,6 +48,7 @@ pub(super) struct Encoder<'a> {
     pub(super) omits_leases: bool,
     /// The requests are wrapped in `CLIENT NO-TOUCH`.
     pub(super) is_no_touch: bool,
+    pub(super) plan: &'a Plan,
     pub(super) into: &'a mut Commands,
 }
 
@@ -66,16 +63,14 @@ impl Encoder<'_> {
                 commands.push(0..0);
             }
             let len = match &batch.requests[first] {
-                Request::Put(put) if !self.is_single_key && !batch.is_asking => {
-                    let mut bytes = put.record.value.len();
-                    let similar = chosen[from + 1..].iter().map_while(|&index| {
-                        let Request::Put(other) = &batch.requests[index] else { return None };
-                        bytes += other.record.value.len();
-                        (bytes <= RECORDS_BYTES_MAX && share_arguments(put, other)).then_some(other)
-                    });
-                    let puts: SmallVec<[_; 2]> = std::iter::once(put).chain(similar).take(RECORDS_MAX).collect();
-                    self.puts(put, &puts);
-                    puts.len()
+                Request::Put(put) if self.plan.encoding(first) != Encoding::Usual => {
+                    let count = self.planned_put(put, self.plan.encoding(first));
+                    commands.extend(std::iter::repeat_n(from..from + 1, count - 1));
+                    1
+                }
+                Request::Put(put) => {
+                    let next = if self.is_single_key || batch.is_asking { &[] } else { &chosen[from + 1..] };
+                    self.similar_puts(put, &batch.requests, next)
                 }
                 Request::Read(_) if !self.is_single_key && !batch.is_asking && batch.requests.len() >= READS_MIN => {
                     let keys = chosen[from..].iter().map_while(|&index| match &batch.requests[index] {
@@ -124,64 +119,26 @@ impl Encoder<'_> {
         self.into
     }
 
-    fn begin(&mut self, script: Script, keys: usize, arguments: usize) {
+    pub(super) fn begin(&mut self, script: Script, keys: usize, arguments: usize) {
         let name = self.scripts.get(script as usize).map_or(&b""[..], |name| name.as_bytes());
         self.into.command(b"EVALSHA", 2 + keys + arguments).argument(name).number(keys as i64);
-    }
-
-    /// One script call for puts that share their arguments with `first`.
-    fn puts(&mut self, first: &PutRequest<'_>, puts: &[&PutRequest<'_>]) {
-        let member_ids = &first.missed;
-        let keys = usize::from(first.uses_metadata) + member_ids.len() + puts.len();
-        let options = |put: &PutRequest<'_>| (put.keep_ms, put.only, put.guard, put.removes_current);
-        let with_options = if puts.iter().all(|put| options(put) == options(first)) { &puts[..1] } else { puts };
-        self.begin(Script::Put, keys, 4 + member_ids.len() + puts.len() + 2 * with_options.len());
-        if first.uses_metadata {
-            self.into.argument(&self.keyspace.metadata(0));
-        }
-        for member_id in member_ids {
-            self.into.argument(&self.keyspace.hints(*member_id));
-        }
-        for put in puts {
-            self.into.argument_of(&self.keyspace.of(&put.key));
-        }
-        self.into.number(if first.uses_metadata { member_ids.len() as i64 } else { -1 }).number(HINTS_MAX as i64);
-        self.into.argument(if first.by_clock { b"1" } else { b"" });
-        self.header_or_none(first.cleared);
-        for member_id in member_ids {
-            self.into.argument(member_id.to_string().as_bytes());
-        }
-        for put in puts {
-            self.into.argument_of(&[&put.record.header.to_bytes(), &put.record.value]);
-        }
-        for put in with_options {
-            self.keep(put.keep_ms);
-            if let Some(guard) = put.guard {
-                self.into.argument_of(&[b"guard ", &guard.to_bytes()]);
-                continue;
-            }
-            match if self.is_repeat { put.only.again() } else { put.only } {
-                Condition::Always if put.removes_current => self.into.argument(b"current"),
-                Condition::Always => self.into.argument(b""),
-                Condition::Copy => self.into.argument(b"copy"),
-                Condition::IfAbsent => self.into.argument(b"absent"),
-                Condition::IfAbsentAgain => self.into.argument(b"again absent"),
-                Condition::IfNothingSince(seen) => self.into.argument(&newest_of_puts(seen)),
-                Condition::IfNothingSinceAgain(seen) => self.into.argument_of(&[b"again ", &newest_of_puts(seen)]),
-            };
-        }
     }
 
     fn lease(&self, kind: LeaseKind) -> Vec<u8> {
         if self.is_proxy { self.keyspace.lease_behind_proxy(kind) } else { self.keyspace.lease(kind) }
     }
 
-    fn header_or_none(&mut self, header: Option<Header>) {
+    pub(super) fn header_or_none(&mut self, header: Option<Header>) {
         self.into.argument(header.map(Header::to_bytes).as_ref().map_or(&[], |bytes| bytes));
     }
 
+    /// Reads the bytes where a key's header would be.
+    pub(super) fn head(&mut self, key: &[u8]) {
+        self.into.command(b"GETRANGE", 3).argument_of(&self.keyspace.of(key)).number(0).number(HEADER_BYTES as i64 - 1);
+    }
+
     /// A server-side TTL.
-    fn keep(&mut self, keep_ms: Option<u64>) {
+    pub(super) fn keep(&mut self, keep_ms: Option<u64>) {
         match keep_ms {
             Some(ms) => self.into.number(ms.clamp(1, KEEP_MS_MAX) as i64),
             None => self.into.argument(b""),
@@ -239,11 +196,7 @@ impl Encoder<'_> {
             Request::Read(key) => {
                 self.into.command(b"GET", 1).argument_of(&keyspace.of(key));
             }
-            Request::Head(key) => {
-                let command = self.into.command(b"GETRANGE", 3).argument_of(&keyspace.of(key));
-                command.number(0).number(HEADER_BYTES as i64 - 1);
-            }
-            Request::Put(put) => self.puts(put, &[put]),
+            Request::Head(key) => self.head(key),
             Request::Edit(key, edit) => self.edit(key, edit),
             Request::Renew { key, held, header, keep_ms } => {
                 let command = self.call(Script::Renew, &[&keyspace.of(key).concat()], 3);
@@ -418,18 +371,4 @@ impl Encoder<'_> {
             .argument(ticket.to_string().as_bytes())
             .argument(filled.as_bytes());
     }
-}
-
-/// Whether two puts agree in the arguments that a script call has only once.
-fn share_arguments(one: &PutRequest<'_>, other: &PutRequest<'_>) -> bool {
-    (one.by_clock, one.cleared, one.uses_metadata) == (other.by_clock, other.cleared, other.uses_metadata)
-        && one.missed == other.missed
-}
-
-/// The start of the highest header that a put with this timestamp can have.
-fn newest_of_puts(timestamp: Timestamp) -> [u8; DIGEST.end] {
-    let mut bytes = [0xFF; DIGEST.end];
-    bytes[..2].copy_from_slice(&MARK);
-    bytes[STAMP].copy_from_slice(&(timestamp.get() << 1).to_be_bytes());
-    bytes
 }

@@ -1,7 +1,9 @@
 //! One batch on its way to a server and back. Usually that is one pipeline and one round trip.
 //!
-//! Requests are sent again when that is safe: after `NOSCRIPT` or `CROSSSLOT`, or when the connection was lost and they may be
-//! repeated. A bulk read is cut into pipelines by the expected size of the replies. If the server still closes the connection,
+//! Requests are sent again when that is safe: after `NOSCRIPT` or `CROSSSLOT`, when a native command has not decided, or when
+//! the connection was lost and they may be repeated.
+//!
+//! A bulk read is cut into pipelines by the expected size of the replies. If the server still closes the connection,
 //! as it does at its output-buffer limit, the rest is read in smaller pipelines, so that entries do not turn into misses.
 
 use std::cell::Cell;
@@ -16,13 +18,14 @@ use super::denials::Denials;
 use super::encode::{Carried, Encoder};
 use super::in_flight::{InFlight, Missing};
 use super::peers::Peer;
+use super::plan::{Encoding, Plan, Step};
 use super::{RespTransport, run_of};
 use crate::remote::protocol::record::HEADER_BYTES;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::script::texts;
 use crate::remote::protocol::transport::{BatchReply, ServerBatch, TransportError};
 use crate::resp::{Commands, Reply};
-use crate::wire::{ConnectionError, EventLoop, Mode, Server, ServerError, ServerErrorKind, ServerInfo};
+use crate::wire::{ConnectionError, EventLoop, STEP_BYTES, Server, ServerError, ServerErrorKind, ServerInfo};
 
 thread_local! {
     /// This thread's encoding buffer, kept for its capacity.
@@ -36,10 +39,6 @@ const LOST_MAX: u32 = 3;
 pub(super) const REPLY_BUDGET: usize = 8 << 20;
 const REPLY_BUDGET_MIN: usize = 256 << 10;
 
-/// Sent with two keys of different slots, it shows whether a server that looks standalone is a proxy that enforces slots. The
-/// flag lets it run while writes pause.
-const SLOT_CHECK: &[u8] = b"#!lua flags=no-writes\nreturn 0";
-
 /// The requests of a batch that were sent together.
 struct Pipeline {
     peer: Arc<Peer>,
@@ -47,7 +46,7 @@ struct Pipeline {
     in_flight: InFlight,
     /// For each command, the part of `Exchange::sent` that it carries. Empty for `SCRIPT LOAD` and `ASKING`.
     commands: Carried,
-    /// The first command is [`SLOT_CHECK`].
+    /// The first command asks whether the server enforces slots.
     checks_slots: bool,
 }
 
@@ -67,6 +66,9 @@ pub(super) struct Exchange {
     is_repeat: bool,
     /// A proxy has put a key and its lease into different slots, as it may if the key has several braces.
     omits_leases: bool,
+    plan: Plan,
+    /// An earlier pipeline has answered a write.
+    has_written: bool,
 }
 
 /// What the replies of one pipeline call for.
@@ -74,7 +76,22 @@ pub(super) struct Exchange {
 struct Findings {
     refused: Option<ServerError>,
     lacks_script: bool,
+    /// A request has got another encoding.
+    is_replanned: bool,
     largest_value: usize,
+}
+
+impl Findings {
+    #[inline]
+    fn note(&mut self, response: Option<&Response>, peer: &Peer) {
+        match response {
+            Some(Response::Record(Some(record))) => {
+                self.largest_value = self.largest_value.max(HEADER_BYTES + record.value.len());
+            }
+            Some(Response::Time(time_us)) => peer.learned.note_time(*time_us),
+            _ => {}
+        }
+    }
 }
 
 impl Exchange {
@@ -90,7 +107,16 @@ impl Exchange {
             lost: 0,
             is_repeat: false,
             omits_leases: false,
+            plan: Plan::default(),
+            has_written: false,
         };
+        if Plan::is_needed(&batch.requests)
+            && !batch.is_asking
+            && let Some(peer) = transport.peers.get(batch.server)
+        {
+            exchange.plan =
+                Plan::new(&batch.requests, &peer.learned, || peer.main.facts(), |key| transport.staging_ticket(key));
+        }
         if is_bulk_read(batch) {
             exchange.window = transport.reads_within_budget(transport.value_bytes.load(Ordering::Relaxed));
         }
@@ -134,7 +160,13 @@ impl Exchange {
 
     /// Sends the next requests that have no response, after the scripts if `loads_scripts`.
     fn send(&mut self, transport: &RespTransport, batch: &ServerBatch<'_>, loads_scripts: bool, deadline: Instant) {
-        self.sent = (0..self.responses.len()).filter(|&at| self.responses[at].is_none()).take(self.window).collect();
+        self.sent.clear();
+        for (at, response) in self.responses.iter().enumerate() {
+            let is_due = response.is_none() && !matches!(self.plan.encoding(at), Encoding::Deferred { .. });
+            if is_due && self.sent.len() < self.window {
+                self.sent.push(at);
+            }
+        }
         self.pipeline = self.start_pipeline(transport, batch, loads_scripts, deadline);
     }
 
@@ -159,15 +191,8 @@ impl Exchange {
         };
         let server = peer.connection(batch.requests.iter().any(Request::is_write));
         let (mut bytes, mut commands) = (COMMANDS.take(), Carried::with_capacity(self.sent.len()));
-        bytes.clear();
-        let is_standalone = || peer.main.facts().is_some_and(|info| info.mode == Mode::Standalone);
-        let checks_slots = matches!(batch.requests[..], [Request::Hello, ..])
-            && transport.peers.deployment.is_some()
-            && peer.slots_checked.load(Ordering::Relaxed) != peer.main.epoch()
-            && is_standalone();
+        let checks_slots = transport.check_slots(&batch.requests, &peer, &mut bytes);
         if checks_slots {
-            let [one, other] = transport.keyspace.in_two_slots();
-            bytes.command(b"EVAL", 4).argument(SLOT_CHECK).number(2).argument(&one).argument(&other);
             commands.push(0..0);
         }
         for text in loads_scripts.then(texts).into_iter().flatten() {
@@ -183,10 +208,14 @@ impl Exchange {
             is_proxy: transport.is_proxy.load(Ordering::Relaxed),
             omits_leases: self.omits_leases,
             is_no_touch: batch.is_background && peer.main.facts().is_some_and(|info| info.has_no_touch),
+            plan: &self.plan,
             into: &mut bytes,
         };
         encoder.encode(batch, &self.sent, &mut commands);
+        // The time that it took to copy a large value is not the server's.
+        let deadline = if bytes.bytes().len() > STEP_BYTES { Instant::now() + transport.timeout } else { deadline };
         let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout);
+        bytes.clear();
         COMMANDS.set(bytes);
         Ok(Pipeline { peer, server, in_flight: in_flight.map_err(error_of)?, commands, checks_slots })
     }
@@ -200,7 +229,7 @@ impl Exchange {
     ) -> Result<BatchReply, TransportError> {
         let mut link = 0;
         loop {
-            let (missing_before, mut loads_scripts) = (self.missing(), false);
+            let (missing_before, mut loads_scripts, mut is_replanned) = (self.missing(), false, false);
             match self.receive(transport, batch, deadline).await {
                 Ok((info, findings)) => {
                     // A server process has one identity, whichever connection carried the requests.
@@ -209,9 +238,12 @@ impl Exchange {
                         batch.requests.iter().any(Request::is_write) && batch.requests.iter().any(Request::reads_value);
                     let info = is_mixed.then(main).flatten().unwrap_or(info);
                     link = (run_of(&info) ^ (info.connection_id.cast_unsigned() << 1)) | 1;
-                    loads_scripts = findings.lacks_script;
+                    (loads_scripts, is_replanned) = (findings.lacks_script, findings.is_replanned);
+                    if self.missing() > 0 {
+                        self.keep_order(&batch.requests);
+                    }
                     // Bounds the tries if a server keeps answering NOSCRIPT or CROSSSLOT.
-                    self.lost += u32::from(self.missing() == missing_before);
+                    self.lost += u32::from(self.missing() == missing_before && !is_replanned);
                     if is_bulk_read(batch) {
                         transport.value_bytes.store(findings.largest_value, Ordering::Relaxed);
                     }
@@ -232,10 +264,25 @@ impl Exchange {
             if self.lost > LOST_MAX {
                 return Err(TransportError::Silent);
             }
-            if self.missing() < missing_before || self.window == 1 {
+            if self.missing() < missing_before || self.window == 1 || is_replanned || loads_scripts {
                 deadline = Instant::now() + transport.timeout;
             }
             self.send(transport, batch, loads_scripts, deadline);
+        }
+    }
+
+    /// Prepares another pipeline. The reads and the deletions of markers that follow a write must follow it there too.
+    fn keep_order(&mut self, requests: &[Request<'_>]) {
+        let mut follows_write = false;
+        for (request, response) in requests.iter().zip(&mut self.responses) {
+            if follows_write
+                && matches!(request, Request::Read(_) | Request::Head(_) | Request::ReadMarker(_) | Request::Delete(_))
+            {
+                *response = None;
+            }
+            follows_write |=
+                response.is_none() && matches!(request, Request::Put(_) | Request::Edit(..) | Request::Guard(..));
+            self.has_written |= response.is_some() && request.is_write();
         }
     }
 
@@ -254,17 +301,24 @@ impl Exchange {
         let Pipeline { peer, server, in_flight, commands, checks_slots } = pipeline.map_err(Failure::Final)?;
         let (until, mut findings) = (in_flight.until(deadline), Findings::default());
         let (sent, responses, omits_leases) = (&self.sent, &mut self.responses, &mut self.omits_leases);
+        let plan = &mut self.plan;
         let read = |index: usize, reply: Reply<'_>, info: &ServerInfo| {
             if checks_slots && index == 0 {
-                transport.note_slot_check(reply, info);
-                peer.slots_checked.store(peer.main.epoch(), Ordering::Relaxed);
+                transport.note_slot_check(reply, &peer, info);
             }
             let Some(carried) = commands.get(index).filter(|range| !range.is_empty()) else { return };
             let request = &batch.requests[sent[carried.start]];
-            if let Reply::Error(error) = reply
-                && ServerError::of(error).kind == ServerErrorKind::NoPermission
+            if !plan.is_usual()
+                && let Request::Put(put) = request
             {
-                peer.denials.record(request, error, is_optional(request));
+                let step =
+                    Step { put, index: sent[carried.start], reply, is_last: commands.get(index + 1) != Some(carried) };
+                if plan.read(&step, &peer.learned, responses) {
+                    return;
+                }
+            }
+            if let Reply::Error(error) = reply {
+                peer.denials.record_if_denied(request, error, is_optional(request));
             }
             let decoder = Decoder { transport, from: &peer.main, info };
             match decoder.decode(&batch.requests, &sent[carried.clone()], reply, responses) {
@@ -282,18 +336,23 @@ impl Exchange {
                 }
                 Ok(()) => {
                     for &index in &sent[carried.clone()] {
-                        if let Some(Response::Record(Some(record))) = &responses[index] {
-                            findings.largest_value = findings.largest_value.max(HEADER_BYTES + record.value.len());
-                        }
+                        findings.note(responses[index].as_ref(), &peer);
                     }
                 }
             }
         };
         let received = in_flight.receive(&server, deadline, read).await;
-        let info = received.map_err(|Missing { why, has_left }| match why {
-            ConnectionError::Lost(_) if until.is_none_or(|until| Instant::now() < until) => Failure::Lost { has_left },
-            why => Failure::Final(error_of(if has_left { why } else { why.before_sending() })),
-        })?;
+        if let Err(missing) = &received {
+            self.plan.note_failure(&missing.why, &peer.learned);
+        }
+        let info = received.map_err(|missing| Failure::of(missing, until))?;
+        findings.is_replanned = !self.plan.is_usual()
+            && self.plan.advance(
+                &batch.requests,
+                &peer.learned,
+                |key| transport.staging_ticket(key),
+                &mut self.responses,
+            );
         match findings.refused.take().map(Arc::new) {
             Some(error) => {
                 peer.main.refuse(Arc::clone(&error));
@@ -319,7 +378,7 @@ impl Exchange {
                 }
             }
             // An earlier try may have been applied, whatever became of this one.
-            Failure::Final(_) if self.is_repeat => return Err(TransportError::Silent),
+            Failure::Final(_) if self.is_repeat || self.has_written => return Err(TransportError::Silent),
             Failure::Final(error) => {
                 // After a password has changed, open connections go on working, and only a new one is refused.
                 if let TransportError::Refused(why) = &error
@@ -331,7 +390,7 @@ impl Exchange {
                 }
                 return Err(error);
             }
-            Failure::Lost { has_left: false } if self.lost == LOST_MAX && !self.is_repeat => {
+            Failure::Lost { has_left: false } if self.lost == LOST_MAX && !self.is_repeat && !self.has_written => {
                 return Err(TransportError::Down);
             }
             Failure::Lost { has_left: false } => self.lost += 1,
@@ -358,21 +417,17 @@ enum Failure {
     Final(TransportError),
 }
 
-impl RespTransport {
-    fn note_cross_slot(&self, info: &ServerInfo) {
-        self.is_single_key.store(true, Ordering::Relaxed);
-        self.is_proxy.store(info.mode == Mode::Standalone, Ordering::Relaxed);
-    }
-
-    /// Reads the reply to [`SLOT_CHECK`]. Any other error says nothing about slots.
-    fn note_slot_check(&self, reply: Reply<'_>, info: &ServerInfo) {
-        match reply {
-            Reply::Error(error) if ServerError::of(error).said.contains("CROSSSLOT") => self.note_cross_slot(info),
-            Reply::Error(_) => {}
-            _ => [&self.is_single_key, &self.is_proxy].iter().for_each(|flag| flag.store(false, Ordering::Relaxed)),
+impl Failure {
+    /// `until` is the deadline for another try.
+    fn of(Missing { why, has_left }: Missing, until: Option<Instant>) -> Self {
+        match why {
+            ConnectionError::Lost(_) if until.is_none_or(|until| Instant::now() < until) => Self::Lost { has_left },
+            why => Self::Final(error_of(if has_left { why } else { why.before_sending() })),
         }
     }
+}
 
+impl RespTransport {
     /// How many values of this size fit into the reply budget. At least one.
     fn reads_within_budget(&self, value_bytes: usize) -> usize {
         (self.reply_budget.load(Ordering::Relaxed) / value_bytes.max(1)).max(1)

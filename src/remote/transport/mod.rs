@@ -3,7 +3,7 @@
 //! ```text
 //!   peers.rs      which connection a batch uses        encode.rs, decode.rs   commands and replies
 //!   exchange.rs   one batch: send, receive, resend     in_flight.rs           a thread blocks; a task sleeps
-//!   denials.rs    requests that the ACL has denied
+//!   denials.rs    requests that the ACL has denied     plan.rs                native commands for puts
 //! ```
 //!
 //! Invariant: missing connections open in parallel, and all batches are sent before any reply is awaited. A call that makes no
@@ -13,10 +13,13 @@ mod decode;
 mod denials;
 mod encode;
 mod encode_monitoring;
+mod encode_puts;
 mod exchange;
 mod in_flight;
 mod info;
 mod peers;
+mod plan;
+mod slot_check;
 
 use std::future::poll_fn;
 use std::sync::OnceLock;
@@ -218,6 +221,10 @@ impl Transport for RespTransport {
 
     fn set_alias(&self, stored: &str, given: &str) {
         self.peers.set_alias(stored, given);
+    }
+
+    fn ignores_slots(&self) -> bool {
+        !self.enforces_slots()
     }
 
     fn reconnect(&self, server: NodeId) {

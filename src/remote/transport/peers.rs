@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::denials::Denials;
+use super::plan::Learned;
 use crate::model::ids::NodeId;
 use crate::remote::protocol::member::Member;
 use crate::system::warn_once::warn_once;
@@ -33,6 +34,7 @@ pub(super) struct Peer {
     pub(super) main: Arc<Server>,
     pub(super) is_sentinel: bool,
     pub(super) denials: Denials,
+    pub(super) learned: Learned,
     /// The epoch of `main` in which it was last asked whether it enforces hash slots.
     pub(super) slots_checked: AtomicU64,
     /// The settings of a separate connection for writes. With one, reads do not queue behind a paused or very long write.
@@ -186,6 +188,7 @@ impl Peers {
             main: Arc::new(Server::new(endpoint, settings)),
             is_sentinel,
             denials: Denials::default(),
+            learned: Learned::new(),
             slots_checked: AtomicU64::new(u64::MAX),
             write_settings,
             writes: ArcSwapOption::empty(),

@@ -6,16 +6,13 @@ use crate::remote::protocol::record::{
     CLOCK_HIGH, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES, Header, LIFETIME, MARK,
     STAMP, WRITTEN,
 };
-use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, PLACEHOLDER_MS};
+use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, HINTS_MAX, PLACEHOLDER_MS};
 
 /// How much of a record the increment script reads. A signed counter fits.
 const COUNTER_READ_BYTES: usize = 128;
 
 /// How much of a membership record the heartbeat script reads. Its first line, which has the rank, fits.
 const RANK_READ_BYTES: usize = 64;
-
-/// Below this size, reading whole records with one `MGET` is cheaper than reading each header with `GETRANGE`.
-const SHORT_RECORD_BYTES: usize = 1024;
 
 /// Each name and its Lua text.
 pub(super) fn constants() -> Vec<(&'static str, String)> {
@@ -40,7 +37,6 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("NUMBER_BYTES", size_of::<i64>()),
         ("COUNTER_END_OFFSET", COUNTER_READ_BYTES - 1),
         ("RANK_END_OFFSET", RANK_READ_BYTES - 1),
-        ("SHORT_RECORD_BYTES", SHORT_RECORD_BYTES),
     ];
     let numbers = [
         ("MARK_NUMBER", u16::from_be_bytes(MARK).into()),
@@ -55,6 +51,7 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("EXPIRED_GRACE_MS", EXPIRED_GRACE_MS),
         ("EXPIRED_GRACE_MIN_MS", EXPIRED_GRACE_MIN_MS),
         ("FILL_LEASE_MS", FILL_LEASE_MS),
+        ("HINTS_MAX", HINTS_MAX),
         ("PLACEHOLDER_MS", PLACEHOLDER_MS),
         ("PLACEHOLDER_EXPIRES_MS", placeholder.version.lifetime.expires_at_ms()),
     ];

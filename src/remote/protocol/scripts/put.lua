@@ -1,27 +1,37 @@
 -- Stores any number of records, each only if it is newer, and a hint for each member that misses them. Its steps are in `put/`.
 --
---   KEYS  in a fleet: the metadata key and the hints of each member that misses the records; then the key of each record
---   ARGV  the number of those members, or -1 without a metadata key; the limit on hints; '1' if a clock made the timestamps or '';
---         the latest clear that the client knows or ''; the member ids; the records;
+--   KEYS  in a fleet: the metadata key and the hints of each member that misses the records; then the key of each record;
+--         then the keys to delete afterwards: markers, and last the staging key
+--   ARGV  the number of those members, or '' without a metadata key; the number of records, 'staged' or 'refused';
+--         '1' if a clock made the timestamps or ''; the latest clear that the client knows or ''; the member ids; the records;
 --         then a TTL in milliseconds or '' and a condition, either once or for each record
 --
+-- A large record comes alone, and only its header is an argument. It is under the staging key, or a full server has refused it there.
 -- A condition is '' for none, 'copy' for a repeat of an earlier write, 'current' for a remove without a timestamp, or one of
 -- `put/conditions.lua`.
 -- Returns for each record: the previous header or ''; 'room', 'ahead' or 'foreign'; 'unmet' and the stored header;
 -- or 'cleared' and the marker, if the record or its clock timestamp is from before the latest clear.
+-- Without changing a record, it returns 'unstaged' if the staging key is gone, or 'unmoved' if it may not be renamed.
 
-local has_metadata, by_clock, known_clear, fixed_arguments = ARGV[1] ~= '-1', ARGV[3] ~= '', ARGV[4], 4
+local has_metadata, by_clock, known_clear, fixed_arguments = ARGV[1] ~= '', ARGV[3] ~= '', ARGV[4], 4
 local members = has_metadata and tonumber(ARGV[1]) or 0
 local keys_before, records_before = has_metadata and 1 + members or 0, fixed_arguments + members
-local count = #KEYS - keys_before
-local options_at = records_before + count + 1
-local shares_options = #ARGV == options_at + 1
+local short_records = tonumber(ARGV[2])
+local count = short_records or 1
+local options_at, deleted_at = records_before + count + 1, keys_before + count + 1
+local options_step = #ARGV == options_at + 1 and 0 or 2
 local answers, time_us = {}, nil
 
-if shares_options and not has_metadata then
-  time_us = put_usual(answers, records_before, by_clock, known_clear, ARGV[options_at], ARGV[options_at + 1])
-  if answers[count] then return answers end
+if short_records and not has_metadata then
+  time_us = put_usual(answers, count, records_before, by_clock, known_clear, options_step)
+  if answers[count] then
+    if KEYS[deleted_at] then redis.pcall('DEL', unpack(KEYS, deleted_at)) end
+    return answers
+  end
 end
+
+local staging = ARGV[2] == 'staged' and KEYS[#KEYS]
+if staging and read_header(staging) ~= ARGV[records_before + 1] then return 'unstaged' end
 
 -- The later of the server's clear marker and the client's.
 local cleared = has_metadata and redis.call('HGET', KEYS[1], 'cleared')
@@ -41,7 +51,7 @@ local function now_us(header)
 end
 
 -- A full server rejects only a script's first write. After a DEL it would accept the rest of the batch.
-local is_full = false
+local is_full = ARGV[2] == 'refused'
 
 -- Returns the answer for one record and, unless that was rejected, the header that the key has now.
 local function put(key, record, keep_ms, condition)
@@ -78,18 +88,25 @@ local function put(key, record, keep_ms, condition)
   if replaces_value and not has_metadata and by_clock and is_plain and written_ms(held) > written_ms(new) then
     record = with_written_ms(record, written_ms(held))
   end
-  local failure = is_full and 'room' or store(key, record, keep_ms)
+  local failure = is_full and 'room'
+  if staging then
+    failure = move_staged(staging, key, record, keep_ms)
+  elseif not is_full then
+    failure = store(key, record, keep_ms)
+  end
   if failure == 'room' then is_full, failure = true, store_on_full(key, record, keep_ms, held, members > 0) end
   if failure then return failure end
   return held or '', new
 end
 
 for place = #answers + 1, count do
-  local key, at = KEYS[keys_before + place], shares_options and options_at or options_at + 2 * (place - 1)
+  local key, at = KEYS[keys_before + place], options_at + options_step * (place - 1)
   local answer, newest = put(key, ARGV[records_before + place], ARGV[at], ARGV[at + 1])
   answers[place] = answer
   for member = 1, newest and members or 0 do
-    store_hint(KEYS[1], KEYS[1 + member], ARGV[fixed_arguments + member], key, newest, cleared, tonumber(ARGV[2]))
+    store_hint(KEYS[1], KEYS[1 + member], ARGV[fixed_arguments + member], key, newest, cleared)
   end
 end
-return answers
+-- This comes last, because a full server would accept any write after it.
+if KEYS[deleted_at] then redis.pcall('DEL', unpack(KEYS, deleted_at)) end
+return answers[1] == 'unmoved' and 'unmoved' or answers

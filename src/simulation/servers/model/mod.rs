@@ -174,7 +174,7 @@ impl Server {
         match ask {
             Request::Read(key) => Response::Record(self.held(&key, now_us).cloned()),
             Request::Head(key) => Response::Head(self.held(&key, now_us).map(|record| record.header)),
-            Request::Put(put) => Response::Put(self.put(put, now_us)),
+            Request::Put(put) => Response::Put(self.put_and_invalidate(put, now_us)),
             Request::Guard(key, placeholder, cleared) => {
                 Response::Head(Some(self.guard(&key, placeholder, cleared, now_us)))
             }

@@ -2,8 +2,10 @@
 
 use super::{LOST, Server, remember};
 use crate::model::hybrid_clock;
+use crate::model::key::Key;
 use crate::model::known::Known;
-use crate::model::version::Version;
+use crate::model::marker;
+use crate::model::version::{Timestamp, Version};
 use crate::model::write::Condition;
 use crate::remote::protocol::member::MemberId;
 use crate::remote::protocol::record::{Header, Record};
@@ -22,7 +24,16 @@ impl Server {
         placeholder
     }
 
-    pub(super) fn put(&mut self, mut put: PutRequest<'static>, now_us: u64) -> PutResult {
+    pub(super) fn put_and_invalidate(&mut self, put: PutRequest<'static>, now_us: u64) -> PutResult {
+        let marker = put.marker.map(|slot| marker::of_key(Key::stored(&put.key), slot));
+        let result = self.put(put, now_us);
+        if let Some(marker) = marker {
+            self.purge(&marker, Header::clear(Timestamp::MAX, u64::MAX), now_us);
+        }
+        result
+    }
+
+    fn put(&mut self, mut put: PutRequest<'static>, now_us: u64) -> PutResult {
         if let Some(cleared) = put.cleared.filter(|_| put.uses_metadata) {
             self.clear(0, cleared);
         }

@@ -8,7 +8,7 @@ local function missed(metadata, member)
 end
 
 -- Records that a member missed a write. With too many hints, the member needs a full resync instead.
-local function store_hint(metadata, hints, member, key, header, cleared, hints_max)
+local function store_hint(metadata, hints, member, key, header, cleared)
   local count, all = missed(metadata, member)
   -- The hints were evicted, so it is unknown which keys the member missed.
   if redis.call('HLEN', hints) ~= count then all = 'lost' end
@@ -16,7 +16,7 @@ local function store_hint(metadata, hints, member, key, header, cleared, hints_m
     local known = redis.call('HGET', hints, key)
     if not known or is_newer(header, known) or is_cleared(known, cleared) then redis.call('HSET', hints, key, header) end
     count = redis.call('HLEN', hints)
-    if count > hints_max then all = 'lost' end
+    if count > $HINTS_MAX then all = 'lost' end
   end
   if all == 'lost' then
     redis.call('DEL', hints)

@@ -21,3 +21,12 @@ local function store_on_full(key, record, keep_ms, held, needs_hints)
   -- The key is gone, as if its tombstone had been evicted. A member that missed the remove would still have the value.
   if needs_hints then return 'room' end
 end
+
+-- Makes a staged record the key's, with this header and TTL. Returns nil, or 'unmoved' if a command is denied or unknown.
+-- The key changes only with the last command. A full server accepts all three, because the first takes no memory.
+local function move_staged(staging, key, header, keep_ms)
+  local done = keep_ms == '' and redis.pcall('PERSIST', staging) or redis.pcall('PEXPIRE', staging, keep_ms)
+  if done == 1 and read_header(staging) ~= header then done = redis.pcall('SETRANGE', staging, '0', header) end
+  if type(done) == 'number' then done = redis.pcall('RENAME', staging, key) end
+  if done.err then return 'unmoved' end
+end

@@ -1,0 +1,89 @@
+//! The request that stores a record, and its result. `scripts/put.lua` defines what a server does with it.
+
+use std::borrow::Cow;
+
+use super::member::MemberId;
+use super::record::{Header, Record};
+use super::slot::Slot;
+use crate::model::write::Condition;
+
+/// A conditional write of one record.
+#[derive(Clone, Debug)]
+pub struct PutRequest<'a> {
+    /// The key.
+    pub key: Cow<'a, [u8]>,
+    /// The record, or a tombstone for a remove.
+    pub record: Record<'a>,
+    /// The server-side TTL. `None` keeps the record until it is evicted.
+    pub keep_ms: Option<u64>,
+    /// The condition.
+    pub only: Condition,
+    /// For a fill: the exact header that the key must have.
+    pub guard: Option<Header>,
+    /// For a remove without a timestamp: the server stores [`Header::removing`].
+    pub removes_current: bool,
+    /// The timestamp is a clock's, so the server rejects it if it is more than `AHEAD_MAX_MS` ahead.
+    pub by_clock: bool,
+    /// The latest clear that the client knows of.
+    pub cleared: Option<Header>,
+    /// The script also reads the server's own clear marker, and updates it from `cleared`. A deployment cannot do that,
+    /// because the marker may be in another slot.
+    pub uses_metadata: bool,
+    /// Owners that did not get the write. The server stores a hint for each. Needs `uses_metadata`.
+    pub missed: Vec<MemberId>,
+    /// The key's slot, if the script must also delete the key's marker, whatever becomes of the record.
+    pub marker: Option<Slot>,
+}
+
+impl<'a> PutRequest<'a> {
+    pub(super) fn into_owned(self) -> PutRequest<'static> {
+        let Self { keep_ms, only, guard, removes_current, by_clock, cleared, uses_metadata, marker, .. } = self;
+        let (key, record, missed) = (Cow::Owned(self.key.into_owned()), self.record.into_owned(), self.missed);
+        PutRequest {
+            key,
+            record,
+            keep_ms,
+            only,
+            guard,
+            removes_current,
+            by_clock,
+            cleared,
+            uses_metadata,
+            missed,
+            marker,
+        }
+    }
+
+    /// A copy of a record that another replica has.
+    pub const fn copy(key: Cow<'a, [u8]>, record: Record<'a>, keep_ms: Option<u64>, cleared: Option<Header>) -> Self {
+        let only = Condition::Copy;
+        Self {
+            key,
+            record,
+            keep_ms,
+            only,
+            guard: None,
+            removes_current: false,
+            by_clock: false,
+            cleared,
+            uses_metadata: true,
+            missed: Vec::new(),
+            marker: None,
+        }
+    }
+}
+
+/// The result of a put.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PutResult {
+    /// The header that the key had. The record was stored if it is newer.
+    Before(Option<Header>),
+    /// The server is full. An older value was deleted, because a miss is better than a stale value.
+    NoRoom,
+    /// The timestamp is too far ahead of the server's clock. Nothing changed.
+    Ahead,
+    /// The condition failed on this header. Nothing changed.
+    Unmet(Option<Header>),
+    /// This clear is newer than the record, or than its clock timestamp. Nothing changed.
+    Cleared(Header),
+}

@@ -1,0 +1,173 @@
+//! Turns puts into commands: calls of the put script, or the native commands that `plan.rs` has chosen.
+
+use smallvec::SmallVec;
+
+use super::encode::{Encoder, RECORDS_MAX};
+use super::plan::Encoding;
+use crate::model::marker;
+use crate::model::version::Timestamp;
+use crate::model::write::Condition;
+use crate::remote::protocol::record::{DIGEST, MARK, STAMP};
+use crate::remote::protocol::request::{PutRequest, Request};
+use crate::remote::protocol::script::Script;
+
+/// The most bytes of values in a script call with several records: half of the lowest `client-query-buffer-limit`.
+const RECORDS_BYTES_MAX: usize = 512 << 10;
+
+/// The TTL of a staging key, for a client that dies before its script call. That call is the next command.
+const STAGED_MS: i64 = 10_000;
+
+/// Where a script call finds its values.
+#[derive(Clone, Copy)]
+enum Values<'a> {
+    InArguments,
+    /// The only value is under this key.
+    Staged(&'a [u8]),
+    /// The server has refused the only value.
+    Refused,
+}
+
+impl Encoder<'_> {
+    /// One script call for `first` and for as many of the requests at the indexes `next` as can share it. Returns their number.
+    pub(super) fn similar_puts(&mut self, first: &PutRequest<'_>, requests: &[Request<'_>], next: &[usize]) -> usize {
+        let (mut bytes, mut puts) = (first.record.value.len(), SmallVec::<[_; 2]>::new());
+        puts.push(first);
+        for &index in next {
+            let Request::Put(other) = &requests[index] else { break };
+            bytes += other.record.value.len();
+            let fits = puts.len() < RECORDS_MAX && bytes <= RECORDS_BYTES_MAX;
+            if !fits || !share_arguments(first, other) || self.plan.encoding(index) != Encoding::Usual {
+                break;
+            }
+            puts.push(other);
+        }
+        self.puts(&puts, Values::InArguments);
+        puts.len()
+    }
+
+    /// Encodes a put that is not sent as usual. Returns the number of its commands.
+    pub(super) fn planned_put(&mut self, put: &PutRequest<'_>, encoding: Encoding) -> usize {
+        let before = self.into.len();
+        match encoding {
+            Encoding::SetIfAbsent { follows_read } => {
+                self.set(put, &[&[b"NX"]]);
+                if !follows_read {
+                    self.head(&put.key);
+                }
+            }
+            Encoding::SetIfEqual { holder } => {
+                let guard = put.guard.map(|guard| guard.to_bytes()).unwrap_or_default();
+                let holder = holder.map(|holder| holder.to_string()).unwrap_or_default();
+                self.set(put, &[&[b"IFEQ"], &[&guard, holder.as_bytes()]]);
+            }
+            Encoding::Staged { ticket } => {
+                let staging = self.keyspace.staging(&put.key, ticket);
+                let command = self.into.command(b"SET", 4).argument(&staging);
+                command.argument_of(&[&put.record.header.to_bytes(), &put.record.value]);
+                command.argument(b"PX").number(STAGED_MS);
+                self.puts(&[put], Values::Staged(&staging));
+            }
+            Encoding::NoRoom => self.puts(&[put], Values::Refused),
+            Encoding::Usual | Encoding::Deferred { .. } => self.puts(&[put], Values::InArguments),
+        }
+        self.into.len() - before
+    }
+
+    /// A `SET` with a condition, whose arguments are given in parts.
+    fn set(&mut self, put: &PutRequest<'_>, condition: &[&[&[u8]]]) {
+        self.into.command(b"SET", 2 + condition.len() + 2 * usize::from(put.keep_ms.is_some()));
+        self.into.argument_of(&self.keyspace.of(&put.key));
+        self.into.argument_of(&[&put.record.header.to_bytes(), &put.record.value]);
+        for parts in condition {
+            self.into.argument_of(parts);
+        }
+        if put.keep_ms.is_some() {
+            self.into.argument(b"PX");
+            self.keep(put.keep_ms);
+        }
+    }
+
+    /// One script call for puts that share their arguments.
+    fn puts(&mut self, puts: &[&PutRequest<'_>], values: Values<'_>) {
+        let (first, member_ids) = (puts[0], &puts[0].missed[..]);
+        let options = |put: &PutRequest<'_>| (put.keep_ms, put.only, put.guard, put.removes_current);
+        let with_options = if puts[1..].iter().all(|put| options(put) == options(first)) { &puts[..1] } else { puts };
+        let mut keys = usize::from(first.uses_metadata) + member_ids.len();
+        for put in puts {
+            keys += 1 + usize::from(put.marker.is_some());
+        }
+        keys += usize::from(matches!(values, Values::Staged(_)));
+        self.begin(Script::Put, keys, 4 + member_ids.len() + puts.len() + 2 * with_options.len());
+        if first.uses_metadata {
+            self.into.argument(&self.keyspace.metadata(0));
+        }
+        for member_id in member_ids {
+            self.into.argument(&self.keyspace.hints(*member_id));
+        }
+        for put in puts {
+            self.into.argument_of(&self.keyspace.of(&put.key));
+        }
+        for put in puts {
+            if let Some(slot) = put.marker {
+                let prefix = self.keyspace.prefix();
+                marker::lend_of_key(&put.key, slot, |[a, b, c, d]| _ = self.into.argument_of(&[prefix, a, b, c, d]));
+            }
+        }
+        if let Values::Staged(staging) = values {
+            self.into.argument(staging);
+        }
+        if first.uses_metadata {
+            self.into.number(member_ids.len() as i64)
+        } else {
+            self.into.argument(b"")
+        };
+        match values {
+            Values::InArguments => self.into.number(puts.len() as i64),
+            Values::Staged(_) => self.into.argument(b"staged"),
+            Values::Refused => self.into.argument(b"refused"),
+        };
+        self.into.argument(if first.by_clock { b"1" } else { b"" });
+        self.header_or_none(first.cleared);
+        for member_id in member_ids {
+            self.into.argument(member_id.to_string().as_bytes());
+        }
+        for put in puts {
+            let value: &[u8] = if matches!(values, Values::InArguments) { &put.record.value } else { &[] };
+            self.into.argument_of(&[&put.record.header.to_bytes(), value]);
+        }
+        for put in with_options {
+            self.keep(put.keep_ms);
+            self.condition(put);
+        }
+    }
+
+    fn condition(&mut self, put: &PutRequest<'_>) {
+        if let Some(guard) = put.guard {
+            self.into.argument_of(&[b"guard ", &guard.to_bytes()]);
+            return;
+        }
+        match if self.is_repeat { put.only.again() } else { put.only } {
+            Condition::Always if put.removes_current => self.into.argument(b"current"),
+            Condition::Always => self.into.argument(b""),
+            Condition::Copy => self.into.argument(b"copy"),
+            Condition::IfAbsent => self.into.argument(b"absent"),
+            Condition::IfAbsentAgain => self.into.argument(b"again absent"),
+            Condition::IfNothingSince(seen) => self.into.argument(&newest_of_puts(seen)),
+            Condition::IfNothingSinceAgain(seen) => self.into.argument_of(&[b"again ", &newest_of_puts(seen)]),
+        };
+    }
+}
+
+/// Whether two puts agree in the arguments that a script call has only once.
+fn share_arguments(one: &PutRequest<'_>, other: &PutRequest<'_>) -> bool {
+    (one.by_clock, one.cleared, one.uses_metadata) == (other.by_clock, other.cleared, other.uses_metadata)
+        && one.missed == other.missed
+}
+
+/// The start of the highest header that a put with this timestamp can have.
+fn newest_of_puts(timestamp: Timestamp) -> [u8; DIGEST.end] {
+    let mut bytes = [0xFF; DIGEST.end];
+    bytes[..2].copy_from_slice(&MARK);
+    bytes[STAMP].copy_from_slice(&(timestamp.get() << 1).to_be_bytes());
+    bytes
+}
