@@ -21,7 +21,7 @@ use super::handshake::auth;
 use super::opening::Opened;
 use super::pending::{Each, Pending, waker_of_thread};
 use super::reading::{Own, Reading};
-use super::settings::{OnPush, STEP_BYTES, ServerInfo};
+use super::settings::{OnPush, STEP_BYTES, ServerInfo, extra_timeouts};
 use super::socket::in_time;
 use super::stream::Stream;
 use super::suspension;
@@ -30,9 +30,6 @@ use crate::system::lock::{Condvar, Mutex};
 
 /// Requests up to this length are queued for the current writer. Longer ones wait for their turn, to avoid a copy.
 const ALONG_BYTES_MAX: usize = 32 * 1024;
-
-/// A long request gets one more timeout per this many bytes, because the server copies it several times.
-const COPIED_BYTES: usize = 16 << 20;
 
 /// A thread that wakes this late was not scheduled, so it cannot blame the server.
 const LATE: Duration = Duration::from_millis(10);
@@ -218,9 +215,7 @@ impl Connection {
             return has_left;
         }
         if is_long {
-            // The server copies the request before it replies.
-            let copies = u32::try_from(bytes.len() / COPIED_BYTES).unwrap_or(u32::MAX).saturating_add(1);
-            self.renew(deadline, patience.saturating_mul(copies));
+            self.renew(deadline, patience.saturating_mul(extra_timeouts(bytes.len()).saturating_add(1)));
         }
         true
     }

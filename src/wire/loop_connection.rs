@@ -15,7 +15,7 @@ use super::opening::{Opened, open};
 use super::pending::Pending;
 use super::reading::{Own, Reading};
 use super::server::Server;
-use super::settings::{STEP_BYTES, ServerInfo, Settings};
+use super::settings::{STEP_BYTES, ServerInfo, Settings, extra_timeouts};
 use super::stream::Stream;
 use super::suspension;
 use crate::resp::Commands;
@@ -46,7 +46,7 @@ struct State {
     /// The number of requests so far, and of those passed to the socket.
     messages: u64,
     given: u64,
-    /// Since when the server has made no progress, while a reply is due.
+    /// Since when the server has made no progress, while a reply is due. After a long request, this is in the future.
     quiet_since: Option<Instant>,
     /// The version of the credentials that were sent last.
     credentials_version: u64,
@@ -196,12 +196,16 @@ impl LoopConnection {
                 state.quiet_since.get_or_insert(now);
             }
             drop(state);
+            let (len, is_new) = (leaving.bytes.len().max(outbox.len()), !outbox.is_empty());
             if let Err(why) = leaving.go_on(&stream, outbox, now) {
                 return self.lose(why);
             }
             let mut state = self.state.lock();
-            if leaving.taken - leaving.noted >= STEP_BYTES {
-                (state.quiet_since, leaving.noted) = (Some(now), leaving.taken);
+            // Encrypting and writing a long request take time, so `now` has passed.
+            if len > STEP_BYTES && leaving.bytes.is_empty() {
+                state.quiet_since = Some(Instant::now() + self.patience.saturating_mul(extra_timeouts(len)));
+            } else if len > STEP_BYTES && is_new || leaving.taken - leaving.noted >= STEP_BYTES {
+                (state.quiet_since, leaving.noted) = (Some(Instant::now()), leaving.taken);
             }
             state.leaving = leaving;
         }
@@ -231,7 +235,7 @@ impl LoopConnection {
         if replies > 0 || arrived >= STEP_BYTES {
             let owes =
                 reading.sent().next().is_some() || state.sent.front().is_some_and(|sent| sent.number < state.given);
-            state.quiet_since = owes.then_some(now);
+            state.quiet_since = owes.then(|| if arrived >= STEP_BYTES { Instant::now() } else { now });
         }
         state.reading = Some(reading);
         drop(state);

@@ -13,6 +13,12 @@ use crate::resp::{List, REPLY_BYTES_MAX};
 /// take long, and a stalled transfer is still detected.
 pub const STEP_BYTES: usize = 256 * 1024;
 
+/// How many more timeouts the reply to a request of this length may take: one for each 16 MiB. The server may have to copy the
+/// request for its replicas or for a script, and to evict for it.
+pub(super) fn extra_timeouts(request_bytes: usize) -> u32 {
+    u32::try_from(request_bytes / (16 << 20)).unwrap_or(u32::MAX)
+}
+
 /// Receives push messages, on the thread that reads them. It must be quick and must not use the server: other calls wait for it.
 pub type OnPush = Arc<dyn Fn(List<'_>) + Send + Sync>;
 
