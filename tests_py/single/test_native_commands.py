@@ -83,6 +83,15 @@ def test_fill_loses_to_a_change_and_leaves_no_lease(start, before, meanwhile):
         assert server.ask("KEYS", "*~fills*") == []
 
 
+def test_fills_that_learn_of_a_clear_when_they_begin_leave_no_lease(start):
+    server, keys = start(), ["a", "b"]
+    with Cache.connect(server.url, timeout=20, near=None) as cache, Cache.connect(server.url, timeout=20) as other:
+        cache.remove_many(keys)
+        other.clear()
+        assert cache.get_or_compute_many(keys, lambda missing: dict.fromkeys(missing, 7), ttl=60) == {"a": 7, "b": 7}
+        assert server.ask("KEYS", "*~fills*") == []
+
+
 class WithoutIfEqual(CountingProxy):
     """Reports a version that has `SET IFEQ`, and has the server reject that option."""
 
