@@ -4,7 +4,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from itertools import count, repeat
+from itertools import chain, count, repeat
 from pathlib import Path
 from typing import Any
 
@@ -537,29 +537,34 @@ def slowly(of: Iterable[Any]) -> Iterator[Any]:
         yield item
 
 
-# Without an end. Those made of C alone run no Python code that would notice.
-ENDLESS: dict[str, Callable[[Cache], Any]] = {
-    "put_many of a slow generator": lambda cache: cache.put_many(slowly((str(number), number) for number in count())),
-    "put_many of C": lambda cache: cache.put_many(zip(map(str, count()), repeat(1))),
-    "put_many of one key": lambda cache: cache.put_many(repeat(("key", 1, 1))),
-    "get_many of C": lambda cache: cache.get_many(map(str, count())),
-    "get_many of a slow generator": lambda cache: cache.get_many(slowly(map(str, count()))),
-    "remove_many of C": lambda cache: cache.remove_many(map(str, count())),
+# A bulk call, and its endless input. An iterator that is written in C runs no Python code that would notice a signal.
+ENDLESS: dict[str, tuple[str, Callable[[], Iterator[Any]]]] = {
+    "put_many of a slow generator": ("put_many", lambda: slowly((str(number), number) for number in count())),
+    "put_many of C": ("put_many", lambda: zip(map(str, count()), repeat(1))),
+    "put_many of one key": ("put_many", lambda: repeat(("key", 1, 1))),
+    "get_many of C": ("get_many", lambda: map(str, count())),
+    "get_many of a slow generator": ("get_many", lambda: slowly(map(str, count()))),
+    "remove_many of C": ("remove_many", lambda: map(str, count())),
 }
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent another way there")
 @pytest.mark.parametrize("name", ENDLESS)
 def test_ctrl_c_ends_a_bulk_call_and_the_cache_still_works(name: str, ctrl_c: Callable[[float], object]) -> None:
-    cache = Cache(3, 2, "64KiB", gossip_interval=0.01)
+    cache, (method, make_items) = Cache(3, 2, "64KiB", gossip_interval=0.01), ENDLESS[name]
     cache.put("before", 1, 1)
-    with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - after a stall, the signal may arrive before the call
+    items = make_items()
+
+    def first_item_then_ctrl_c() -> Iterator[Any]:
+        yield next(items)
         ctrl_c(0.1)
-        ENDLESS[name](cache)
+
+    with pytest.raises(KeyboardInterrupt):
+        getattr(cache, method)(chain(first_item_then_ctrl_c(), items))
     assert cache.put("after", 2, 2**62) is True
     assert cache.get("after") == (2, 2**62)
     assert cache.sync().converged
-    if name.startswith("put_many"):
+    if method == "put_many":
         assert len(cache) > 2
 
 
