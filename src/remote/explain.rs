@@ -31,8 +31,9 @@ impl Servers {
         let found = block_on(self.client.peek(key));
         let has_stamps = matches!(&found, Ok(Lookup::Hit(record)) if record.header.has_tags);
         let invalid = has_stamps.then(|| block_on(self.why_invalid(key))).flatten();
+        let is_invalid = invalid.is_some();
         let (answer, reason, sentence) = match found {
-            Ok(Lookup::Hit(_)) if invalid.is_some() => (Ok(None), Some(INVALIDATED), invalid.unwrap_or_default()),
+            Ok(Lookup::Hit(_)) if is_invalid => (Ok(None), Some(INVALIDATED), invalid.unwrap_or_default()),
             Ok(Lookup::Hit(record)) => {
                 let timestamp = record.header.version.timestamp;
                 (Ok(Some(timestamp)), None, format!("a get finds the value of timestamp {}", timestamp.get()))
@@ -52,7 +53,8 @@ impl Servers {
             let bytes = words.and_then(|words| std::str::from_utf8(words.first()?).ok()?.parse::<usize>().ok());
             owner.value_bytes = bytes.and_then(|bytes| bytes.checked_sub(HEADER_BYTES));
         }
-        let near = self.client.near().map(|near| self.explain_near(near, key));
+        let is_hit = matches!(answer, Ok(Some(_)));
+        let near = self.client.near().map(|near| self.explain_near(near, key, is_hit, is_invalid));
         Ok(Explanation { partition, owners, answer, reason, sentence, near })
     }
 
@@ -72,13 +74,17 @@ impl Servers {
         why_invalid(&stamps, found)
     }
 
-    fn explain_near(&self, near: &Near, key: Key<'_>) -> String {
+    /// `is_hit`: the servers have a valid value. `is_invalid`: they have one whose dependency was invalidated.
+    fn explain_near(&self, near: &Near, key: Key<'_>, is_hit: bool, is_invalid: bool) -> String {
         let (now_us, now_ms) = (self.backend().now_us(), || self.backend().now_ms());
         if let Some(scope) = near.scope_report(now_us).filter(|_| !near.keeps(key)) {
             return format!("not used for this key, so a get asks the servers. {}", scope.reason());
         }
         let as_of = format!("as of at most {:.1} s ago", near.age_max(now_us).as_secs_f64());
         match near.read(key, (Usage::Peek, true), now_us, now_ms, &mut |_, _| {}) {
+            Here::Value(_) if is_invalid => format!("has the value, {as_of}, but it is invalidated here too"),
+            Here::Value(_) if !is_hit => format!("has an outdated value, {as_of}, for at most `staleness`"),
+            Here::Nothing(_) if is_hit => format!("has an outdated miss, {as_of}, for at most `staleness`"),
             Here::Value(_) => format!("has the value, {as_of}, and a get returns it"),
             Here::Nothing(_) => format!("has a cached miss, {as_of}, and a get returns it"),
             Here::Unknown | Here::Busy if near.is_trusted(now_us) => "no entry, so a get asks the servers".to_owned(),

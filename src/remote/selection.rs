@@ -213,6 +213,8 @@ impl Backend for Selection {
 
     #[cold]
     fn with_cause(&self, error: Error) -> Error {
+        const NOT_WRITTEN: &str =
+            "nothing was written yet, but a delete or an overwrite may be retried in the background";
         if error != Error::NoLiveNode {
             return error;
         }
@@ -225,10 +227,10 @@ impl Backend for Selection {
             || !all.iter().any(ServerStatus::is_misconfigured)
         {
             let refused = all.iter().find_map(ServerStatus::refused_login);
-            return refused.map_or(error, |why| Error::Unreachable { why: format!("{why}; nothing was written") });
+            return refused.map_or(error, |why| Error::Unreachable { why: format!("{why}; {NOT_WRITTEN}") });
         }
         let causes: Vec<_> = all.iter().map(|server| format!("{}: {}", server.address, server.trouble())).collect();
-        Error::Unreachable { why: format!("{}; nothing was written", causes.join("; ")) }
+        Error::Unreachable { why: format!("{}; {NOT_WRITTEN}", causes.join("; ")) }
     }
 
     async fn ready(&self) -> Result<(), Error> {

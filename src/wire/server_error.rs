@@ -11,7 +11,7 @@ pub const ACL_RULE: &str = "+@read +@write +@scripting +@connection -@dangerous 
                             +client|setname +client|tracking +cluster|slots +cluster|info +cluster|myid";
 
 /// The ACL rule for a Sentinel's user.
-const SENTINEL_ACL_RULE: &str = "+ping +sentinel|master +sentinel|get-master-addr-by-name";
+const SENTINEL_ACL_RULE: &str = "+ping +info +sentinel|master +sentinel|get-master-addr-by-name";
 
 /// Why a server rejects a command, or why the client rejects the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -167,7 +167,8 @@ def test_a_failed_write_names_a_wrong_password(start_server: Start) -> None:
     with Cache.connect(url, connect_timeout=None) as cache:
         wait_until(lambda: "password" in cache.servers()[0].trouble)
         with pytest.raises(
-            NoLiveNodeError, match=r"the user or the password is wrong.*; nothing was written$"
+            NoLiveNodeError,
+            match=r"the user or the password is wrong.*; nothing was written yet, .* retried in the background$",
         ) as raised:
             cache.set("key", "value")
         assert "open-it" not in str(raised.value)

@@ -127,6 +127,16 @@ def test_a_read_that_wants_more_than_one_answer_gets_them(connect: Connect) -> N
     assert near(cache).hits == before
 
 
+def test_explain_does_not_promise_a_near_value_whose_tag_was_cleared(connect: Connect) -> None:
+    cache = connect()
+    cache.get_or_compute("key", lambda: 1, ttl=600, tags=["tag"])
+    hears_all(cache)
+    wait_until(lambda: cache.get_value("key") == 1 and "a get returns it" in str(cache.explain("key")))
+    cache.clear_tag("tag")
+    explained = str(cache.explain("key"))
+    assert ("a get misses" in explained, "a get returns it" in explained) == (True, False)
+
+
 def test_explain_describes_the_near_cache_entry(connect: Connect) -> None:
     cache = connect()
     cache.put("key", 1, 1)
