@@ -152,6 +152,46 @@ fn migrating_metadata_key_starts_no_quarantine() {
 }
 
 #[test]
+fn new_client_begins_an_epoch_for_a_restarted_node_of_its_url() {
+    passes_in_full(&[1_067_928]);
+}
+
+#[test]
+fn first_client_of_a_restarted_server_waits_for_the_replays_of_others() {
+    passes_in_full(&[1_021_063]);
+}
+
+#[test]
+fn new_client_learns_of_a_clear_while_all_markers_migrate() {
+    passes_in_full(&[1_008_792, 1_077_920]);
+}
+
+#[test]
+fn epoch_is_not_written_to_an_address_before_its_first_heartbeat() {
+    passes_in_full(&[1_083_784]);
+}
+
+#[test]
+fn retried_put_deletes_no_value_that_is_stored_meanwhile() {
+    passes_in_full(&[1_068_811]);
+}
+
+#[test]
+fn late_touch_does_not_expire_a_newer_value() {
+    passes_in_full(&[1_074_282]);
+}
+
+#[test]
+fn add_fails_only_where_a_read_is_hidden_too() {
+    passes_in_full(&[1_001_066, 1_006_695, 1_043_873, 1_047_898, 1_076_224, 1_078_530]);
+}
+
+#[test]
+fn oracle_knows_when_a_client_has_not_reached_the_primary() {
+    passes_in_full(&[1_042_180, 1_049_757, 1_079_381, 1_086_902]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed, Full);

@@ -75,6 +75,8 @@ struct Known {
     has_failed: bool,
     /// The last heartbeat found the same watermark as the one before.
     is_watermark_idle: bool,
+    /// A heartbeat has read its stored epoch. The first ones to a cluster node may not know where that is.
+    has_shown_epoch: bool,
 }
 
 /// Records that count as misses for a while.
@@ -189,11 +191,12 @@ impl History {
         let servers = self.servers.lock();
         let (known, has_changed) = (servers.known.get(&now.name), servers.has_changed(now));
         let is_in_sync = now.promoted_from().and_then(|from| servers.was_in_sync(from));
+        let is_unknown = known.is_none_or(|known| !known.has_shown_epoch && !has_changed);
         match known {
             Some(known) if known.last.sent_us > now.sent_us => Verdict::Intact,
             Some(known) if now.is_swapped_since(&known.last) => Verdict::Swapped,
             _ if now.is_covered || now.is_empty() => Verdict::Intact,
-            None if is_in_sync.is_none() && !(now.is_blind() && has_changed) => Verdict::Unknown,
+            _ if is_unknown && is_in_sync.is_none() && !(now.is_blind() && has_changed) => Verdict::Unknown,
             _ if has_changed && (now.is_blind() || now.is_promoted() && is_in_sync == Some(false)) => Verdict::Lost,
             _ if has_changed && !(now.is_promoted() && is_in_sync.is_some()) => Verdict::Replaced,
             _ => Verdict::Intact,
@@ -239,11 +242,8 @@ impl History {
                 Some(quarantine_us) => Some((time_us, now_us + quarantine_us)),
                 // No record is suspect, but heartbeats stay frequent: only they show a clear marker that is stored again.
                 None if has_changed => Some((0, now_us + WITHOUT_OUTAGE_US)),
-                // A client that has just started joins the quarantine of the others.
-                None => now.epoch.filter(|_| is_new).and_then(|of| {
-                    let left_us = of.quarantined_us.saturating_add(WITHOUT_OUTAGE_US).checked_sub(now.server_us?)?;
-                    Some((of.quarantined_us, now_us + left_us.min(WITHOUT_OUTAGE_US)))
-                }),
+                None if known.is_some_and(|known| known.has_shown_epoch) => None,
+                None => first_quarantine(now, (now_us, time_us)),
             };
             servers.update_quarantines(now, now_us, quarantine);
             if verifies && (is_new || has_changed) {
@@ -319,6 +319,18 @@ impl History {
     }
 }
 
+/// The `before_us` and `until_us` of the quarantine that a client begins with. It joins that of the others. If it is the first to
+/// reach a restarted server, they have yet to replay their writes.
+fn first_quarantine(now: &Observation, (now_us, time_us): (u64, u64)) -> Option<(u64, u64)> {
+    let is_reloaded = !now.is_promoted() && !now.is_empty();
+    if is_reloaded && now.is_decided() == Some(false) && now.stored_epoch().is_some() {
+        return Some((time_us, now_us + WITHOUT_OUTAGE_US));
+    }
+    let began_us = now.epoch?.quarantined_us;
+    let left_us = began_us.saturating_add(WITHOUT_OUTAGE_US).checked_sub(now.server_us?)?;
+    Some((began_us, now_us + left_us.min(WITHOUT_OUTAGE_US)))
+}
+
 /// Stores an observation. `ahead_us` is server time less this process's time, modulo 2^64.
 fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed: bool) {
     servers.first_us.get_or_insert(now.sent_us);
@@ -329,11 +341,13 @@ fn remember(servers: &mut Servers, now: &Observation, ahead_us: u64, has_changed
         alone_since_us: None,
         has_failed: false,
         is_watermark_idle: false,
+        has_shown_epoch: false,
     };
     let known = servers.known.entry(Arc::clone(&now.name)).or_insert_with(new);
     let is_alone = now.replication.is_some_and(|of| of.replicas == 0 && of.offset > 0);
     known.alone_since_us = is_alone.then(|| known.alone_since_us.unwrap_or(now.sent_us));
     known.is_watermark_idle = known.last.watermark() == now.watermark();
+    known.has_shown_epoch |= now.epoch.is_some();
     (known.last, known.has_failed) = (now.clone(), false);
     known.saved_us = match now.persistence {
         Some(Persistence::Snapshot(at_s)) => at_s.saturating_mul(1_000_000).wrapping_sub(ahead_us).min(now.sent_us),

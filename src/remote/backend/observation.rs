@@ -83,14 +83,17 @@ impl Observation {
         }
     }
 
+    /// Whether a client has stored the id of its current history. `None` if that was not read.
+    pub(super) fn is_decided(&self) -> Option<bool> {
+        Some(self.epoch?.stored.is_some_and(|stored| stored.history_id == self.as_outdated().history_id))
+    }
+
     /// Whether a running server has lost or changed its stored history id: its keys were replaced. In a cluster, that key can
     /// also migrate.
     pub(super) fn is_swapped_since(&self, last: &Self) -> bool {
-        let is_decided =
-            |of: &Self| Some(of.epoch?.stored.is_some_and(|stored| stored.history_id == of.as_outdated().history_id));
         self.history_id() == last.history_id()
             && !self.may_be_successor
-            && (is_decided(last), is_decided(self)) == (Some(true), Some(false))
+            && (last.is_decided(), self.is_decided()) == (Some(true), Some(false))
     }
 
     /// Whether a server that reports nothing about its history has gone back to older data, or has restarted.

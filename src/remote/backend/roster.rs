@@ -56,6 +56,11 @@ impl Roster {
         self.servers.iter().filter(|server| server.state > State::Down)
     }
 
+    /// The servers that have answered their last heartbeat. Any other address may lead to another cluster, and gets no write.
+    pub fn confirmed(&self) -> impl Iterator<Item = &ServerState> {
+        self.servers.iter().filter(|server| server.state > State::Unheard)
+    }
+
     /// Whether keys are being moved between servers.
     pub fn is_rebalancing(&self) -> bool {
         self.servers.iter().any(|server| server.member.part != Part::Stays)

@@ -196,3 +196,43 @@ impl Shared {
         if self.is_closed() { Err(Error::Closed) } else { Ok(()) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::version::Timestamp;
+    use crate::remote::backend::invalidation::Invalidation;
+    use crate::remote::backend::journal::JOURNAL_BYTES_MAX;
+    use crate::remote::protocol::durability::Replication;
+
+    fn primary(sent_us: u64, run: u64, promoted_from: Option<(u64, u64)>) -> Observation {
+        Observation {
+            name: "".into(),
+            server: 0,
+            slots: Vec::new(),
+            run,
+            link: run,
+            sent_us,
+            server_us: None,
+            replication: Some(Replication { id: run, offset: 10, promoted_from, ..Replication::default() }),
+            persistence: None,
+            epoch: None,
+            may_be_successor: false,
+            is_covered: false,
+        }
+    }
+
+    #[test]
+    fn failover_begins_an_epoch_only_if_the_journal_has_dropped_a_write_that_it_may_have_lost() {
+        for (removed_us, needs_epoch) in [(500, false), (1_500, true)] {
+            let shared = Shared::new(Settings::default());
+            shared.observe(&primary(1_000, 1, None), 1_000);
+            for _ in 0..=JOURNAL_BYTES_MAX / 1024 {
+                let remove = Invalidation::Remove(Timestamp::default());
+                shared.journal.acknowledged(&[0; 1024], remove, None, 0, removed_us);
+            }
+            assert!(shared.observe(&primary(2_000, 2, Some((1, 11))), 2_000));
+            assert_eq!(shared.journal.needs_epoch(), needs_epoch, "removed at {removed_us}");
+        }
+    }
+}

@@ -74,15 +74,20 @@ impl<B: Backend> Client<B> {
     fn apply_pending(&self, pending: &[Vec<Pending>], outcomes: &mut Outcomes) {
         for (pending, outcome) in pending.iter().zip(outcomes) {
             let Some(held) = header_of(outcome).filter(|&held| self.is_covered(pending, held)) else { continue };
-            let is_current = |record: &&Record<'_>| {
-                !record.header.is_over(self.backend.now_ms()) && !self.is_covered(pending, record.header)
-            };
-            let kept = pending
-                .iter()
-                .filter_map(|pending| pending.overwrite_of(held, self.backend.last_clear()))
-                .find(is_current);
+            let kept = self.overwrite_of(pending, held);
             *outcome = uncached(kept.map_or(Lookup::Miss(Miss::Removed), |record| Lookup::Hit(record.clone())));
         }
+    }
+
+    /// The value that these pending writes will leave in place of `held`, if they leave one.
+    fn overwrite_of<'a>(&self, pending: &'a [Pending], held: Header) -> Option<&'a Record<'static>> {
+        let mut kept = pending.iter().filter_map(|pending| pending.overwrite_of(held, self.backend.last_clear()));
+        kept.find(|record| !record.header.is_over(self.backend.now_ms()) && !self.is_covered(pending, record.header))
+    }
+
+    /// Whether reads return a value of this process in place of this record.
+    pub(super) fn is_overwritten(&self, key: Key<'_>, held: Header) -> bool {
+        self.overwrite_of(&self.pending_for(key), held).is_some()
     }
 
     fn is_covered(&self, pending: &[Pending], header: Header) -> bool {

@@ -5,7 +5,6 @@ use crate::model::ids::NodeId;
 use crate::remote::backend::Backend;
 use crate::remote::backend::epoch::Outdated;
 use crate::remote::protocol::durability::{Persistence, StoredEpoch};
-use crate::remote::protocol::member::State;
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
 
@@ -34,7 +33,7 @@ impl<B: Backend> Client<B> {
             return;
         }
         let (roster, began_us) = (backend.roster(), shared.epoch.began_us());
-        let batches = roster.up().filter(|_| !shared.settings.read_only).filter_map(|server| {
+        let batches = roster.confirmed().filter(|_| !shared.settings.read_only).filter_map(|server| {
             let stored = StoredEpoch { history_id: due.get(&server.id())?.history_id, began_us };
             let is_quarantined = shared.history.is_suspect(server.id(), None, None, backend.now_us());
             let quarantined_us = if is_quarantined { backend.time_us() + shared.clock.spread_us() } else { 0 };
@@ -72,14 +71,15 @@ impl<B: Backend> Client<B> {
     pub(super) fn is_epoch_due(&self) -> bool {
         self.backend.shared().journal.needs_epoch() && {
             let roster = self.backend.roster();
-            roster.servers.iter().filter(|server| server.state <= State::Unheard).count() < usize::from(roster.replicas)
+            roster.servers.len() - roster.confirmed().count() < usize::from(roster.replicas)
         }
     }
 
     /// Keeps the watermark moving on servers that report nothing else about their history.
     pub(super) fn advance_watermarks(&self) {
         let (shared, roster) = (self.backend.shared(), self.backend.roster());
-        let idle = roster.up().filter(|of| !shared.settings.read_only && shared.history.take_idle_watermark(of.id()));
+        let idle =
+            roster.confirmed().filter(|of| !shared.settings.read_only && shared.history.take_idle_watermark(of.id()));
         let batches: Vec<_> =
             idle.filter_map(|of| Some(ServerBatch::new(of.id(), vec![Request::Mark(of.metadata?)]))).collect();
         if !batches.is_empty() {

@@ -1,4 +1,4 @@
-//! What a client does before it is closed or its process ends, after which nobody could repeat its invalidations.
+//! What a client does before it is closed or its process ends, when it can no longer repeat its invalidations.
 
 use super::Client;
 use crate::remote::backend::{Backend, Roster, ServerState};
@@ -66,11 +66,12 @@ impl<B: Backend> Client<B> {
             let alone_us = shared.history.alone_since_us(server.id()).filter(|_| backend.may_have_two_primaries());
             alone_us.is_some_and(|since_us| backend.now_us() < since_us + CONFIRMATION_US)
         };
-        let primaries = backend.roster().up().count();
+        let primaries = backend.roster().confirmed().count();
         loop {
             let roster = backend.roster();
-            let is_confirmed =
-                self.mark_and_wait(&roster).await && roster.up().count() >= primaries && !shared.journal.has_work();
+            let is_confirmed = self.mark_and_wait(&roster).await
+                && roster.confirmed().count() >= primaries
+                && !shared.journal.has_work();
             let is_over = backend.now_us() >= until_us;
             if is_over && !is_confirmed {
                 log::error!(
@@ -91,7 +92,7 @@ impl<B: Backend> Client<B> {
     async fn mark_and_wait(&self, roster: &Roster) -> bool {
         let history = &self.backend.shared().history;
         let all: Vec<_> =
-            roster.up().filter_map(|of| Some((of.id(), of.metadata?, history.replicas_of(of.id())))).collect();
+            roster.confirmed().filter_map(|of| Some((of.id(), of.metadata?, history.replicas_of(of.id())))).collect();
         let batches = all.iter().map(|&(server, number, replicas)| {
             let wait = (replicas > 0).then_some(Request::Wait { replicas, ms: STEP_MS });
             ServerBatch::new(server, [Request::Mark(number)].into_iter().chain(wait).collect())

@@ -33,7 +33,6 @@ use crate::remote::backend::history::Unverified;
 use crate::remote::backend::invalidation::Invalidation;
 use crate::remote::backend::journal::{KEPT_BYTES_MAX, Kept, Pending};
 use crate::remote::backend::{Backend, Other, Replica, WriteOptions, WriteOutcome, writes};
-use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::transport::{ServerBatch, Transport};
@@ -162,7 +161,7 @@ impl<B: Backend> Client<B> {
         }
         self.verify_histories().await;
         let roster = self.backend.roster();
-        if shared.journal.needs_clear() && roster.servers.iter().any(|server| server.state > State::Unheard) {
+        if shared.journal.needs_clear() && roster.confirmed().next().is_some() {
             // If it fails, it stays pending.
             let _ = self.clear().await;
         }

@@ -278,10 +278,9 @@ impl<T: Transport> Deployment<T> {
             }
         };
         let marker = self.note_markers(layout, &responses, indexes.len());
-        // While a primary's marker migrates, its reads could miss a clear. Follow the marker, unless another one is recent.
+        // While a primary's marker migrates, its reads could miss a clear. The others may have new, empty markers, so follow it.
         let is_followed = matches!(responses.get(indexes.len()), Some(Response::Ask(_) | Response::Moved(..)))
-            && routing.replies.len() == routing.count
-            && layout.primaries.iter().all(|of| of.clear_state.is_none() || self.is_overdue(of));
+            && routing.replies.len() == routing.count;
         routing.replies.extend(is_followed.then_some(UNSENT));
         let indexes = indexes.iter().copied().chain(is_followed.then_some(routing.count));
         for ((index, mut request), response) in indexes.zip(requests).zip(responses) {

@@ -6,6 +6,10 @@ use super::slot::Slot;
 use crate::model::hash::KeyPrint;
 use crate::model::lifetime::Lifetime;
 
+/// A touch leaves a value alone that is dated this much later: it may have timed out, and arrive after the key's next put.
+/// Longer than the clocks of two clients differ.
+pub const TOUCH_SLACK_MS: u64 = 100;
+
 /// A change of one record.
 #[derive(Clone, Debug)]
 pub struct Edit {

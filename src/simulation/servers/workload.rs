@@ -3,6 +3,8 @@
 //! Invariant: each step on servers is a function of `Client`. This file only does what an application, or the Python layer, does.
 
 use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -213,11 +215,21 @@ impl<S: Checked> Process<S> {
         network.note(|| format!("{span:?} {change:?} {number} of {name}, TTL {ttl_ms:?}: {ended:?}"));
     }
 
-    /// Reports a read that began at `began_us`, and at `began_ms` by the client's clock.
-    fn report_read(&self, key: Key<'_>, seen: &Seen, began_us: u64, began_ms: u64) {
-        // The client's clock steps back when it follows another server, also in the middle of a read.
+    /// Runs a read, and also returns the earliest time that the client's clock showed meanwhile. That clock steps back when it
+    /// follows another server.
+    async fn watch_clock<T>(&self, read: impl Future<Output = T>) -> (T, u64) {
+        let (mut read, mut client_ms) = (pin!(read), self.backend().now_ms());
+        poll_fn(|context| {
+            let polled = read.as_mut().poll(context);
+            client_ms = client_ms.min(self.backend().now_ms());
+            polled.map(|result| (result, client_ms))
+        })
+        .await
+    }
+
+    /// Reports a read that began at `began_us`. `client_ms` is from [`Process::watch_clock`].
+    fn report_read(&self, key: Key<'_>, seen: &Seen, began_us: u64, client_ms: u64) {
         let span = self.span_since(began_us);
-        let client_ms = began_ms.min(self.backend().now_ms().saturating_sub((span.ended_us - began_us).div_ceil(1000)));
         let mut marker = None;
         {
             let mut network = self.network.borrow_mut();
@@ -245,7 +257,7 @@ impl<S: Checked> Process<S> {
     }
 
     async fn get_many(&self, keys: &[Key<'_>]) {
-        let (began_us, began_ms, mut misses) = (self.now_us(), self.backend().now_ms(), vec![None; keys.len()]);
+        let (began_us, mut misses) = (self.now_us(), vec![None; keys.len()]);
         // A tagged value in the near cache may still need its marker from a server.
         let is_remote = |key: &&Key<'_>| {
             let mut is_tagged = false;
@@ -253,7 +265,8 @@ impl<S: Checked> Process<S> {
                 || is_tagged
         };
         let remote: Vec<_> = keys.iter().filter(is_remote).map(|key| key.bytes()).collect();
-        let all = self.client.get_many_with_reasons::<OwnedValue>(keys, None, |at, why| misses[at] = Some(why)).await;
+        let read = self.client.get_many_with_reasons::<OwnedValue>(keys, None, |at, why| misses[at] = Some(why));
+        let (all, client_ms) = self.watch_clock(read).await;
         for ((&key, found), miss) in keys.iter().zip(all).zip(misses) {
             let seen = match (found, miss) {
                 (Ok(Some((version, stored))), _) => self.hit(key, version, stored.value()),
@@ -261,7 +274,7 @@ impl<S: Checked> Process<S> {
                 (Ok(None), _) => Seen::Miss { is_near: !remote.contains(&key.bytes()) },
                 (Err(_), _) => Seen::Error,
             };
-            self.report_read(key, &seen, began_us, began_ms);
+            self.report_read(key, &seen, began_us, client_ms);
         }
         if !remote.is_empty() {
             let span = self.span_since(began_us);
@@ -271,10 +284,11 @@ impl<S: Checked> Process<S> {
 
     /// The version and the value of a key, if a read finds one.
     pub(super) async fn get(&self, key: Key<'_>) -> Option<(Version, Vec<u8>)> {
-        let (began_us, began_ms) = (self.now_us(), self.backend().now_ms());
-        let (version, stored) = self.client.get::<OwnedValue>(key, true, None).await.ok()??;
+        let began_us = self.now_us();
+        let (found, client_ms) = self.watch_clock(self.client.get::<OwnedValue>(key, true, None)).await;
+        let (version, stored) = found.ok()??;
         let seen = self.hit(key, version, stored.value());
-        self.report_read(key, &seen, began_us, began_ms);
+        self.report_read(key, &seen, began_us, client_ms);
         if let Seen::Hit { value, .. } = seen { Some((version, value)) } else { None }
     }
 
@@ -327,16 +341,17 @@ impl<S: Checked> Process<S> {
 
     /// The first half of `get_or_compute`. Returns the fill if the key has no value and this client has got the lease.
     async fn get_or_begin_fill(&self, key: Key<'_>, is_tagged: bool) -> Result<Option<Fill>, Error> {
-        let (began_us, began_ms) = (self.now_us(), self.backend().now_ms());
+        let began_us = self.now_us();
         let markers = if is_tagged { vec![Key::new(MARKER)?] } else { Vec::new() };
-        match self.client.get_or_begin_fill(key, &markers).await? {
+        let (found, client_ms) = self.watch_clock(self.client.get_or_begin_fill(key, &markers)).await;
+        match found? {
             Some((Some(record), _)) => {
                 let seen = self.hit(key, record.header.version, Value::stored(&record.value, record.header.form));
-                self.report_read(key, &seen, began_us, began_ms);
+                self.report_read(key, &seen, began_us, client_ms);
                 Ok(None)
             }
             Some((None, Some(fill))) => {
-                self.report_read(key, &Seen::Miss { is_near: false }, began_us, began_ms);
+                self.report_read(key, &Seen::Miss { is_near: false }, began_us, client_ms);
                 Ok(Some(fill))
             }
             None if self.get(key).await.is_some() => Ok(None),

@@ -2,6 +2,7 @@
 
 use crate::model::hybrid_clock::OF_CLOCK_FROM_US;
 use crate::model::lifetime::Lifetime;
+use crate::remote::protocol::edit::TOUCH_SLACK_MS;
 use crate::remote::protocol::record::{
     CLOCK_HIGH, DIGEST, EXPIRED_GRACE_MIN_MS, EXPIRED_GRACE_MS, FORM, HAS_TAGS, HEADER_BYTES, Header, LIFETIME, MARK,
     STAMP, WRITTEN,
@@ -50,6 +51,7 @@ pub(super) fn constants() -> Vec<(&'static str, String)> {
         ("SHORTENED_MAX", u64::MAX >> never_ms.count_ones()),
         ("EXPIRED_GRACE_MS", EXPIRED_GRACE_MS),
         ("EXPIRED_GRACE_MIN_MS", EXPIRED_GRACE_MIN_MS),
+        ("TOUCH_SLACK_MS", TOUCH_SLACK_MS),
         ("FILL_LEASE_MS", FILL_LEASE_MS),
         ("HINTS_MAX", HINTS_MAX),
         ("PLACEHOLDER_MS", PLACEHOLDER_MS),

@@ -11,6 +11,9 @@ local tombstone_ms, before_ms = tonumber(ARGV[4]), tonumber(ARGV[5])
 local held = header_of(key)
 if held == false then return 'foreign' end
 if not held or cleared ~= '' and is_cleared(held, cleared) or is_over(held, now_ms) then return '0' end
+-- A touch that has timed out must not expire a later value. Writes are dated after the latest clear.
+local sent_ms = math.max(now_ms, cleared ~= '' and written_ms(cleared) or 0)
+if written_ms(held) > sent_ms + $TOUCH_SLACK_MS then return '0' .. held end
 
 local shortened = times_shortened(held) + (ends_ms < expires_ms(held) and 1 or 0)
 if has_tags(held) or shortened > $SHORTENED_MAX or expires_ms(held) >= before_ms then return '0' .. held end

@@ -130,7 +130,12 @@ impl Network<Nodes> {
             _ => None,
         });
         if 2 * named.clone().filter(|&address| *address == primary).count() > SENTINELS {
-            self.oracle.learn_epoch(client, self.nodes.truth.epoch);
+            // After a failover there and back, answers from before the first name the true primary too.
+            let epoch = self.nodes.truth.epoch - self.nodes.identities.reset_epoch;
+            let is_current = |of: &Response| matches!(*of, Response::PrimaryEpoch { epoch: said, .. } if said == epoch);
+            if replies.iter().any(|reply| reply.responses.first().is_some_and(is_current)) {
+                self.oracle.learn_epoch(client, self.nodes.truth.epoch);
+            }
             self.nodes.identities.without_majority.remove(&client);
         } else if named.count() > 0 {
             self.nodes.identities.without_majority.insert(client);

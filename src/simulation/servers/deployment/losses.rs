@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::simulation::servers::call::Span;
 
 /// A client that can reach the servers again has repeated its invalidations after this time.
-const REPEAT_US: u64 = 1_500_000;
+pub(super) const REPEAT_US: u64 = 1_500_000;
 
 /// The staleness bound of a repeated invalidation, also for a reader with a lower `staleness`.
 pub(super) const BOUND_US: u64 = 2_000_000;

@@ -96,6 +96,7 @@ impl Checked for Nodes {
 
     fn end_change(process: &Process<Self>, started: &Started, ended: &Ended) {
         let (span, client_ms) = (process.span_since(started.began_us), process.backend().now_ms());
+        let has_suspects = process.backend().shared().history.has_suspects(process.backend().now_us());
         let oracle = &mut process.network.borrow_mut().oracle;
         let outcome = match ended.result {
             _ if started.change == Change::Fill => return oracle.end_fill(started.number, span.ended_us),
@@ -103,7 +104,7 @@ impl Checked for Nodes {
             Ok(false) => Outcome::Rejected,
             Err(_) => Outcome::Failed,
         };
-        oracle.end_change(started.number, span, outcome, client_ms);
+        oracle.end_change(started.number, span, outcome, client_ms, has_suspects);
     }
 
     fn check_read(process: &Process<Self>, span: Span, key: Key<'_>, seen: &Seen) {

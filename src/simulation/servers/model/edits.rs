@@ -3,7 +3,7 @@
 use super::Server;
 use crate::model::lifetime::Lifetime;
 use crate::model::version::{Timestamp, Version};
-use crate::remote::protocol::edit::{Change, Claim, Edit, Edited};
+use crate::remote::protocol::edit::{Change, Claim, Edit, Edited, TOUCH_SLACK_MS};
 use crate::remote::protocol::record::{HEADER_BYTES, Header, Record};
 use crate::remote::protocol::request::{AHEAD_MAX_MS, FILL_LEASE_MS, LeaseKind, PLACEHOLDER_MS, Request, Response};
 use crate::values::counter::number_of;
@@ -30,7 +30,9 @@ impl Server {
                 (is_done, header.map(Record::without_value))
             }
             Change::Touch { lifetime, tombstone_ms, before_ms } => {
-                let touched = live.and_then(|live| touched(live, lifetime, before_ms));
+                let sent_ms = edit.now_ms.max(edit.cleared.map_or(0, |cleared| cleared.written_ms));
+                let earlier = live.filter(|live| live.written_ms <= sent_ms + TOUCH_SLACK_MS);
+                let touched = earlier.and_then(|live| touched(live, lifetime, before_ms));
                 if let Some((header, held)) = touched.zip(held) {
                     let until_us = header.keep_ms(edit.now_ms, tombstone_ms).map(|ms| now_us + ms.max(1) * 1000);
                     self.store(key, Record { header, ..held }, until_us);

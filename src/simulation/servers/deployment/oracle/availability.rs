@@ -7,10 +7,16 @@ use crate::simulation::servers::workload::RECOVERY_US;
 
 impl Oracle {
     /// A client that was frozen, or whose heartbeats waited for another shard, cannot tell a planned failover from an outage.
-    pub(super) fn may_suspect_planned_failover(&self, call: Span) -> bool {
+    fn may_suspect_planned_failover(&self, call: Span) -> bool {
         self.failed_over != 0
             && (self.clients[call.client].frozen_until_us > 0 || self.disturbed != 0)
             && call.began_us < self.recovered_us
+    }
+
+    /// Whether a quarantine may keep this call from a key's value, although D4 or D6 would otherwise apply.
+    pub(super) fn may_meet_quarantine(&self, call: Span) -> bool {
+        (self.recovered_us..self.recovered_us + QUARANTINE_US).contains(&call.began_us)
+            || self.may_suspect_planned_failover(call)
     }
 
     /// Whether nothing has gone wrong that a call for this key depends on.

@@ -18,7 +18,7 @@
 mod availability;
 
 use super::history::{Entry, Found, Outcome};
-use super::losses::{BOUND_US, Losses};
+use super::losses::{BOUND_US, Losses, REPEAT_US};
 use super::plan::Plan;
 use crate::near;
 use crate::remote::protocol::keyspace::Keyspace;
@@ -208,7 +208,7 @@ impl Oracle {
         self.history[number as usize].returned_us = now_us;
     }
 
-    pub(super) fn end_change(&mut self, number: u64, span: Span, outcome: Outcome, client_ms: u64) {
+    pub(super) fn end_change(&mut self, number: u64, span: Span, outcome: Outcome, client_ms: u64, has_suspects: bool) {
         let entry = &mut self.history[number as usize];
         (entry.span, entry.outcome, entry.returned_us) = (span, outcome, span.ended_us);
         if outcome == Outcome::Failed {
@@ -234,7 +234,8 @@ impl Oracle {
         if is_clear && self.disturbed | self.failed_over != 0 && span.began_us < self.recovered_us {
             return;
         }
-        if outcome == Outcome::Failed {
+        // An `add` depends on the key's value, like a read.
+        if outcome == Outcome::Failed && !(change == Change::Add && has_suspects && self.may_meet_quarantine(span)) {
             self.check_failure(span, keys[0]);
         }
         self.check_duration(span, &keys);
@@ -242,10 +243,7 @@ impl Oracle {
 
     pub(super) fn check_read(&mut self, read: Span, key: &[u8], found: &Found) {
         let problem = match *found {
-            Found::Quarantined if (self.recovered_us..self.recovered_us + QUARANTINE_US).contains(&read.began_us) => {
-                None
-            }
-            Found::Quarantined if self.may_suspect_planned_failover(read) => None,
+            Found::Quarantined if self.may_meet_quarantine(read) => None,
             // A bulk call that has waited for another shard has no time left to retry after `TRYAGAIN`.
             Found::Failure
                 if self.range(key).migrated_us.is_some()
@@ -279,10 +277,14 @@ impl Oracle {
             let is_old = span.ended_us + client.staleness_us < read.began_us;
             // A failed change is written by its retry, at some later time.
             let written = if entry.outcome == Outcome::Failed { Span { ended_us: u64::MAX, ..*span } } else { *span };
+            // A retry is lost if it went to a superseded primary.
+            let is_misdirected = entry.outcome == Outcome::Failed && client.misled_us >= Some(span.began_us);
             let is_due = match self.repeated_from_us(entry, shards) {
                 _ if entry.outcome == Outcome::Unknown || matches!(change, Change::Add | Change::Touch) => false,
                 // A client can read a promoted server before its heartbeat shows the loss.
-                _ if is_own && self.losses.lost_us(written, shards).is_none() => span.ended_us < read.began_us,
+                _ if is_own && !is_misdirected && self.losses.lost_us(written, shards).is_none() => {
+                    span.ended_us < read.began_us
+                }
                 Some(from_us) => is_old && self.is_repeated(entry, from_us, read, shards, is_result),
                 None => is_old,
             };
@@ -313,7 +315,11 @@ impl Oracle {
             false => is_result && entry.is_delivered,
         };
         let lacks_marker = entry.change == Change::Clear && !is_result && self.losses.may_lack_marker(fetched_us);
+        // A client that has started while its only seed was down repeats nothing until it has reached a server.
+        let is_connected = writer.started_us > change.began_us
+            || writer.dated_us.is_some_and(|at_us| at_us <= change.began_us || at_us + REPEAT_US < fetched_us);
         change.ended_us + BOUND_US < read.began_us
+            && is_connected
             && is_known
             && !self.losses.is_hindered(change.client, shards, from_us, fetched_us)
             && !is_unaware
