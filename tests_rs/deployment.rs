@@ -192,6 +192,16 @@ fn oracle_knows_when_a_client_has_not_reached_the_primary() {
 }
 
 #[test]
+fn put_is_dated_again_if_its_own_heartbeat_has_corrected_the_clock() {
+    passes_in_full(&[18_227]);
+}
+
+#[test]
+fn oracle_follows_a_clock_that_steps_twice_during_a_read() {
+    passes_in_full(&[1_093]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed, Full);

@@ -114,9 +114,8 @@ impl<T: Transport> Deployment<T> {
                 tries: 0,
                 result: None,
             };
-            // The timestamp is from before a heartbeat corrected the clock. The caller retries with a new one.
-            // Or this is a fill that could not be guarded.
-            if write.by_clock && self.is_ahead(write.version.timestamp) || guard == Some(None) {
+            // The second case is a fill that could not be guarded.
+            if self.is_misdated(&write) || guard == Some(None) {
                 writing.result = Some(Ok(writing.rejected(false)));
             }
             all.push(writing);
@@ -149,7 +148,12 @@ impl<T: Transport> Deployment<T> {
                 if deletion.is_some_and(|of| reply.is_migrating || reply.response.is_ok() && of.response.is_err()) {
                     late.extend(self.marker_deletion(&writing.write, options));
                 }
-                writing.result = writing.judge(reply, &layout, now_ms, options);
+                // Routing may have sent the first heartbeat.
+                let is_ahead = matches!(reply.response, Ok(Response::Put(PutResult::Ahead)));
+                writing.result = match is_ahead && self.is_misdated(&writing.write) {
+                    true => Some(Ok(writing.rejected(false))),
+                    false => writing.judge(reply, &layout, now_ms, options),
+                };
                 self.shared.counts.retried(writing.result.is_none().into());
             }
         }
@@ -157,6 +161,11 @@ impl<T: Transport> Deployment<T> {
             Box::pin(self.delete_again(late)).await;
         }
         (reads, all.iter_mut().filter_map(|writing| writing.result.take()).collect())
+    }
+
+    /// Whether a write's timestamp is from before a heartbeat corrected the clock. Its caller then retries with a new one.
+    fn is_misdated(&self, write: &Write<'_>) -> bool {
+        write.by_clock && self.is_ahead(write.version.timestamp)
     }
 
     /// The request that invalidates the results that have used a write's key. It must follow the write.
