@@ -177,6 +177,11 @@ fn retried_put_deletes_no_value_that_is_stored_meanwhile() {
 }
 
 #[test]
+fn retried_put_removes_a_result_that_is_stored_meanwhile() {
+    passes_in_full(&[1_006_162]);
+}
+
+#[test]
 fn late_touch_does_not_expire_a_newer_value() {
     passes_in_full(&[1_074_282]);
 }

@@ -70,10 +70,7 @@ impl Invalidation {
                 {
                     Some(own.timestamp)
                 }
-                // The key's own tombstone cancels a fill. A later one could delete a value that is stored meanwhile.
-                _ => Self::Put(timestamp, digest)
-                    .tombstone(held, spread_us)
-                    .map(|up_to| held.filter(|held| held.is_remove()).map_or(up_to, |held| held.version.timestamp)),
+                _ => Self::Put(timestamp, digest).tombstone(held, spread_us),
             },
             Self::RemoveResult => held.filter(|_| !is_stored_value).map(|held| held.version.timestamp),
             Self::Remove(timestamp) => up_to(timestamp),
@@ -87,6 +84,11 @@ impl Invalidation {
             Self::RemoveOther { .. } if record.is_none() => held.map(|placeholder| placeholder.version.timestamp),
             Self::RemoveOther { written_ms, known } => written_by(written_ms).filter(|&own| Some(own) != known),
         }
+    }
+
+    /// Whether this is a failed put that covers more than a tombstone with this timestamp.
+    pub fn is_above(self, tombstone: Timestamp) -> bool {
+        matches!(self, Self::PutCurrent { timestamp, .. } if tombstone.get() + 1 < timestamp.get())
     }
 
     /// The call's timestamp, or the highest if it has none.
@@ -138,13 +140,6 @@ mod tests {
             let held = [value(CLOCK + 1, 100), result(CLOCK + 1, 100)];
             assert_eq!(held.map(|held| failed.tombstone(held, 2_000)), [None, Some(at(CLOCK + 1))]);
         }
-    }
-
-    #[test]
-    fn failed_put_does_not_raise_a_tombstone() {
-        let removed = Header::new(Version::remove(at(CLOCK - 9)), 100, Form::Raw);
-        let failed = Invalidation::PutCurrent { timestamp: at(CLOCK), digest: 1 };
-        assert_eq!(failed.tombstone(Some(removed), 0), Some(at(CLOCK - 9)));
     }
 
     #[test]

@@ -224,9 +224,15 @@ impl<B: Backend> Client<B> {
             for ((write, pending), result) in writes.iter().zip(batch).zip(results) {
                 self.invalidate(write.key);
                 let tombstone = write.value.is_none().then_some(write.version.timestamp);
+                let only_cancels = tombstone.is_some_and(|tombstone| pending.invalidation.is_above(tombstone));
                 match result {
                     Ok(WriteOutcome { newest: false, .. }) if tombstone.is_none() => {
                         rejected.push((write.key, pending))
+                    }
+                    // A value has arrived since the inspection. The next round judges it.
+                    Ok(WriteOutcome { newest: false, .. }) if only_cancels => {}
+                    Ok(_) | Err(Error::Quorum { reached: 1.., .. }) if only_cancels => {
+                        done.push((write.key, pending, None))
                     }
                     Ok(_) | Err(Error::Quorum { reached: 1.., .. }) => done.push((write.key, pending, tombstone)),
                     Err(_) => drop(failing.insert(backend.first_owner(write.key))),
@@ -307,6 +313,13 @@ fn tombstone_for(invalidation: Invalidation, replicas: &[Replica], spread_us: u6
     let newest = replicas.iter().filter_map(|replica| replica.held).max_by_key(|held| held.map(|held| held.version))?;
     if invalidation == Invalidation::RemoveResult {
         return Some(invalidation.tombstone(newest, spread_us));
+    }
+    // Repeating the key's own tombstone cancels a fill. A later one could delete a value that is stored meanwhile.
+    if let Some(own) = newest.filter(|held| held.is_remove()).map(|held| held.version.timestamp)
+        && invalidation.is_above(own)
+        && replicas.iter().all(|replica| replica.held.is_some() && replica.other.is_none())
+    {
+        return Some(Some(own));
     }
     // A replica that did not answer may hold anything older. Writing to the others leaves a hint for it.
     let older = |replica: &Replica| match replica.held {
