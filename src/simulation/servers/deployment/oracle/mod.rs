@@ -367,6 +367,8 @@ impl Oracle {
             true if newer.is_undated => read.ended_us,
             true => self.skew_us + TIMEOUT_US,
             false if is_unseen(newer) => self.skew_us,
+            // It may not know an earlier clear on a shard that it did not reach, which a faster clock has dated.
+            false if (newer.change, newer.outcome) == (Change::Clear, Outcome::Failed) => self.skew_us,
             false => newer.unseen_us,
         };
         let newer =
