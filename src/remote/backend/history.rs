@@ -413,8 +413,11 @@ mod tests {
     fn only_a_restart_or_a_lagging_replica_calls_for_a_new_epoch() {
         let history = History::default();
         assert_eq!(history.verdict(&seen(1, 1, (7, 10), None)), Verdict::Unknown);
+        history.observe(&seen(0, 1, (7, 0), None), (0, 0), false);
+        assert_eq!(history.verdict(&seen(1, 1, (7, 10), None)), Verdict::Unknown, "its epoch was not read yet");
         for second in 1..=3 {
-            history.observe(&seen(second, 1, (7, 10 * second), None), (second * SECOND, second * SECOND), false);
+            let now = Observation { epoch: Some(EpochReport::default()), ..seen(second, 1, (7, 10 * second), None) };
+            history.observe(&now, (second * SECOND, second * SECOND), false);
         }
         let promoted = |lacks_from| history.verdict(&seen(4, 2, (8, 0), Some((7, lacks_from))));
         assert_eq!([31, 21, 11].map(promoted), [Verdict::Intact, Verdict::Intact, Verdict::Lost]);
