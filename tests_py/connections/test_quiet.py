@@ -80,7 +80,8 @@ def test_a_user_who_may_read_the_configuration_knows_the_size_limit(start_server
 @pytest.mark.parametrize("denied", ["-@dangerous", "-client|tracking", "-@write"])
 def test_a_denied_command_is_not_sent_with_each_heartbeat(start_server, connect, denied):
     server = start_server("--user", "app", "on", ">secret", "~*", "+@all", denied)
-    cache = connect(server.url.replace("//", "//app:secret@"), staleness=0.1)
+    # A summary is published at a random time, and is one more denied request.
+    cache = connect(server.url.replace("//", "//app:secret@"), staleness=0.1, report_interval=None)
     began = time.monotonic()
     asyncio.run(AsyncCache(cache).get("row"))
     wait_until(lambda: denied != "-@write" or "hsetnx" in denials(server))

@@ -92,7 +92,9 @@ def test_fill_takes_two_round_trips_and_a_hit_one(proxy, cache, style, kind, bef
         if before == "a tombstone":
             assert holder.remove(memoized.key_for(key) if kind == "memoize" else key)
 
-    fill("first")
+    # The first fills create and extend a marker, which the next one then reads again.
+    for key in "first", "second", "third":
+        fill(f"{key}:{next(NUMBERS)}")
     assert proxy.round_trips(fill, prepare) == (1 if before == "a value" else 2)
 
 
