@@ -202,6 +202,16 @@ fn put_is_dated_again_if_its_own_heartbeat_has_corrected_the_clock() {
 }
 
 #[test]
+fn clock_is_set_by_a_replica_while_no_primary_answers() {
+    passes_in_full(&[1_015_499]);
+}
+
+#[test]
+fn fill_is_dated_by_the_clock_that_its_own_heartbeat_has_corrected() {
+    passes_in_full(&[1_034_207]);
+}
+
+#[test]
 fn oracle_follows_a_clock_that_steps_twice_during_a_read() {
     passes_in_full(&[1_093]);
 }

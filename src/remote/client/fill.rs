@@ -137,6 +137,8 @@ impl<B: Backend> Client<B> {
     /// The fill that began at `time_us` with this lease.
     fn begun(&self, key: Key<'_>, ticket: Ticket, leased: Leased, time_us: u64) -> Fill {
         let backend = &self.backend;
+        // A heartbeat may have set back a clock that was hours ahead. Such a result would reject every put.
+        let time_us = time_us.min(backend.time_us());
         let before = leased.held.into_iter().chain(backend.last_clear()).map(|header| header.version.timestamp);
         let time_us = before.filter(|&before| backend.follows(before)).fold(time_us, |us, of| us.max(of.get() + 1));
         let timestamp = Timestamp::new(time_us).unwrap_or(Timestamp::MAX);

@@ -13,6 +13,7 @@ use super::{Deployment, Seeds};
 use crate::model::hash::point;
 use crate::model::ids::{NODES_MAX, NodeId};
 use crate::remote::backend::observation::Observation;
+use crate::remote::backend::skew::ClockOffset;
 use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, HEARTBEAT_MS, Problem};
 use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::request::{Hello, Request};
@@ -141,7 +142,7 @@ impl<T: Transport> Deployment<T> {
             has_new_link
         });
         if reports.iter().any(|report| report.time_us.is_some()) {
-            self.shared.clock.update(self.layout.load().primaries.iter().map(|primary| primary.clock), received_us);
+            self.update_clock(&reports, sent_us, received_us);
         }
         if self.layout.load().primaries.len() == usize::from(NODES_MAX) {
             warn_once(&format!(
@@ -153,6 +154,17 @@ impl<T: Transport> Deployment<T> {
             // Another server may be behind the same address, with older data.
             self.shared.flush_near();
         }
+    }
+
+    /// Sets the client's clock from the primaries'. While none has told its time, a replica in the URL is better than nothing.
+    fn update_clock(&self, reports: &[Report], sent_us: u64, received_us: u64) {
+        let mut clocks: Vec<_> = self.layout.load().primaries.iter().map(|primary| primary.clock).collect();
+        if clocks.iter().all(|clock| clock.ahead_us.is_none()) {
+            let mut clock = ClockOffset::default();
+            reports.iter().filter_map(|of| of.time_us).for_each(|time_us| clock.update(time_us, sent_us, received_us));
+            clocks.push(clock);
+        }
+        self.shared.clock.update(clocks.into_iter(), received_us);
     }
 
     /// Sends each batch to the server at its address.
