@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+import outside
+import servers
 from conftest import RunProgram, RunThreads
 from distributed_consistent_cache import Cache
 
@@ -236,3 +238,28 @@ def test_a_disabled_record_takes_no_lock_of_logging(run_program: RunProgram) -> 
             thread.join()
     """
     assert run_program(program) == "True\n"
+
+
+@pytest.mark.timing
+@outside.needs("server")
+def test_a_process_logs_what_the_background_thread_queued_during_its_exit_and_ends(run_program: RunProgram) -> None:
+    server = servers.Server()
+    program = f"""
+        import atexit, logging, os, signal, sys, time
+        from distributed_consistent_cache import Cache
+
+        class Late:
+            def __del__(self):
+                pass
+
+        logging.basicConfig(stream=sys.stdout, format="%(message)s")
+        cache, logging.late = Cache.connect({server.url!r}, timeout=20), Late()
+        # No Python code runs between the loss of the server and the finalizer, so the record stays queued until then.
+        atexit.unregister(logging.shutdown)
+        atexit.register(time.sleep, 4)
+        atexit.register(os.kill, {server.process.pid}, signal.SIGKILL)
+        """
+    try:
+        assert server.socket in run_program(program)
+    finally:
+        server.kill()

@@ -137,16 +137,18 @@ fn enqueue(record: &log::Record<'_>) {
     interpreter::call_soon(log_queued);
 }
 
+/// Logs the queued records. Each is tried once: an interpreter that is being finalized puts it back into the queue.
+pub(in crate::py) fn flush_queue() {
+    // Do not hold the lock while Python code runs.
+    let queued = std::mem::take(&mut *QUEUE.lock());
+    for next in queued {
+        log::log!(target: &next.target, next.level, "{}", next.text);
+    }
+}
+
 /// Called by the main thread, with the GIL.
 extern "C" fn log_queued(_: *mut c_void) -> c_int {
-    let log_queued = || {
-        loop {
-            // Do not hold the lock while Python code runs.
-            let Some(next) = QUEUE.lock().pop_front() else { return };
-            log::log!(target: &next.target, next.level, "{}", next.text);
-        }
-    };
     // The panic hook has already reported a panic.
-    let _ = catch_unwind(log_queued);
+    let _ = catch_unwind(flush_queue);
     0
 }

@@ -148,6 +148,7 @@ fn at_exit(py: Python<'_>) {
             std::thread::sleep(Duration::from_millis(1));
         }
     });
+    logging::flush_queue();
 }
 
 /// The part of a cache outside its Python object: its background work, and the state that survives a fork.
