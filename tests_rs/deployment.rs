@@ -132,6 +132,16 @@ fn undecided_epoch_is_no_failure_of_a_healthy_shard() {
 }
 
 #[test]
+fn call_decides_no_epoch_for_another_shard() {
+    passes_in_full(&[1_090_251]);
+}
+
+#[test]
+fn key_marker_gets_a_new_timestamp_from_clients_that_follow_the_same_clock() {
+    passes_in_full(&[1_090_804]);
+}
+
+#[test]
 fn failed_put_removes_no_stored_value() {
     passes_in_full(&[178, 343, 440, 529, 981, 1_275, 2_323]);
 }

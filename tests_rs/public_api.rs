@@ -204,6 +204,24 @@ mod on_servers {
         let _: u64 = ManualClock::default().now_ms();
     };
 
+    // A literal that names every field.
+    const _: fn(Options) -> Options = |of| Options {
+        replicas: of.replicas,
+        prefix: String::new(),
+        timeout: of.timeout,
+        connect_timeout: of.connect_timeout,
+        write_quorum: of.write_quorum,
+        read_quorum: of.read_quorum,
+        remember_removes: of.remember_removes,
+        default_ttl: of.default_ttl,
+        only_looks: of.only_looks,
+        only_local: of.only_local,
+        clock: None,
+        near: of.near,
+        on_data_loss: of.on_data_loss,
+        reporting: of.reporting,
+    };
+
     const _: fn(ServerStatus, Memory, Health, Checked) = |status, memory, health, checked| {
         fields!(status => id: NodeId, address: String, same_as: Option<String>, state: State);
         fields!(status => health: Option<Health>, memory: Option<Memory>, missed: Option<u64>, ahead_us: i64);

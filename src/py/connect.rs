@@ -76,6 +76,7 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     let config = values_of(&given)?;
     let copies = given.copy.map_or(Ok(true), |copy| convert::truth("copy", copy))?;
     let guards_sets = given.guard_sets.map_or(Ok(false), |guards| convert::truth("guard_sets", guards))?;
+    let near_adaptive = given.near_adaptive.map_or(Ok(true), |adapts| convert::truth("near_adaptive", adapts))?;
     let (unsigned, credentials) = (given.unsigned, given.credentials);
     // `Cache.local` checks its options with an invalid URL, so a bad option is reported first.
     let targets = urls.iter().map(|url| parse_urls(url)).collect::<Result<Vec<_>, _>>().map(|lists| lists.concat());
@@ -90,7 +91,7 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     if let Some(refresher) = &refresher {
         targets = targets.into_iter().map(|target| target.with_credentials(refresher.provider())).collect();
     }
-    let servers = connecting(py, |should_continue| Servers::connect_to(targets, options, should_continue))?;
+    let servers = connecting(py, move |go_on| Servers::connect_with(targets, options, near_adaptive, go_on))?;
     let (engine, codec) = (Engine::Servers(servers.map_err(raise)?), Arc::new(ValueCodec::new(&config)));
     let cache = Cache::of(py, engine, format, codec, copies, guards_sets)?;
     if let Some(refresher) = refresher {
@@ -182,7 +183,6 @@ fn options_of(servers: usize, targets: &[Target], given: Arguments<'_, '_>) -> P
     let near = near_of(&given)?;
     let reporting = reporting_of(&given)?;
     let mut options = Options { only_looks: given.read_only, clock, near, reporting, ..Options::default() };
-    options.near_adaptive = given.near_adaptive.map_or(Ok(true), |adapts| convert::truth("near_adaptive", adapts))?;
     options.timeout = targets.iter().find_map(Target::timeout).unwrap_or(options.timeout);
     options.connect_timeout = targets.iter().find_map(Target::connect_timeout).or(options.connect_timeout);
     if let Some(replicas) = given.replicas {

@@ -23,7 +23,7 @@ use crate::store::{ShouldContinue, throttled};
 use crate::system::block_on::block_on;
 use crate::wire::{self, Accepts, Endpoint, Target, parse_urls};
 
-/// The options of a cache on servers.
+/// The options of a cache on servers. Released programs may name every field, so none is added.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Replicas of each entry in a fleet, from 1 to the number of servers. `None` means 2, or 1 for a single server. An
@@ -52,8 +52,6 @@ pub struct Options {
     pub clock: Option<ManualClock>,
     /// The near cache's settings. `None` disables it.
     pub near: Option<near::Settings>,
-    /// Whether the near cache drops the keys whose invalidations cost more than their hits save.
-    pub near_adaptive: bool,
     /// What to do when a server may have lost writes.
     pub on_data_loss: OnDataLoss,
     /// Publishes a summary for `dccache report`. It needs the feature `monitor`.
@@ -75,7 +73,6 @@ impl Default for Options {
             only_local: false,
             clock: None,
             near: Some(near::Settings::default()),
-            near_adaptive: true,
             on_data_loss: OnDataLoss::Replay,
             reporting: None,
         }
@@ -87,7 +84,7 @@ impl Default for Options {
 const ATTEMPT_MIN: Duration = Duration::from_secs(1);
 
 /// Both backends for these targets. Neither is connected yet.
-fn backends(targets: &[Target], replicas: u8, options: &Options) -> Result<Selection, Error> {
+fn backends(targets: &[Target], replicas: u8, options: &Options, near_adaptive: bool) -> Result<Selection, Error> {
     let address = |endpoint: &Endpoint| Arc::<str>::from(endpoint.to_string());
     let servers =
         targets.iter().filter_map(|target| if let Target::Server(server) = target { Some(server) } else { None });
@@ -127,7 +124,7 @@ fn backends(targets: &[Target], replicas: u8, options: &Options) -> Result<Selec
         read_only: options.only_looks,
         clock: options.clock.clone(),
         near: options.near.filter(|_| !options.only_looks),
-        near_pace: options.near_adaptive.then(near::Pace::default),
+        near_pace: near_adaptive.then(near::Pace::default),
         on_data_loss: options.on_data_loss,
     });
     let timeout_ms = u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX / 2000);
@@ -176,6 +173,20 @@ impl Servers {
         options: Options,
         should_continue: ShouldContinue<'_>,
     ) -> Result<Arc<Self>, Error> {
+        Self::connect_with(targets, options, true, should_continue)
+    }
+
+    /// Connects like [`Servers::connect_to`]. Without `near_adaptive`, the near cache also keeps the keys whose invalidations
+    /// cost more than their hits save.
+    ///
+    /// # Errors
+    /// Those of [`Servers::connect_while`].
+    pub fn connect_with(
+        targets: Vec<Target>,
+        options: Options,
+        near_adaptive: bool,
+        should_continue: ShouldContinue<'_>,
+    ) -> Result<Arc<Self>, Error> {
         let count = u8::try_from(targets.len()).unwrap_or(u8::MAX);
         let replicas = options.replicas.unwrap_or(count.clamp(1, 2));
         if !(1..=count).contains(&replicas) {
@@ -185,7 +196,8 @@ impl Servers {
             return Err(invalid("timeout", format!("{} s", options.timeout.as_secs_f64()), "at least a millisecond"));
         }
         let reporting = options.reporting.filter(|_| !options.only_looks);
-        let servers = Arc::new(Self::new(backends(&targets, replicas, &options)?, options.default_ttl, reporting));
+        let servers =
+            Arc::new(Self::new(backends(&targets, replicas, &options, near_adaptive)?, options.default_ttl, reporting));
         let (read_only, began) = (options.only_looks, Instant::now());
         block_on(servers.backend().heartbeat());
         block_on(servers.client.recover());
@@ -218,7 +230,7 @@ impl Servers {
     /// [`Error::Url`], [`Error::Unreachable`] if no server can be scanned, and [`Error::Closed`] if `should_continue` stopped it.
     pub fn list_caches(targets: &[Target], should_continue: ShouldContinue<'_>) -> Result<Vec<String>, Error> {
         let options = Options { only_looks: true, timeout: ATTEMPT_MIN, ..Options::default() };
-        let servers = Self::new(backends(targets, 1, &options)?, None, None);
+        let servers = Self::new(backends(targets, 1, &options, false)?, None, None);
         block_on(servers.backend().heartbeat());
         servers.find_prefixes(should_continue)
     }

@@ -16,14 +16,18 @@ use crate::model::error::Error;
 use crate::model::hybrid_clock::is_of_clock;
 use crate::model::key::Key;
 use crate::model::lifetime::Ttl;
-use crate::model::marker::Dependency;
+use crate::model::marker::{self, Dependency};
 use crate::model::value::{Form, Value};
 use crate::model::version::{Timestamp, Version};
 use crate::model::write::{Condition, Write};
 use crate::remote::backend::{Backend, Lookup, Replica, WriteOptions};
+use crate::remote::protocol::transport::Transport;
 use crate::store::tags::stale_value_removal;
 use crate::values::layout::tags_of;
 use crate::values::{Packed, ValueCodec, tags};
+
+/// The range of the random part of a key marker's timestamp. A prime, so that all bits of a ticket count.
+const MARKER_JITTER_US: u64 = 65_521;
 
 /// A value that was read: its key, its timestamp, and its stored bytes.
 pub(in crate::remote) type Tagged<'a> = (Key<'a>, Timestamp, Value<'a>);
@@ -185,13 +189,24 @@ impl<B: Backend> Client<B> {
             if is_last || keys.is_empty() {
                 break;
             }
-            let (stamp, lifetime) = (self.backend.stamp(), self.lifetime_from_now(*ttl));
+            let (stamp, lifetime) = (self.stamp_for_add(&keys), self.lifetime_from_now(*ttl));
             let add = |key| Write::put_expiring(key, stamp, Value::stored(bytes, *form), lifetime);
             let pack = |&key| codec.pack(add(key).only(Condition::IfAbsent).by_clock(true));
             let packed = keys.iter().map(pack).collect::<Result<Vec<_>, Error>>()?;
             self.write_many(&Vec::from_iter(packed.iter().map(Packed::write)), &WriteOptions::default()).await?;
         }
         Ok(all)
+    }
+
+    /// The timestamp for adding these keys. A key marker's must differ from the one before, which a deployment deletes without a
+    /// tombstone. Clients that have followed the same faster clock count up from the same timestamp, so they add a random number.
+    pub(super) fn stamp_for_add(&self, keys: &[Key<'_>]) -> Timestamp {
+        let (backend, stamp) = (&self.backend, self.backend.stamp());
+        let are_markers = keys.first().is_some_and(|key| marker::key_of(key.bytes()).is_some());
+        if are_markers && backend.decides_on_server() && stamp.get() > backend.time_us() {
+            return Timestamp::new(stamp.get() + backend.transport().ticket() % MARKER_JITTER_US).unwrap_or(stamp);
+        }
+        stamp
     }
 
     /// Invalidates the results that have used these keys: removes the markers that exist, or may exist on a silent server.

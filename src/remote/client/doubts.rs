@@ -150,7 +150,7 @@ impl<B: Backend> Client<B> {
 
     /// Turns results of an earlier epoch into misses. It also removes them, so that scripts and older releases agree.
     pub(super) async fn remove_before_epoch(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
-        self.decide_epoch().await;
+        self.decide_epoch(keys).await;
         let mut removes = Vec::new();
         for (&key, outcome) in keys.iter().zip(outcomes) {
             if let Some(header) = header_of(outcome).filter(|&header| self.is_before_epoch(header)) {

@@ -65,9 +65,9 @@ impl Library for NoDictionaries {
 impl<B: Backend> Client<B> {
     /// Whether the servers' scripts may decide from the stored records. While some of those may be stale, the client must look at
     /// a record first.
-    pub(super) async fn trusts_scripts(&self) -> Result<bool, Error> {
+    pub(super) async fn trusts_scripts(&self, keys: &[Key<'_>]) -> Result<bool, Error> {
         self.backend.ready().await?;
-        self.decide_epoch().await;
+        self.decide_epoch(keys).await;
         Ok(self.backend.decides_on_server() && !self.has_doubts())
     }
 
@@ -76,7 +76,7 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// Those of a read and of a write.
     pub async fn touch(&self, key: Key<'_>, ttl: Ttl) -> Result<bool, Error> {
-        if self.trusts_scripts().await? {
+        if self.trusts_scripts(&[key]).await? {
             let (_, is_touched) = self.backend.read_and_touch(&[], key, self.lifetime_from_now(ttl)).await;
             self.invalidate(key);
             if let Some(is_touched) = is_touched {
@@ -119,10 +119,10 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         verb: &Verb,
     ) -> Result<Option<Vec<Met>>, Error> {
-        if !self.trusts_scripts().await? {
+        if !self.trusts_scripts(keys).await? {
             return Ok(None);
         }
-        let stamp = self.backend.stamp();
+        let stamp = if matches!(verb, Verb::Add(..)) { self.stamp_for_add(keys) } else { self.backend.stamp() };
         let pack = |&key| match verb {
             Verb::Add(bytes, form, ttl) => {
                 let put = Write::put_expiring(key, stamp, Value::stored(bytes, *form), self.lifetime_from_now(*ttl));

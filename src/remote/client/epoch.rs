@@ -2,6 +2,7 @@
 
 use super::Client;
 use crate::model::ids::NodeId;
+use crate::model::key::Key;
 use crate::remote::backend::Backend;
 use crate::remote::backend::epoch::Outdated;
 use crate::remote::protocol::durability::{Persistence, StoredEpoch};
@@ -11,11 +12,11 @@ use crate::remote::protocol::transport::{ServerBatch, Transport};
 const LOST: &str = "invalidations may have been lost, so all computed results are now misses; stored values stay";
 
 impl<B: Backend> Client<B> {
-    /// Makes the decisions that are due by `due_us`, and brings the servers' stored epochs up to date.
-    pub(super) async fn update_epoch(&self, due_us: u64) {
+    /// Makes the decisions that are due by `due_us`, and brings the stored epochs up to date, for the chosen servers.
+    pub(super) async fn update_epoch(&self, due_us: u64, is_chosen: impl Fn(NodeId) -> bool) {
         let (backend, shared) = (&self.backend, self.backend.shared());
         let mut due = shared.epoch.outdated();
-        due.retain(|_, of| of.decide_at_us.is_none_or(|at_us| at_us <= due_us));
+        due.retain(|&server, of| is_chosen(server) && of.decide_at_us.is_none_or(|at_us| at_us <= due_us));
         let mut is_lost = self.is_epoch_due();
         if is_lost {
             log::warn!("{LOST}");
@@ -44,11 +45,14 @@ impl<B: Backend> Client<B> {
         due.iter().for_each(|(&server, of)| shared.epoch.settled(server, of.history_id));
     }
 
-    /// Makes a decision that is due now, in a call that would otherwise have to doubt every result.
+    /// Makes a decision that is due now, in a call that would otherwise have to doubt every result. A decision may ask its
+    /// server, so the call makes only those for the owners of its keys.
     #[inline]
-    pub(super) async fn decide_epoch(&self) {
-        if self.backend.shared().epoch.is_undecided() {
-            Box::pin(self.update_epoch(self.backend.now_us())).await;
+    pub(super) async fn decide_epoch(&self, keys: &[Key<'_>]) {
+        let backend = &self.backend;
+        if backend.shared().epoch.is_undecided() {
+            let is_owner = |id| keys.iter().any(|&key| backend.owners_of(backend.partition_of(key)).contains(&id));
+            Box::pin(self.update_epoch(backend.now_us(), is_owner)).await;
         }
     }
 

@@ -28,7 +28,7 @@ impl<B: Backend> Client<B> {
             return false;
         }
         // Processes that end before a decision is due would never make it.
-        self.update_epoch(u64::MAX).await;
+        self.update_epoch(u64::MAX, |_| true).await;
         !shared.journal.take_unconfirmed()
             || self.confirm_until(self.backend.now_us().min(began_us + DELIVERY_US) + CONFIRMATION_US).await
     }

@@ -69,7 +69,7 @@ impl<B: Backend> Client<B> {
     /// # Errors
     /// Those of [`Client::get`].
     pub async fn get_or_begin_fill(&self, key: Key<'_>, markers: &[Key<'_>]) -> Result<Option<ValueOrFill>, Error> {
-        if !self.trusts_scripts().await? {
+        if !self.trusts_scripts(&[key]).await? {
             return Ok(None);
         }
         let (backend, ticket) = (&self.backend, self.ticket());

@@ -154,7 +154,7 @@ impl<B: Backend> Client<B> {
     /// Repeats what the servers may lack. Call it after each heartbeat. It asks for an early heartbeat while work remains.
     pub async fn recover(&self) {
         let shared = self.backend.shared();
-        self.update_epoch(self.backend.now_us()).await;
+        self.update_epoch(self.backend.now_us(), |_| true).await;
         self.advance_watermarks();
         if !self.has_doubts() || shared.settings.read_only {
             return;
