@@ -1,7 +1,12 @@
 //! The settings and the state with which `summaries.rs` publishes a process's summary.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+
+use arc_swap::ArcSwap;
+
+use super::protocol::monitoring::Period;
 
 /// How a process publishes its summary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,6 +15,13 @@ pub struct Reporting {
     pub interval: Duration,
     /// The summary may contain the text of keys, apart from their random tokens.
     pub shows_keys: bool,
+}
+
+/// A summary as it is stored.
+#[derive(Clone)]
+pub(super) struct Published {
+    pub(super) period: Period,
+    pub(super) json: Vec<u8>,
 }
 
 /// The state of publishing. Only one thread at a time is expected to publish; a race repeats a summary.
@@ -21,16 +33,42 @@ pub(super) struct Publisher {
     /// When the last summary was due, and when the last one with new counts was, by this process's clock.
     pub(super) due_us: AtomicU64,
     pub(super) used_us: AtomicU64,
+    /// The last summary, and that of the period before it. The report reads both.
+    pub(super) kept: ArcSwap<Vec<Published>>,
 }
 
 impl Publisher {
-    pub(super) const fn new(settings: Option<Reporting>) -> Self {
+    pub(super) fn new(settings: Option<Reporting>) -> Self {
         let [process, period, due_us, used_us] = [const { AtomicU64::new(0) }; 4];
-        Self { settings, process, period, due_us, used_us }
+        Self { settings, process, period, due_us, used_us, kept: ArcSwap::default() }
+    }
+
+    /// Keeps a summary in place of an earlier one of its period.
+    pub(super) fn keep(&self, summary: Published) {
+        let before = self.kept.load().iter().find(|kept| kept.period + 1 == summary.period).cloned();
+        self.kept.store(Arc::new(before.into_iter().chain([summary]).collect()));
     }
 
     /// Makes a forked child a process of its own.
     pub(super) fn in_child(&self) {
         [&self.process, &self.period, &self.due_us, &self.used_us].iter().for_each(|number| number.store(0, Relaxed));
+        self.kept.store(Arc::default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_summary_of_the_previous_period_is_kept_too() {
+        let publisher = Publisher::new(None);
+        let keep = |period, json: u8| {
+            publisher.keep(Published { period, json: vec![json] });
+            publisher.kept.load().iter().map(|kept| kept.json[0]).collect::<Vec<_>>()
+        };
+        assert_eq!([keep(7, 1), keep(7, 2)], [[1], [2]]);
+        assert_eq!([keep(8, 3), keep(8, 4), keep(9, 5)], [[2, 3], [2, 4], [4, 5]]);
+        assert_eq!(keep(11, 6), [6]);
     }
 }

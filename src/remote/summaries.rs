@@ -15,7 +15,7 @@ use super::protocol::monitoring::{Monitoring, PERIOD_MS, Period};
 use super::protocol::request::{Request, Response};
 use super::protocol::slot::slot_of;
 use super::protocol::transport::{ServerBatch, Transport};
-use super::publisher::Publisher;
+use super::publisher::{Published, Publisher};
 use crate::model::ids::NodeId;
 use crate::telemetry::near::{ScopeReport, Staleness};
 use crate::telemetry::profile::{KeysSummary, Profile};
@@ -73,9 +73,12 @@ impl Servers {
         (process.load(Relaxed), period.load(Relaxed))
     }
 
-    fn summary_batch(&self) -> Option<ServerBatch<'static>> {
-        let (backend, (process, period)) = (self.backend(), self.publishing());
-        let (settings, home, time_ms) = (self.publisher.settings?, self.home_of(period)?, backend.time_us() / 1000);
+    /// Makes the summary of the period that is being counted, and keeps it in case a server evicts it.
+    fn new_summary(&self) -> Option<Published> {
+        let (backend, (_, period)) = (self.backend(), self.publishing());
+        let (settings, time_ms) = (self.publisher.settings?, backend.time_us() / 1000);
+        // Without a server for it, the counts must stay marked as new.
+        self.home_of(period)?;
         let mut near_scope = self.near().and_then(|near| near.scope_report(backend.now_us()));
         if let Some(scope) = near_scope.as_mut().filter(|_| !settings.shows_keys) {
             // Their number still tells a paused near cache from one that keeps some keys.
@@ -92,9 +95,15 @@ impl Servers {
             near_scope,
             keys: self.client.profile.summary(settings.shows_keys, self.client.near_hits(), time_ms),
         };
-        let ttl_ms = ((period + 2) * PERIOD_MS).checked_sub(time_ms)?;
-        let requests = [Monitoring::Publish(period, process, json(&summary)?), Monitoring::Expire(period, ttl_ms)];
-        Some(ServerBatch::new(home, requests.map(Request::Monitor).into()))
+        let summary = Published { period, json: json(&summary)? };
+        self.publisher.keep(summary.clone());
+        Some(summary)
+    }
+
+    fn batch_of(&self, Published { period, json }: Published) -> Option<ServerBatch<'static>> {
+        let ttl_ms = ((period + 2) * PERIOD_MS).checked_sub(self.backend().time_us() / 1000)?;
+        let requests = [Monitoring::Publish(period, self.publishing().0, json), Monitoring::Expire(period, ttl_ms)];
+        Some(ServerBatch::new(self.home_of(period)?, requests.map(Request::Monitor).into()))
     }
 
     /// Publishes the summary if it is due. Call it after each heartbeat.
@@ -111,12 +120,13 @@ impl Servers {
         if has_news {
             [&publisher.due_us, &publisher.used_us].iter().for_each(|time| time.store(now_us, Relaxed));
         }
-        let batch = if has_news || self.was_evicted(now_us).await { self.summary_batch() } else { None };
+        let mut summaries = self.evicted_summaries(now_us).await;
+        summaries.extend(has_news.then(|| self.new_summary()).flatten());
         if current != period {
             self.client.profile.roll_over(self.backend().time_us() / 1000);
             publisher.period.store(current, Relaxed);
         }
-        if let Some(batch) = batch {
+        for batch in summaries.into_iter().filter_map(|summary| self.batch_of(summary)) {
             let replies = self.backend().transport().execute(vec![batch]).await;
             if current == period && replies.iter().any(|batch| batch.reply.is_err()) {
                 self.client.profile.mark_dirty();
@@ -124,24 +134,31 @@ impl Servers {
         }
     }
 
-    /// Whether a full server has lost this process's summary. The report is needed most when a server evicts fast.
-    async fn was_evicted(&self, now_us: u64) -> bool {
-        let ((process, period), used_us) = (self.publishing(), self.publisher.used_us.load(Relaxed));
+    /// The summaries of this process that a full server has lost. The report is needed most when a server evicts fast.
+    async fn evicted_summaries(&self, now_us: u64) -> Vec<Published> {
+        let ((process, _), used_us) = (self.publishing(), self.publisher.used_us.load(Relaxed));
         let is_recent = used_us > 0 && (now_us.saturating_sub(used_us) < GUARD_US || self.client.profile.is_dirty());
-        // Nothing was published in this period yet.
-        let is_new = self.backend().shared().clock.time_us(used_us) / 1000 / PERIOD_MS != period;
         if !is_recent || !self.may_evict() {
-            return false;
+            return Vec::new();
         }
-        let ask = |period| Some((self.home_of(period)?, Monitoring::HasSummary(period, process)));
-        let asked = [period.saturating_sub(1), period].into_iter().filter_map(ask).collect();
-        self.monitor(asked, false).await.pop().flatten().is_some_and(|words| words == [b"0"]) && !is_new
+        let kept = self.publisher.kept.load_full();
+        let ask = |summary| {
+            let &Published { period, .. } = summary;
+            Some((summary, (self.home_of(period)?, Monitoring::HasSummary(period, process))))
+        };
+        let (summaries, requests): (Vec<&Published>, Vec<_>) = kept.iter().filter_map(ask).unzip();
+        let replies = summaries.into_iter().zip(self.monitor(requests, false).await);
+        replies
+            .filter(|(_, words)| words.as_ref().is_some_and(|words| *words == [b"0"]))
+            .map(|of| of.0.clone())
+            .collect()
     }
 
     /// Publishes what is left, without waiting for a reply. For closing and for the exit of the process.
     pub fn publish_last(&self) {
         if self.client.profile.is_dirty() && !self.backend().shared().is_closed() {
-            self.backend().transport().send_no_reply(self.summary_batch().into_iter().collect());
+            let batch = self.new_summary().and_then(|summary| self.batch_of(summary));
+            self.backend().transport().send_no_reply(batch.into_iter().collect());
         }
     }
 

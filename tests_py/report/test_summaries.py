@@ -123,9 +123,7 @@ def test_summary_is_published_again_when_a_full_server_evicts_it(start_server, c
     poll(lambda: stored(server) and cache.servers()[0].bytes_used > 3 << 20, "a summary")
     time.sleep(0.3)
     server.ask("DEL", *server.ask("KEYS", "*~report:*"))
-    # A new period may have begun, in which the process has nothing to say.
-    period = time.time() // 120
-    poll(lambda: stored(server) or time.time() % 120 < 10 or time.time() // 120 != period, "the summary again")
+    poll(lambda: stored(server), "the summary again")
 
 
 def test_publishing_can_be_turned_off(server, connect, report):

@@ -56,6 +56,13 @@ pub struct Replica {
     pub other: Option<Other>,
 }
 
+impl Replica {
+    /// The newest record among these replicas.
+    pub fn newest(replicas: &[Self]) -> Option<Header> {
+        replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version)
+    }
+}
+
 /// Something under a key that is not a value or a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Other {

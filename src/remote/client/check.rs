@@ -62,7 +62,7 @@ impl Checked {
 
 /// The worst state among a key's replicas, and the servers in that state. `None` if the key is gone or about to expire.
 fn compare(replicas: &[Replica], now_ms: u64, tombstone_ms: u64) -> Option<(Copies, Vec<NodeId>)> {
-    let newest = replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version)?;
+    let newest = Replica::newest(replicas)?;
     if newest.keep_ms(now_ms, tombstone_ms).is_some_and(|ms| ms < EXPIRES_SOON_MS) {
         return None;
     }

@@ -150,8 +150,7 @@ impl<B: Backend> Client<B> {
 
     /// Whether a key's newest record is the value with this timestamp. It may have expired.
     fn holds(&self, (key, seen): (Key<'_>, Option<Timestamp>), replicas: &[Replica]) -> bool {
-        let newest = replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version);
-        newest.is_some_and(|held| {
+        Replica::newest(replicas).is_some_and(|held| {
             Some(held.version.timestamp) == seen
                 && !held.is_remove()
                 && !(self.has_doubts() && self.is_hidden(key, held))

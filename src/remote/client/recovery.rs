@@ -195,7 +195,7 @@ impl<B: Backend> Client<B> {
         let (losses, mut removes, mut puts, mut since_ms) = (journal.losses(), Vec::new(), Vec::new(), u64::MAX);
         let (mut done, mut rejected) = (Vec::new(), Vec::new());
         for ((&key, &pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(keys).await) {
-            let newest = newest_of(&replicas);
+            let newest = Replica::newest(&replicas);
             let tombstone = tombstone_for(pending.invalidation, &replicas, backend.shared().clock.uncertainty_us());
             match (tombstone, newest.and_then(|held| Some((held, pending.overwrite_of(held, backend.last_clear())?)))) {
                 (None, _) => drop(failing.insert(backend.first_owner(key))),
@@ -252,7 +252,8 @@ impl<B: Backend> Client<B> {
         }
         // A put that lost to a newer write is done in the next round. One that the servers do not take removes the older value.
         for ((key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
-            if newest_of(&replicas).is_none_or(|held| pending.overwrite_of(held, backend.last_clear()).is_some()) {
+            if Replica::newest(&replicas).is_none_or(|held| pending.overwrite_of(held, backend.last_clear()).is_some())
+            {
                 journal.drop_value(key.bytes(), pending);
             }
         }
@@ -299,10 +300,6 @@ impl<B: Backend> Client<B> {
             .responses
             .pop()
     }
-}
-
-fn newest_of(replicas: &[Replica]) -> Option<Header> {
-    replicas.iter().filter_map(|replica| replica.held.flatten()).max_by_key(|held| held.version)
 }
 
 /// The tombstone that applies an invalidation to these replicas, if one is needed. `None` if no replica answered.
