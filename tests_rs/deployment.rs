@@ -142,6 +142,16 @@ fn key_marker_gets_a_new_timestamp_from_clients_that_follow_the_same_clock() {
 }
 
 #[test]
+fn failed_put_that_is_dated_before_a_clear_still_cancels_a_fill() {
+    passes_in_full(&[2_032_564]);
+}
+
+#[test]
+fn client_leaves_a_replaced_primary_although_its_successor_is_down() {
+    passes_in_full(&[2_005_006]);
+}
+
+#[test]
 fn failed_put_removes_no_stored_value() {
     passes_in_full(&[178, 343, 440, 529, 981, 1_275, 2_323]);
 }

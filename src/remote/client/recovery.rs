@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use super::Client;
 use crate::model::error::Error;
+use crate::model::hybrid_clock::was_of_clock;
 use crate::model::key::Key;
 use crate::model::marker;
 use crate::model::node_set::NodeSet;
@@ -205,7 +206,7 @@ impl<B: Backend> Client<B> {
                     since_ms = since_ms.min(held.written_ms).min(header.written_ms);
                     puts.push((Write::new(key, header.version, Some(Value::stored(value, header.form))), pending));
                 }
-                (Some(Some(timestamp)), None) => removes.push((Write::remove(key, timestamp), pending)),
+                (Some(Some(at)), None) => removes.push((Write::remove(key, self.acceptable(at, &replicas)), pending)),
             }
         }
         // A server that has lost a write has also lost the deletion of its key's marker, even if the key itself needs nothing.
@@ -257,6 +258,14 @@ impl<B: Backend> Client<B> {
                 journal.drop_value(key.bytes(), pending);
             }
         }
+    }
+
+    /// The timestamp for a tombstone that should have `wanted`. Servers reject one from before the last clear, which a slow clock
+    /// can make after it. The lowest one still cancels a fill.
+    fn acceptable(&self, wanted: Timestamp, replicas: &[Replica]) -> Timestamp {
+        let is_rejected = self.backend.last_clear().is_some_and(|cleared| wanted <= cleared.version.timestamp);
+        let has_fill = replicas.iter().any(|replica| replica.other == Some(Other::Placeholder));
+        if is_rejected && has_fill && was_of_clock(wanted) { Timestamp::default() } else { wanted }
     }
 
     /// For `on_data_loss="clear"`: each server stores the id of the history in which a client last checked it. Another id means

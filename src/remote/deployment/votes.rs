@@ -114,11 +114,13 @@ impl Votes {
     ) -> Option<&'b Claim> {
         let strongest = ballot.claims.first()?;
         let is_gone = !current.is_live && self.named.is_none_or(|(_, at_us)| now_us > at_us + OUTVOTED_US);
+        // While the majority's primary is down, a Sentinel that has missed its promotion names an older one.
+        let is_older = |claim: &Claim| claim.votes < strongest.votes && claim.epoch < strongest.epoch;
         let may_win = |claim: &Claim| {
             let is_outvoted = self.outvoted.iter().any(|(of, epoch)| *of == claim.address && *epoch == claim.epoch);
-            // While the majority's primary is down, a Sentinel that has missed its promotion names an older one.
-            let is_older = claim.votes < strongest.votes && claim.epoch < strongest.epoch;
-            ballot.has_majority(claim) || claim.address == *current.address || !is_older && (!is_outvoted || is_gone)
+            ballot.has_majority(claim)
+                || claim.address == *current.address
+                || !is_older(claim) && (!is_outvoted || is_gone)
         };
         let is_usable = |claim: &Claim| match role(claim) {
             Role::Primary => true,
@@ -126,8 +128,12 @@ impl Votes {
             // Other clients write to it, so staying with the current one would give stale reads.
             Role::Unreachable => !claim.is_down,
         };
+        // The majority has replaced the current primary, which has stale data even if its successor is down.
+        let has_replaced = ballot.has_majority(strongest)
+            && role(strongest) == Role::Unreachable
+            && ballot.claims.iter().any(|claim| claim.address == *current.address && is_older(claim));
         let winner = ballot.claims.iter().find(|claim| may_win(claim) && is_usable(claim));
-        winner.or(self.is_first().then_some(strongest))
+        winner.filter(|_| !has_replaced).or((has_replaced || self.is_first()).then_some(strongest))
     }
 
     /// Records a ballot, after which the client uses the primary at `chosen`.
@@ -196,5 +202,6 @@ mod tests {
             assert_eq!(primaries(&[ballot]), "a", "{ballot}");
         }
         assert_eq!(primaries(&["x2 x2 a1"]), "x", "an older primary has stale data");
+        assert_eq!(primaries(&["x2 a1 a1", "x2 x2 a1"]), "ax", "also if it is the current one");
     }
 }
