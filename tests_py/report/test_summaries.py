@@ -278,8 +278,9 @@ def test_every_topology_is_reported_from_its_url(kind, request, start_server, co
     elif kind == "fleet":
         url, primaries = ",".join(start_server().url for _ in range(3)), 3
     else:
-        topology = topologies.shared_cluster() if kind == "cluster" else topologies.shared_sentinels()
-        request.addfinalizer(topology.flush)
+        # A shared one may have the prefixes of other tests, and the report would then only list them.
+        topology = topologies.Cluster(has_replica=True) if kind == "cluster" else topologies.Sentinels()
+        request.addfinalizer(topology.close)
         url, primaries = topology.url, len(topology.primaries)
     for _ in range(2):
         cache = connect(url, staleness=0.2)
