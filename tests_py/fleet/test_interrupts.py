@@ -1,6 +1,7 @@
 """What takes long on servers hears Ctrl-C."""
 
 import signal
+import threading
 import time
 from collections.abc import Callable
 
@@ -17,21 +18,60 @@ class PressedError(Exception):
     """Ctrl-C, or a time limit."""
 
 
+@pytest.fixture
+def interrupt(alarm):
+    """Presses Ctrl-C during a call on the shared servers. Returns the error, and the seconds until it came.
+
+    The servers are paused until then, so the call cannot end first, however fast the machine is.
+    """
+    pressed = []
+
+    def press():
+        pressed.append(time.monotonic())
+        signal.raise_signal(signal.SIGALRM)
+        for server in servers.three():
+            server.go_on()
+
+    def run(call):
+        alarm(PressedError())
+        for server in servers.three():
+            server.stop()
+        timer = threading.Timer(0.3, press)
+        timer.start()
+        try:
+            with pytest.raises(PressedError) as raised:
+                call()
+            return raised.value, time.monotonic() - pressed[-1]
+        finally:
+            timer.join()
+
+    return run
+
+
+def connect(prefix):
+    return Cache.connect([server.url for server in servers.three()], prefix=prefix, timeout=20)
+
+
 @pytest.mark.parametrize(
     "call", [Cache.sync, len, list, lambda cache: cache.clear(1)], ids=["sync", "len", "list", "clear"]
 )
-def test_a_long_call_is_ended(call: Callable[[Cache], object], alarm: Callable[[BaseException], None]) -> None:
-    with Cache.connect([server.url for server in servers.three()], prefix="long:", timeout=20) as cache:
+def test_a_long_call_is_ended(call, interrupt):
+    with connect("long:") as cache:
         cache.put_many({f"key {number}": number for number in range(50_000)}, 1)
-        alarm(PressedError())
-        signal.setitimer(signal.ITIMER_REAL, 0.1)
-        began = time.monotonic()
-        with pytest.raises(PressedError):
-            call(cache)
-        # 0.2 seconds after it was pressed, and some for other tests that run.
-        assert time.monotonic() - began < 0.1 + 0.2 + 0.3
-        # It goes on as before.
+        _, seconds = interrupt(lambda: call(cache))
+        # The limit is 0.2 seconds. The rest is for a busy machine.
+        assert seconds < 0.2 + 0.3
         assert cache.get("key 49999") in {(49_999, 1), (None, -1)}
+
+
+def test_a_save_and_a_restore_are_ended(interrupt, tmp_path):
+    with connect("saved:") as cache, connect("restored:") as other:
+        cache.put_many({f"key {number}": number for number in range(60_000)}, 1)
+        interrupt(lambda: cache.save(tmp_path / "snapshot"))
+        assert list(tmp_path.iterdir()) == []
+        cache.save(tmp_path / "snapshot")
+        error, _ = interrupt(lambda: other.restore(tmp_path / "snapshot"))
+        assert "restored" in error.__notes__[0]
 
 
 def test_a_rest_is_ended(alarm: Callable[[BaseException], None]) -> None:

@@ -1,6 +1,5 @@
 """Snapshots go from servers to nodes in this process and back: the newest wins, lifetimes and removes stay."""
 
-import signal
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -160,29 +159,6 @@ def test_a_damaged_file_changes_nothing(connect: Callable[..., Cache], tmp_path:
     with pytest.raises(SnapshotError):
         other.restore(tmp_path / "snapshot")
     assert len(other) == 0
-
-
-class PressedError(Exception):
-    """Ctrl-C, or a time limit."""
-
-
-@pytest.mark.slow
-def test_ctrl_c_ends_a_save_and_a_restore(
-    connect: Callable[..., Cache], tmp_path: Path, alarm: Callable[[BaseException], None]
-) -> None:
-    cache = connect()
-    cache.put_many({f"key {number}": number for number in range(60_000)}, 1)
-    alarm(PressedError())
-    signal.setitimer(signal.ITIMER_REAL, 0.1)
-    with pytest.raises(PressedError):
-        cache.save(tmp_path / "snapshot")
-    assert list(tmp_path.iterdir()) == []
-    cache.save(tmp_path / "snapshot")
-    other = connect()
-    signal.setitimer(signal.ITIMER_REAL, 0.05)
-    with pytest.raises(PressedError) as raised:
-        other.restore(tmp_path / "snapshot")
-    assert "restored" in raised.value.__notes__[0]
 
 
 def test_a_manual_clock_has_values_end_for_its_own_cache_only(connect: Callable[..., Cache]) -> None:
