@@ -152,6 +152,21 @@ fn client_leaves_a_replaced_primary_although_its_successor_is_down() {
 }
 
 #[test]
+fn retried_remove_also_removes_a_refresh_that_lands_after_its_inspection() {
+    passes_in_full(&[3_002_189]);
+}
+
+#[test]
+fn put_before_the_first_heartbeat_is_dated_by_the_servers() {
+    passes_in_full(&[3_065_890]);
+}
+
+#[test]
+fn read_that_overlaps_the_retry_of_a_clear_returns_no_cleared_value() {
+    passes_in_full(&[3_081_501]);
+}
+
+#[test]
 fn failed_put_removes_no_stored_value() {
     passes_in_full(&[178, 343, 440, 529, 981, 1_275, 2_323]);
 }

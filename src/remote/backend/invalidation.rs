@@ -91,6 +91,11 @@ impl Invalidation {
         matches!(self, Self::PutCurrent { timestamp, .. } if tombstone.get() + 1 < timestamp.get())
     }
 
+    /// Whether the call has no timestamp, so that its tombstone takes that of the record.
+    pub const fn is_undated(self) -> bool {
+        matches!(self, Self::RemoveResult | Self::RemoveOther { .. })
+    }
+
     /// The call's timestamp, or the highest if it has none.
     pub(super) fn timestamp(self) -> Timestamp {
         match self {

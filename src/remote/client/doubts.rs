@@ -61,10 +61,11 @@ impl<B: Backend> Client<B> {
         if journal.has_work() { keys.iter().map(|&key| self.pending_for(key)).collect() } else { Vec::new() }
     }
 
-    /// A key's pending invalidations. The retry of a key's write will also delete its marker.
+    /// A key's pending invalidations. A pending clear covers every key, and the retry of a key's write will also delete its marker.
     fn pending_for(&self, key: Key<'_>) -> Vec<Pending> {
         let journal = &self.backend.shared().journal;
-        if marker::key_of(key.bytes()).is_some_and(|used| !journal.pending_of(used).is_empty()) {
+        if journal.needs_clear() || marker::key_of(key.bytes()).is_some_and(|used| !journal.pending_of(used).is_empty())
+        {
             return vec![Pending { invalidation: Invalidation::REMOVE_ANY, is_replay: false, kept: None }];
         }
         journal.pending_of(key.bytes())
@@ -133,8 +134,8 @@ impl<B: Backend> Client<B> {
     pub(super) fn hide_doubtful(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
         self.apply_pending(&self.pending_of(keys), outcomes);
         for (&key, outcome) in keys.iter().zip(outcomes) {
-            if let Some(why) = header_of(outcome).and_then(|header| self.doubt(key, header)) {
-                *outcome = uncached(Lookup::Miss(why));
+            if header_of(outcome).is_some_and(|header| self.is_quarantined(key, header)) {
+                *outcome = uncached(Lookup::Miss(Miss::ServerDown));
             }
         }
     }
@@ -173,18 +174,8 @@ impl<B: Backend> Client<B> {
     /// Whether reads report this record as a miss until recovery has ended.
     #[cold]
     pub(super) fn is_hidden(&self, key: Key<'_>, header: Header) -> bool {
-        let shared = self.backend.shared();
-        shared.journal.needs_clear()
-            || self.is_covered(&self.pending_for(key), header)
-            || is_expendable(key, header) && self.doubt(key, header).is_some()
-    }
-
-    /// Why a record must count as a miss, if it may be stale.
-    fn doubt(&self, key: Key<'_>, header: Header) -> Option<Miss> {
-        if self.backend.shared().journal.needs_clear() {
-            return Some(Miss::Removed);
-        }
-        self.is_quarantined(key, header).then_some(Miss::ServerDown)
+        self.is_covered(&self.pending_for(key), header)
+            || is_expendable(key, header) && self.is_quarantined(key, header)
     }
 
     fn is_quarantined(&self, key: Key<'_>, header: Header) -> bool {

@@ -36,6 +36,7 @@ impl<B: Backend> Client<B> {
         tags: &[u8],
         quorum: Option<Quorum>,
     ) -> Result<Written, Error> {
+        let put = if self.is_by_own_clock(&put) { Box::pin(self.dated_by_servers(&[put])).await[0] } else { put };
         let outcome = self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?;
         if outcome.newest {
             return Ok((Attempt::of(&put, outcome), None));
@@ -51,6 +52,10 @@ impl<B: Backend> Client<B> {
         puts: &[Write<'_>],
         quorum: Option<Quorum>,
     ) -> Vec<Result<Written, Error>> {
+        let puts = match puts.iter().any(|put| self.is_by_own_clock(put)) {
+            true => &Box::pin(self.dated_by_servers(puts)).await,
+            false => puts,
+        };
         let mut packed = Vec::with_capacity(puts.len());
         let failed = puts.iter().try_for_each(|&put| codec.pack(put).map(|one| packed.push(one))).err();
         let writes: Vec<_> = packed.iter().map(Packed::write).collect();
@@ -65,6 +70,22 @@ impl<B: Backend> Client<B> {
         all
     }
 
+    /// Whether a put was dated before a server told its time. If this process's clock is slow, an earlier write would win.
+    fn is_by_own_clock(&self, put: &Write<'_>) -> bool {
+        put.by_clock && !self.backend.shared().clock.is_plausible(put.version.timestamp, self.backend.now_us())
+    }
+
+    /// These puts, with the clock's timestamps taken again after a heartbeat.
+    async fn dated_by_servers<'a>(&self, puts: &[Write<'a>]) -> Vec<Write<'a>> {
+        // The write reports an error itself.
+        let _ = self.backend.ready().await;
+        puts.iter().map(|&put| if put.by_clock { self.dated_now(put) } else { put }).collect()
+    }
+
+    fn dated_now<'a>(&self, put: Write<'a>) -> Write<'a> {
+        Write { version: Version { timestamp: self.backend.stamp(), ..put.version }, ..put }
+    }
+
     /// Finds out why a put was rejected, and repeats it if that was clock skew: see [`retry_after_skew`].
     async fn retry_put(
         &self,
@@ -76,7 +97,7 @@ impl<B: Backend> Client<B> {
     ) -> Result<Written, Error> {
         let why = |tried: Attempt| async move { Ok(self.why_refused(put.key, tried.timestamp, tried.by_clock).await) };
         let again = || async move {
-            let put = Write { version: Version { timestamp: self.backend.stamp(), ..put.version }, ..put };
+            let put = self.dated_now(put);
             Ok(Attempt::of(&put, self.write_one(codec.pack_with(put, tags)?.write(), quorum).await?))
         };
         retry_after_skew(Attempt::of(&put, rejected), put.only, why, again).await

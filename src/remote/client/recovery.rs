@@ -232,6 +232,14 @@ impl<B: Backend> Client<B> {
                     }
                     // A value has arrived since the inspection. The next round judges it.
                     Ok(WriteOutcome { newest: false, .. }) if only_cancels => {}
+                    // The same for a call without a timestamp. A stored value is newer than the call, but a result may be from
+                    // a refresh that began before it.
+                    Ok(WriteOutcome { newest: false, was_live: true, .. }) if pending.invalidation.is_undated() => {
+                        if pending.invalidation != Invalidation::RemoveResult {
+                            self.retry_later(write.key, Invalidation::RemoveResult, None);
+                            done.push((write.key, pending, tombstone));
+                        }
+                    }
                     Ok(_) | Err(Error::Quorum { reached: 1.., .. }) if only_cancels => {
                         done.push((write.key, pending, None))
                     }
