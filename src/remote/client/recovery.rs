@@ -255,11 +255,15 @@ impl<B: Backend> Client<B> {
         for (key, pending, tombstone) in done {
             journal.repeated(key.bytes(), pending, tombstone, losses, backend.now_us());
         }
-        let (keys, batch): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
-        if keys.is_empty() {
-            return;
+        if !rejected.is_empty() {
+            self.judge_rejected_puts(rejected).await;
         }
-        // A put that lost to a newer write is done in the next round. One that the servers do not take removes the older value.
+    }
+
+    /// A put that lost to a newer write is done in the next round. One that the servers do not take removes the older value.
+    async fn judge_rejected_puts(&self, rejected: Vec<(Key<'_>, &Pending)>) {
+        let (backend, journal) = (&self.backend, &self.backend.shared().journal);
+        let (keys, batch): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
         for ((key, pending), replicas) in keys.iter().zip(batch).zip(backend.inspect(&keys).await) {
             if Replica::newest(&replicas).is_none_or(|held| pending.overwrite_of(held, backend.last_clear()).is_some())
             {
