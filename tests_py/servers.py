@@ -57,6 +57,12 @@ def _client_limit(executable: str) -> tuple[str, ...]:
     return () if b" v=6." in version else ("--maxmemory-clients", "600mb")
 
 
+def listens(path: object) -> bool:
+    """Whether a Unix socket accepts connections. Its file exists earlier, from `bind` on."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0
+
+
 class Server:
     """A server process that runs until `kill`, or until this process ends."""
 
@@ -86,14 +92,10 @@ class Server:
         command = [self.executable, *own, *loopback, *advised, *self.options]
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         began = time.monotonic()
-        while not self._listens():
+        while not listens(self.socket):
             assert self.process.poll() is None, "the server ends at once"
             assert time.monotonic() - began < 30, "the server does not listen"
             time.sleep(0.005)
-
-    def _listens(self) -> bool:
-        with socket.socket(socket.AF_UNIX) as line:
-            return line.connect_ex(self.socket) == 0
 
     def kill(self) -> None:
         """Kills it; its memory is lost."""

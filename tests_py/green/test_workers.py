@@ -13,6 +13,7 @@ import pytest
 
 import outside
 from distributed_consistent_cache import Cache
+from servers import listens
 from topologies import poll
 
 from .test_greenlets import server  # noqa: F401 - a fixture
@@ -40,7 +41,7 @@ def test_gunicorn_site_computes_a_page_once_for_concurrent_requests(server, prel
     client = httpx.Client(transport=httpx.HTTPTransport(uds=str(socket)), timeout=90)
     options = ["-k", "gevent", "--bind", f"unix:{socket}", "--no-control-socket", *preload]
     with running(server.url, "gunicorn", *options, "apps:site"), client, ThreadPoolExecutor(CALLERS) as pool:
-        poll(socket.exists, "gunicorn listens")
+        poll(lambda: listens(socket), "gunicorn listens")
         pages = {(page.status_code, page.text) for page in pool.map(client.get, ["http://site/"] * CALLERS)}
     assert [(status, text.split()[0]) for status, text in pages] == [(200, "computed")]
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import socket
 import sqlite3
 import subprocess
 import sys
@@ -15,6 +14,7 @@ import pytest
 
 import outside
 from helpers import wait_until
+from servers import listens
 
 from .builds import MARKS, NEW, OLD, environment
 
@@ -39,7 +39,7 @@ class Gunicorn:
         self.requests = 0
 
     def wait_until_ready(self):
-        wait_until(lambda: _listens(self._path), seconds=90)
+        wait_until(lambda: listens(self._path), seconds=90)
         client = httpx.Client(transport=self._transport, timeout=90)
         assert Path(client.get("http://site/build").json()["file"]).is_relative_to(self.build)
 
@@ -52,12 +52,6 @@ class Gunicorn:
         self._process.terminate()
         self._process.wait()
         self._transport.close()
-
-
-def _listens(path):
-    # httpx leaks the socket of a refused connection.
-    with socket.socket(socket.AF_UNIX) as probe:
-        return probe.connect_ex(str(path)) == 0
 
 
 class Balancer(httpx.BaseTransport):

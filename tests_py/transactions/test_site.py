@@ -42,7 +42,7 @@ def serving(backend, database_port):
             client = httpx.Client(transport=transport, base_url="http://site", headers=headers, timeout=90)
             return stack.enter_context(client)
 
-        wait_until(socket.exists, seconds=90)
+        wait_until(lambda: servers.listens(socket), seconds=90)
         client, seen = visitor(), set()
         with ThreadPoolExecutor(WORKERS) as pool:
             wait_until(
