@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::backend::leases::{LeaseRequest, Leased};
 use super::backend::{
-    Backend, Fetch, Problem, ReadOutcome, Reads, Repaired, Replica, Roster, ServerState, Shared, Unsettled,
-    WriteOptions, WriteOutcome,
+    Backend, Fetch, ReadOutcome, Reads, Repaired, Replica, Roster, ServerState, Shared, Unsettled, WriteOptions,
+    WriteOutcome,
 };
 use super::deployment::Deployment;
 use super::fleet::Fleet;
@@ -219,18 +219,9 @@ impl Backend for Selection {
             return error;
         }
         let roster = self.roster();
-        let mut all: Vec<_> = roster.servers.iter().map(|server| self.status(&roster, server)).collect();
-        let is_unreached = |of: &ServerStatus| of.problem.as_ref().is_some_and(Problem::is_announced_address);
-        if all.iter().any(is_unreached) {
-            all.retain(|server| !server.is_up());
-        } else if all.iter().any(|server| server.state > State::Unheard)
-            || !all.iter().any(ServerStatus::is_misconfigured)
-        {
-            let refused = all.iter().find_map(ServerStatus::refused_login);
-            return refused.map_or(error, |why| Error::Unreachable { why: format!("{why}; {NOT_WRITTEN}") });
-        }
-        let causes: Vec<_> = all.iter().map(|server| format!("{}: {}", server.address, server.trouble())).collect();
-        Error::Unreachable { why: format!("{}; {NOT_WRITTEN}", causes.join("; ")) }
+        let causes: Vec<_> = roster.servers.iter().filter_map(|server| self.status(&roster, server).cause()).collect();
+        let causes = if causes.is_empty() { "the key's server did not answer".to_owned() } else { causes.join("; ") };
+        Error::Unreachable { why: format!("{causes}; {NOT_WRITTEN}") }
     }
 
     async fn ready(&self) -> Result<(), Error> {

@@ -57,9 +57,11 @@ impl ServerStatus {
         down.into_iter().chain(health.and_then(|health| health.refused.as_ref())).map(|error| &**error)
     }
 
-    /// Its address and its error, if it has recently refused a login.
-    pub(super) fn refused_login(&self) -> Option<String> {
-        self.errors().find(|error| error.kind.is_authentication()).map(|error| format!("{}: {error}", self.address))
+    /// Its address and why a call to it fails, if that is known. It may refuse logins while older connections still work.
+    pub(super) fn cause(&self) -> Option<String> {
+        let refused_login = || self.errors().find(|error| error.kind.is_authentication()).map(ServerError::to_string);
+        let why = Some(self.trouble()).filter(|trouble| !trouble.is_empty()).or_else(refused_login)?;
+        Some(format!("{}: {why}", self.address))
     }
 
     /// Whether it answers but cannot be used until an operator acts.

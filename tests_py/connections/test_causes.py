@@ -1,4 +1,4 @@
-"""Errors name their cause: a proxy without RESP3, or a wrong password."""
+"""Errors name their cause: a dead server, a proxy without RESP3, or a wrong password."""
 
 import asyncio
 
@@ -13,6 +13,28 @@ from helpers import wait_until
 pytestmark = outside.needs("server")
 
 WRONG = "the user or the password is wrong"
+
+
+@pytest.mark.parametrize("size", [1, 2], ids=["single", "fleet"])
+def test_a_write_to_dead_servers_names_them_and_says_that_it_may_be_retried(start_server, connect, size):
+    servers = [start_server() for _ in range(size)]
+    cache = connect(" ".join(server.url for server in servers))
+    for server in servers:
+        server.kill()
+    wait_until(lambda: all(server.state == "down" for server in cache.servers()))
+    for write in (
+        lambda: cache.set("row", 1),
+        lambda: cache.delete("row"),
+        lambda: cache.put_many({"row": 1}),
+        lambda: cache.remove_many(["row"]),
+        lambda: cache.clear_tag("tag"),
+        cache.clear,
+    ):
+        with pytest.raises(NoLiveNodeError, match="may be retried in the background") as raised:
+            write()
+        assert all(server.socket in str(raised.value) for server in servers)
+    for server in servers:
+        server.start()
 
 
 @pytest.mark.parametrize(

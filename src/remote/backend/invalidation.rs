@@ -92,7 +92,7 @@ impl Invalidation {
     }
 
     /// Whether the call has no timestamp, so that its tombstone takes that of the record.
-    pub const fn is_undated(self) -> bool {
+    pub(in crate::remote) const fn is_undated(self) -> bool {
         matches!(self, Self::RemoveResult | Self::RemoveOther { .. })
     }
 

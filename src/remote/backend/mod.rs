@@ -99,7 +99,7 @@ pub trait Backend {
         None
     }
 
-    /// Names the cause of a failed write if an operator must fix it, such as a wrong password.
+    /// Adds to [`Error::NoLiveNode`] which servers are unusable and why, and that the write may be retried.
     fn with_cause(&self, error: Error) -> Error {
         error
     }

@@ -104,7 +104,7 @@ impl<B: Backend> Client<B> {
     ) -> Vec<Result<Outcome, Error>> {
         match results {
             Ok(all) => writes.iter().zip(all).map(|(write, written)| self.count_write(write, written)).collect(),
-            Err(error) => writes.iter().map(|_| Err(error.clone())).collect(),
+            Err(error) => vec![Err(self.backend.with_cause(error)); writes.len()],
         }
     }
 }

@@ -120,7 +120,7 @@ impl<B: Backend> Client<B> {
             journal.request_clear(began_us);
             self.backend.shared().flush_near();
         }
-        result
+        result.map_err(|error| self.backend.with_cause(error))
     }
 
     /// Brings all reachable replicas in sync now.
