@@ -4,6 +4,7 @@ import contextlib
 import getpass
 import importlib
 import pickle
+import socket
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -65,10 +66,16 @@ def glide_settings(glide: Any, server: loopback.Server) -> Any:
 def pylibmc(stack: contextlib.ExitStack) -> Client:
     """Start memcached on a Unix socket, and return the calls of a pool of clients."""
     module: Any = importlib.import_module("pylibmc")
-    socket = stack.enter_context(new_folder()) / "memcached"
-    stack.enter_context(loopback.process("memcached", "-s", str(socket), "-u", getpass.getuser(), "-m", "64"))
-    assert loopback.eventually(socket.exists), "memcached did not start"
-    pool = module.ThreadMappedPool(module.Client([str(socket)], binary=True))
+    path = str(stack.enter_context(new_folder()) / "memcached")
+    stack.enter_context(loopback.process("memcached", "-s", path, "-u", getpass.getuser(), "-m", "64"))
+
+    def listens() -> bool:
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.settimeout(1)
+            return probe.connect_ex(path) == 0
+
+    assert loopback.eventually(listens), "memcached did not start"
+    pool = module.ThreadMappedPool(module.Client([path], binary=True))
 
     def get(key: str) -> object:
         with pool.reserve() as client:
