@@ -58,9 +58,13 @@ def own_site(name):
 
 
 def catch_up(*workers):
-    """Wait until these workers know of each other's earlier writes, clears included."""
+    """Wait until these workers know of each other's earlier writes, clears included.
+
+    After a clear, a near cache may hold a miss for a namespace's generation key. The write to `admins` creates those keys
+    again, so that a later write to the namespace can be read at once.
+    """
     for writer, reader in itertools.permutations(workers):
-        for client in ("cache", "backend.cache"):
+        for client in ("cache", "admins", "backend.cache"):
             key = new_key()
             reader(f"{client}.get(key)", key=key)
             writer(f"{client}.set(key, 1)", key=key)
