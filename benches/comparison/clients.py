@@ -22,7 +22,7 @@ class Client(NamedTuple):
     put: Callable[[str], object]
 
 
-def connect(url: str, **options: Any) -> Cache[Any]:
+def connect(url: str | list[str], **options: Any) -> Cache[Any]:
     """Connect with a signing key, as the framework backends do over TCP. A busy machine must not cause timeouts."""
     return Cache.connect(url, signing_key=SIGNING_KEY, timeout=20, **options)
 

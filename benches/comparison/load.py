@@ -42,7 +42,7 @@ def rows(setup: Setup) -> Rows:
 def _filled_server(count: int) -> Iterator[loopback.Server]:
     with new_server() as server:
         with Cache.connect(unix_url(server), near=None, timeout=20) as cache:
-            cache.put_many(dict.fromkeys(names(count), RECORD), 1)
+            cache.put_many(dict.fromkeys(names(count), RECORD))
         clients.fill_redis_py(server, names(count))
         yield server
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from distributed_consistent_cache import Cache
 from distributed_consistent_cache._cli import loopback
 
 from . import django_backends
@@ -42,6 +43,17 @@ DJANGO_CALLS: Final[dict[str, tuple[int, Callable[[Any, list[str]], object], int
     "`delete_many` of 50": (50, lambda cache, keys: cache.delete_many(keys), 1),
     "`get_or_set`, a miss": (0, lambda cache, _: cache.get_or_set(*new_keys(1), RECORD.copy), 2),
 }
+# Each call gets the key of a counter.
+FLEET_CALLS: Final[dict[str, Callable[[Cache[Any], str], object]]] = {
+    "`get`, a hit": lambda cache, key: cache.get_value(key),
+    "`get`, a miss": lambda cache, _: cache.get_value(*new_keys(1)),
+    "`set`": lambda cache, key: cache.set(key, RECORD),
+    "`delete`": lambda cache, key: cache.delete(key),
+    "`touch`": lambda cache, key: cache.touch(key, 300),
+    "`incr`": lambda cache, key: cache.incr(key),
+    "`add`": lambda cache, _: cache.add(new_keys(1)[0], RECORD),
+    "`get_or_compute`, a miss": lambda cache, _: cache.get_or_compute(new_keys(1)[0], RECORD.copy, ttl=300),
+}
 
 
 def rows(setup: Setup) -> Rows:
@@ -54,6 +66,7 @@ def rows(setup: Setup) -> Rows:
         yield Row(f"round trips: Django {name}", sides, Target(count_max), rounds=1)
     yield Row("round trips: memoized miss", partial(_fill, server, 0), Target(2), rounds=1)
     yield Row("round trips: memoized miss, three new tags", partial(_fill, server, 3), Target(3), rounds=1)
+    yield Experiment("round trips: fleet", _fleet)
     if setup.installed("gevent"):
         yield Experiment(f"round trips: {GREENLETS} greenlets get a key each", partial(_greenlets, server))
     yield Row(f"commands per second: idle client, {IDLE_KEYS:,} keys", _idle, rounds=1)
@@ -94,6 +107,20 @@ def _fill(server: loopback.Server, tags: int) -> Iterator[Sides]:
             return SHORT
 
         yield {THIS: _count(lambda: partial(report, *new_keys(1)))}
+
+
+def _fleet() -> Iterator[Result]:
+    def prepare(call: Callable[[Cache[Any], str], object]) -> Callable[[], object]:
+        [key] = new_keys(1)
+        cache.incr(key)
+        return partial(call, cache, key)
+
+    with contextlib.ExitStack() as stack:
+        urls = [stack.enter_context(_distant(stack.enter_context(new_server()))) for _ in range(3)]
+        cache = stack.enter_context(connect(urls, near=None))
+        cache.sync()
+        for name, call in FLEET_CALLS.items():
+            yield figure(name, _count(partial(prepare, call))())
 
 
 @contextlib.contextmanager
