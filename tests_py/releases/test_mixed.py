@@ -60,8 +60,8 @@ def own_site(name):
 def catch_up(*workers):
     """Wait until these workers know of each other's earlier writes, clears included.
 
-    After a clear, a near cache may hold a miss for a namespace's generation key. The write to `admins` creates those keys
-    again, so that a later write to the namespace can be read at once.
+    After a clear, a near cache may hold a miss for a namespace's generation key. The write to `admins` creates those
+    keys again, so that a later write to the namespace can be read at once.
     """
     for writer, reader in itertools.permutations(workers):
         for client in ("cache", "admins", "backend.cache"):
