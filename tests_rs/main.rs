@@ -30,6 +30,7 @@ mod fleet_servers;
 mod gauges;
 mod lattice;
 mod layers;
+mod lock_waits;
 mod metadata_overflow;
 #[cfg(feature = "monitor")]
 mod monitor_http;

@@ -282,6 +282,17 @@ def test_waiting_for_a_node_is_counted(run_threads: RunThreads) -> None:
     assert cache.stats().lock_waits > 0
 
 
+def test_parallel_scans_of_an_idle_cache_count_no_waits(tmp_path) -> None:
+    with Cache(2, 2, "16MiB", gossip_interval=None) as cache:
+        # Enough keys for a scan to use all cores.
+        cache.put_many((f"key:{number}", number) for number in range(50_000))
+        before = cache.stats().lock_waits
+        for _ in range(5):
+            assert len(list(cache)) == cache.gauges().keys == 50_000
+            cache.save(tmp_path / "snapshot")
+        assert cache.stats().lock_waits == before
+
+
 def test_it_converts_to_plain_types_and_prints_within_80_columns() -> None:
     cache = Cache(5, 3, "64KiB", gossip_interval=None)
     for number in range(3000):

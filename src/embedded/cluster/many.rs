@@ -47,7 +47,7 @@ impl<R: Runtime> Cluster<R> {
         let mut unsettled = Vec::new();
         let (chains, next) = self.chains(keys, &mut unsettled);
         for chain in chains {
-            let visited = self.runtime().visit(chain.owner, wait, &mut |node| {
+            let visited = self.runtime().read_batch(chain.owner, wait, &mut |node| {
                 for at in links(chain.head, &next) {
                     match node.get(keys[at], true, &mut |read, value| visit(at, read, value)) {
                         Read { known: Known::Live(version), synced: true }

@@ -68,6 +68,20 @@ impl Embedded {
     fn cell(&self, to: Peer) -> Result<&NodeCell, Unread> {
         self.places.get(usize::from(to.node)).and_then(OnceLock::get).map(|place| &**place).ok_or(Unread::Down)
     }
+
+    /// Runs `look` on a locked node, at the current time.
+    #[inline]
+    fn run_on(
+        &self,
+        mut held: MutexGuard<'_, Option<Node>>,
+        to: Peer,
+        look: &mut dyn FnMut(&mut Node),
+    ) -> Result<(), Unread> {
+        let node = addressed(&mut held, to)?;
+        node.tell_time(self.told_ms.load(Ordering::Relaxed));
+        look(node);
+        Ok(())
+    }
 }
 
 impl NodeCell {
@@ -158,11 +172,16 @@ impl Runtime for Embedded {
     }
 
     fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
-        let mut held = self.cell(to)?.hold(wait)?;
-        let node = addressed(&mut held, to)?;
-        node.tell_time(self.told_ms.load(Ordering::Relaxed));
-        look(node);
-        Ok(())
+        let node = &self.cell(to)?.node;
+        let held = match wait {
+            Wait::Never => node.try_lock().ok_or(Unread::Busy)?,
+            Wait::Blocking => node.lock(),
+        };
+        self.run_on(held, to, look)
+    }
+
+    fn read_batch(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
+        self.run_on(self.cell(to)?.hold(wait)?, to, look)
     }
 
     fn now_ms(&self) -> u64 {

@@ -77,6 +77,14 @@ pub trait Runtime: Send + Sync {
     /// [`Unread`] when `look` was not called.
     fn visit(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread>;
 
+    /// [`Runtime::visit`] for a caller's batch of reads: a wait counts in [`Runtime::waits`], as that of a single read does.
+    ///
+    /// # Errors
+    /// [`Unread`] when `look` was not called.
+    fn read_batch(&self, to: Peer, wait: Wait, look: &mut dyn FnMut(&mut Node)) -> Result<(), Unread> {
+        self.visit(to, wait, look)
+    }
+
     /// Starts a new, empty incarnation of a node. The node's previous data is discarded.
     fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation;
 
@@ -98,7 +106,8 @@ pub trait Runtime: Send + Sync {
     /// Visits the lock of each node.
     fn locks(&self, _each: &mut dyn FnMut(&RawLock)) {}
 
-    /// How often a message waited for a busy node. Calls of `visit` are not counted.
+    /// How often a message waited for a busy node. Calls of `visit` are not counted: the threads of a scan wait for each
+    /// other, so monitoring would report its own contention.
     fn waits(&self, _node: NodeId) -> u64 {
         0
     }
