@@ -19,7 +19,9 @@ use distributed_consistent_cache::remote::protocol::slot::SLOTS;
 use distributed_consistent_cache::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
 use distributed_consistent_cache::simulation::servers::direct::Direct;
 use distributed_consistent_cache::store::RejectReason;
+use distributed_consistent_cache::store::guarded_set::{Deletion, Verdict, put_after_misses};
 use distributed_consistent_cache::system::block_on::block_on;
+use distributed_consistent_cache::values::ValueCodec;
 use distributed_consistent_cache::wire::ServerError;
 
 use crate::fleet::{at, key};
@@ -251,4 +253,34 @@ fn quarantine_covers_a_version_number_that_was_written_just_after_a_clear() {
     assert!(has(&client, "key"));
     servers.restart(0, |_| {});
     assert!(has_after_a_quarantine(&client, "key"));
+}
+
+/// The verdict of a guarded set whose key was deleted since its miss. The delete fails, and is retried after a refill.
+fn set_after_a_failed_delete_and_a_refill(is_refilled_by_deleter: bool) -> Verdict {
+    let servers = Direct::new(1);
+    let (deleter, reader) = (connect(&servers), connect(&servers));
+    let missed = reader.backend.stamp();
+    block_on(servers.sleep(10));
+    fail(&deleter, async {
+        deleter.record_deletes(&[key("key")], &[Deletion::Invalidation]).await?;
+        deleter.remove_by_clock(key("key"), None).await
+    });
+    block_on(servers.sleep(100));
+    block_on(deleter.backend.heartbeat());
+    block_on(put(if is_refilled_by_deleter { &deleter } else { &reader }, "key")).expect("stored");
+    tick(&deleter);
+    assert!(has(&reader, "key") && !deleter.backend.shared().journal.has_work());
+    let set = Write::put(key("key"), missed, Value::new(b"old").expect("valid")).by_clock(true);
+    let codec = ValueCodec::new(&distributed_consistent_cache::Config::new(1, None).expect("valid"));
+    block_on(put_after_misses(&reader, &codec, &[set])).expect("answered")[0]
+}
+
+#[test]
+fn guarded_set_loses_to_a_failed_delete_whose_key_another_client_refilled_before_the_retry() {
+    assert_eq!(set_after_a_failed_delete_and_a_refill(false), Verdict::Lost);
+}
+
+#[test]
+fn guarded_set_loses_to_a_failed_delete_whose_key_the_deleter_refilled_before_the_retry() {
+    assert_eq!(set_after_a_failed_delete_and_a_refill(true), Verdict::Lost);
 }

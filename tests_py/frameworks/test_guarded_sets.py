@@ -22,9 +22,10 @@ from django.core.exceptions import ImproperlyConfigured
 import outside
 import servers
 import topologies
-from distributed_consistent_cache import AsyncCache, Cache
+from distributed_consistent_cache import AsyncCache, Cache, CacheError
 from distributed_consistent_cache.contrib import cachelib
 from distributed_consistent_cache.contrib.django import Cache as Backend
+from faults.proxy import Proxy
 from helpers import wait_until
 
 NUMBERS = itertools.count()
@@ -326,6 +327,26 @@ def test_delete_that_is_retried_after_an_outage_still_counts():
         wait_until(lambda: site.request().set("key", "new"))
         assert (slow.set("key", "old"), slow.get("key")) == (False, "new")
     server.kill()
+
+
+@ON_SERVERS
+def test_retried_delete_counts_although_its_key_was_filled_before_the_retry(server):
+    options = {"prefix": f"guarded{next(NUMBERS)}:", "guard_sets": True, "decode": "plain", "timeout": 20}
+    with (
+        Proxy(str(server.socket)) as proxy,
+        Cache.connect(server.url, **options) as cache,
+        Cache.connect(f"redis://127.0.0.1:{proxy.port}", **options) as deleter,
+    ):
+        assert (cache.get_value("key"), deleter.set("another", 1)) == (None, True)
+        proxy.cut()
+        with pytest.raises(CacheError):
+            in_thread(lambda: deleter.delete("key"))
+        # A retry also removes a value that is newer by less than the uncertainty of the clocks.
+        time.sleep(0.5)
+        assert in_thread(lambda: cache.set("key", "new"))
+        proxy.heal()
+        wait_until(lambda: deleter.stats().journal["pending"] == 0)
+        assert (cache.set("key", "old"), cache.get_value("key")) == (False, "new")
 
 
 def test_tasks_do_not_share_their_misses():

@@ -96,6 +96,14 @@ impl Invalidation {
         matches!(self, Self::RemoveResult | Self::RemoveOther { .. })
     }
 
+    /// The timestamp of a remove. `None` for any other call.
+    pub(in crate::remote) const fn deleted_at(self) -> Option<Timestamp> {
+        match self {
+            Self::Remove(timestamp) | Self::RemoveCurrent { timestamp, .. } => Some(timestamp),
+            _ => None,
+        }
+    }
+
     /// The call's timestamp, or the highest if it has none.
     pub(super) fn timestamp(self) -> Timestamp {
         match self {
@@ -107,7 +115,7 @@ impl Invalidation {
 
     /// Whether this acknowledged write has replaced whatever a failed call wanted to remove. It has not if it began before that
     /// call, as a slow fill does.
-    pub(super) fn replaces(self, failed: Self) -> bool {
+    pub(in crate::remote) fn replaces(self, failed: Self) -> bool {
         match (self, failed) {
             (
                 Self::Put(own, _) | Self::Remove(own),

@@ -8,10 +8,13 @@ use crate::model::error::Error;
 use crate::model::key::Key;
 use crate::model::version::{Kind, Timestamp, Version};
 use crate::model::write::Write;
+use crate::remote::backend::invalidation::Invalidation;
 use crate::remote::backend::{Backend, WriteOptions};
 use crate::remote::protocol::slot::tag_for;
 use crate::store::Outcome;
-use crate::store::guarded_set::{Deletion, Guarding, Versions, is_recent, record_name, record_writes};
+use crate::store::guarded_set::{
+    Deletion, Guarding, Versions, is_delete_record, is_recent, record_name, record_writes,
+};
 
 impl<B: Backend> Guarding for Client<B> {
     fn clock(&self) -> Timestamp {
@@ -85,18 +88,31 @@ impl<B: Backend> Client<B> {
         self.write_many(&record_writes(&names, self.backend.stamp())?, &WriteOptions::default()).await.map(drop)
     }
 
-    /// Writes the delete records for removes that are retried or replayed, if this client has recorded any delete.
-    pub(super) async fn repeat_records(&self, removes: &[Write<'_>]) {
-        if !self.records_deletes.load(Ordering::Relaxed) {
-            return;
-        }
-        let (now, mut recent) = (self.backend.stamp(), Vec::new());
-        for remove in removes.iter().filter(|remove| is_recent(remove.version.timestamp, now)) {
-            recent.push(([self.record_key(remove.key, Deletion::Invalidation)], remove.version.timestamp));
-        }
-        let writes: Vec<_> = recent.iter().flat_map(|(name, at)| record_writes(name, *at)).flatten().collect();
+    /// Writes the delete records for removes that are retried or replayed.
+    pub(super) async fn repeat_records(&self, deletes: &[(Key<'_>, Timestamp)]) {
+        let records: Vec<_> =
+            deletes.iter().filter_map(|&(key, at)| Some(([self.record_to_repeat(key, at)?], at))).collect();
+        let writes: Vec<_> = records.iter().flat_map(|(name, at)| record_writes(name, *at)).flatten().collect();
         if !writes.is_empty() {
             self.backend.write_many(&writes, &WriteOptions::default()).await;
         }
+    }
+
+    /// Retries the delete record of a failed remove that is no longer retried itself, because `write` has replaced it.
+    pub(super) fn retry_records_of_replaced(&self, key: Key<'_>, write: Invalidation) {
+        let failed = self.backend.shared().journal.pending_of(key.bytes()).into_iter().map(|of| of.invalidation);
+        for at in failed.filter(|&failed| write.replaces(failed)).filter_map(Invalidation::deleted_at) {
+            if let Some(name) = self.record_to_repeat(key, at) {
+                self.retry_later(Key::stored(&name), Invalidation::Remove(at), None);
+            }
+        }
+    }
+
+    /// The name of the record for a remove at this time. `None` if this client has recorded no delete, or no set can need it.
+    fn record_to_repeat(&self, key: Key<'_>, at: Timestamp) -> Option<Vec<u8>> {
+        let is_needed = self.records_deletes.load(Ordering::Relaxed)
+            && !is_delete_record(key.bytes())
+            && is_recent(at, self.backend.stamp());
+        is_needed.then(|| self.record_key(key, Deletion::Invalidation))
     }
 }

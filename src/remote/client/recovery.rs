@@ -104,6 +104,9 @@ impl<B: Backend> Client<B> {
                 let any = Invalidation::REMOVE_ANY;
                 self.retry_later(Key::stored(&self.backend.key_marker(write.key)), any, None);
             }
+            if journal.has_work() {
+                self.retry_records_of_replaced(write.key, invalidation);
+            }
             journal.acknowledged(write.key.bytes(), invalidation, kept(), losses, self.backend.now_us());
         }
     }
@@ -127,7 +130,7 @@ impl<B: Backend> Client<B> {
         writes::written_ms(self.backend.now_ms(), self.backend.last_clear(), &WriteOptions::default())
     }
 
-    fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: Kept) {
+    pub(super) fn retry_later(&self, key: Key<'_>, invalidation: Invalidation, kept: Kept) {
         let shared = self.backend.shared();
         if shared.journal.failed(key.bytes(), invalidation, kept) {
             log::warn!(
@@ -213,13 +216,14 @@ impl<B: Backend> Client<B> {
         let is_reachable = |key: &Key<'_>| !failing.contains(backend.first_owner(*key));
         let used: Vec<_> =
             keys.iter().copied().filter(|key| !key.bytes().starts_with(marker::TAG)).filter(is_reachable).collect();
+        // A refilled key needs no tombstone, but a set that missed before the delete must still lose to it.
+        let refilled = done.iter().filter_map(|&(key, pending, _)| Some((key, pending.invalidation.deleted_at()?)));
+        let removed = removes.iter().map(|(remove, _)| (remove.key, remove.version.timestamp));
+        self.repeat_records(&refilled.chain(removed).collect::<Vec<_>>()).await;
         for (all, since_ms) in [(removes, None), (puts, Some(since_ms))] {
             let (writes, batch): (Vec<_>, Vec<_>) = all.into_iter().unzip();
             if writes.is_empty() {
                 continue;
-            }
-            if since_ms.is_none() {
-                self.repeat_records(&writes).await;
             }
             let results = backend.write_many(&writes, &WriteOptions { since_ms, ..WriteOptions::default() }).await;
             for ((write, pending), result) in writes.iter().zip(batch).zip(results) {
