@@ -88,7 +88,9 @@ def test_callers_that_waited_for_a_failing_source_do_not_each_call_it(cache, sty
         wait_until(lambda: cache.stats().compute_waits >= 7)
         raise OSError("the database is down")
 
-    def call(_):
+    def call(number):
+        # Of callers that start together, the leader too may wait: for a lease that a follower has taken.
+        wait_until(lambda: number == 0 or calls)
         with pytest.raises(OSError, match="the database is down"):
             style.run(style.of(cache).get_or_compute("row", style.function(load), ttl=60))
 
