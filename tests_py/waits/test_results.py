@@ -7,19 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from distributed_consistent_cache import Cache
-from distributed_consistent_cache._compute import computation
-from distributed_consistent_cache._compute.singleflight import singleflight_of
+from distributed_consistent_cache._compute.singleflight import SingleFlight, singleflight_of
 from helpers import wait_until
 
 from .callers import GUARD_SECONDS, start, wait_for_waiters
 
 ROWS = ["a", "b"]
 
-
-@pytest.fixture(autouse=True)
-def _only_the_leader_wakes_waiters(limits, monkeypatch):
-    """A waiter that wakes by itself while the leader completes misses the outcome, and queues for another one."""
-    monkeypatch.setattr(computation, "_LEADER_CHECK_SECONDS", 3600.0)
+pytestmark = pytest.mark.usefixtures("limits")
 
 
 def concurrently(style, make, ttl=60):
@@ -105,3 +100,26 @@ def test_picklable_result_that_is_not_stored_is_copied_for_each_waiter(style, ma
     wait_until(lambda: cache.stats().computed == 1)
     assert [result() for result in (first, *(start(request) for _ in range(3)))] == [ROWS] * 4
     assert cache.stats().computed == 2
+
+
+def test_waiter_that_is_awake_when_its_leader_fails_again_gets_the_exception(style, monkeypatch):
+    cache, calls, join = Cache(nodes=1), [], SingleFlight.join
+    is_awake = threading.Event()
+
+    def join_after_the_failure(self, key, waiter):
+        if len(calls) == 2 and not is_awake.is_set():
+            is_awake.set()
+            wait_until(lambda: waiter.outcome is not None)
+        return join(self, key, waiter)
+
+    def factory():
+        calls.append(1)
+        wait_for_waiters([cache], 2)
+        assert len(calls) == 1 or is_awake.wait(GUARD_SECONDS)
+        raise OSError("the database is down")
+
+    monkeypatch.setattr(SingleFlight, "join", join_after_the_failure)
+    for result in [start(lambda: style.run(style.of(cache).get_or_compute("key", factory, ttl=60))) for _ in range(3)]:
+        with pytest.raises(OSError, match="the database is down"):
+            result()
+    assert len(calls) == 2

@@ -206,6 +206,7 @@ class Computation:
         outcomes = [(one, outcome) for one in pending if (outcome := one.waiter.outcome) is not None]
         found = await self._get([one.key for one, outcome in outcomes if outcome.is_stored])
         for one, outcome in outcomes:
+            one.waiter.outcome = None
             if one.key in found:
                 self._results[one.key] = found[one.key][0]
             elif type(outcome.value) is Raised:

@@ -140,10 +140,12 @@ class SingleFlight:
     def join(self, key: str, waiter: Waiter) -> bool:
         """Queue a waiter, and return whether it is the leader.
 
-        A follower must sleep until it is woken, and join again if it has no outcome by then.
+        A follower must sleep until it is woken, and join again if it has no outcome by then. An outcome can arrive
+        while it is awake. It is then not queued, and must take the outcome first.
         """
         with _lock:
-            waiter.outcome = None
+            if waiter.outcome is not None:
+                return False
             # A miss that has just ended is about to remove itself.
             while isinstance(queue := self._queues.setdefault(key, {}), _Miss):
                 self.leader_of(key, queue)
@@ -230,12 +232,12 @@ class SingleFlight:
                 return
             if self._queues.get(key) is waiter.queue:
                 del self._queues[key]
-            waiting = list(waiter.queue)
+            followers = [other for other in waiter.queue if other is not waiter]
             waiter.queue.clear()
-        for other in waiting:
-            if other is not waiter:
+            for other in followers:
                 other.outcome = outcome
-                other.wake()
+        for other in followers:
+            other.wake()
 
     def fail(self, waiter: Waiter, kind: type, outcome: Outcome) -> None:
         """Record that the factory of the leader, or of a waiter that took over, has raised an exception of this kind.
