@@ -209,4 +209,5 @@ def test_wrong_settings_name_their_fix(start, start_server):
     worker = start(during | wrong | {"plain": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}})
     for fix in mistakes:
         assert fix in worker(f"django.core.cache.caches[{fix!r}]")
+    assert "change BACKEND from Migration to Cache" in worker("cache.cache")
     assert "Deploy that to every worker first" in start(after)(MIGRATE)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import logging
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from django.conf import settings
 from django.core.cache import caches
@@ -76,6 +76,14 @@ class Migration(BaseCache):
         from redis import RedisError
 
         self._errors = (CacheError, RedisError)
+
+    @property
+    def cache(self) -> NoReturn:
+        """Raises AttributeError: a direct call would bypass the old cache."""
+        raise AttributeError(
+            "the backend Migration has no `cache`, because direct calls would not reach the old cache. "
+            "Run `manage.py dccache_migrate`, and change BACKEND from Migration to Cache first"
+        )
 
     def _is_switched(self) -> bool:
         switch = self._alias, self._prefix
