@@ -252,6 +252,11 @@ fn oracle_follows_a_clock_that_steps_twice_during_a_read() {
 }
 
 #[test]
+fn silent_shard_does_not_put_the_clock_of_a_new_client_behind() {
+    passes_in_full(&[5_034_085, 5_081_469]);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let (result, log) = deployment::run_with_log(seed, Full);

@@ -3,10 +3,15 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
-use crate::remote::protocol::request::AHEAD_MAX_MS;
+use crate::model::ids::NodeId;
+use crate::remote::protocol::request::{AHEAD_MAX_MS, Request, Response};
+use crate::remote::protocol::transport::{ServerBatch, Transport};
 
 /// A server's clock counts for the [`Spread`] for at least this long. Its timestamps are in the past by then.
 const PERIOD_US: u64 = 2 * AHEAD_MAX_MS * 1000;
+
+/// An error up to this size is that of a usual round trip, and is not corrected.
+const TOLERATED_ERROR_US: u64 = 10_000;
 
 /// One server's clock, compared with this process's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,6 +41,39 @@ impl ClockOffset {
     pub fn skew_us(&self, common_us: i64) -> i64 {
         self.ahead_us.map_or(0, |ahead_us| ahead_us.saturating_sub(common_us))
     }
+}
+
+/// Asks for the time again where a heartbeat would leave an estimate far behind. Returns the new estimate, if any, of each server.
+///
+/// A heartbeat ends with its last reply, so one silent server makes the times of all others a timeout old. A client without an
+/// earlier estimate would date its writes that much too early. `asked` has each server's estimate, and its time if it answered.
+pub(in crate::remote) async fn resample(
+    transport: &impl Transport,
+    asked: Vec<(NodeId, ClockOffset, Option<u64>)>,
+    sent_us: u64,
+    received_us: u64,
+) -> Vec<Option<ClockOffset>> {
+    // If all have answered, another round trip would be as slow.
+    let has_silent = asked.iter().any(|(_, _, time_us)| time_us.is_none());
+    let error_max_us = TOLERATED_ERROR_US.max(received_us.saturating_sub(sent_us) / 2);
+    let if_imprecise = |&(_, mut clock, time_us): &(NodeId, ClockOffset, Option<u64>)| {
+        clock.update(time_us?, sent_us, received_us);
+        (has_silent && clock.error_us > error_max_us).then_some(clock)
+    };
+    let mut clocks: Vec<_> = asked.iter().map(if_imprecise).collect();
+    let again = asked.iter().zip(&clocks).filter(|(_, clock)| clock.is_some());
+    let batches: Vec<_> = again.map(|(&(server, ..), _)| ServerBatch::new(server, vec![Request::Time])).collect();
+    if batches.is_empty() {
+        return clocks;
+    }
+    let sent_us = transport.now_us();
+    let batches = Box::pin(transport.execute(batches)).await;
+    for (clock, batch) in clocks.iter_mut().flatten().zip(batches) {
+        if let Some(Response::Time(time_us)) = batch.reply.ok().and_then(|mut reply| reply.responses.pop()) {
+            clock.update(time_us, sent_us, transport.now_us());
+        }
+    }
+    clocks
 }
 
 /// The distance between the fastest and the slowest server clock that heartbeats have shown recently.
@@ -73,9 +111,14 @@ impl Spread {
 
 /// The common offset of all servers: the median, so that one wrong clock changes nothing. 0 if none is known.
 pub fn common_offset_us(offsets: impl Iterator<Item = ClockOffset>) -> i64 {
-    let mut ahead: Vec<i64> = offsets.filter_map(|offset| offset.ahead_us).collect();
-    ahead.sort_unstable();
-    let [low, high] = [ahead.len().saturating_sub(1), ahead.len()].map(|end| *ahead.get(end / 2).unwrap_or(&0));
+    let mut known: Vec<_> = offsets.filter_map(|offset| Some((offset.ahead_us?, offset.error_us))).collect();
+    known.sort_unstable();
+    // A server that is down keeps its imprecise estimate. Another server's that lies within its error is closer.
+    let refined = |&(ahead_us, error_us): &(i64, u64)| {
+        let limit_us = ahead_us.saturating_add_unsigned(if error_us > TOLERATED_ERROR_US { error_us } else { 0 });
+        known.iter().map(|&(us, _)| us).rfind(|&us| us <= limit_us).unwrap_or(ahead_us)
+    };
+    let [low, high] = [known.len().saturating_sub(1), known.len()].map(|end| known.get(end / 2).map_or(0, refined));
     // If the two in the middle are far apart, this process's own clock decides.
     let is_low_wrong = low.abs_diff(high) > AHEAD_MAX_MS * 1000 && high.unsigned_abs() < low.unsigned_abs();
     if is_low_wrong { high } else { low }
@@ -114,6 +157,15 @@ mod tests {
         assert_eq!(offset.ahead_us, Some(0));
         offset.update(37_000_050, 30_000_000, 30_000_100);
         assert_eq!(offset.ahead_us, Some(6_999_950), "a clock that was set is followed");
+    }
+
+    #[test]
+    fn imprecise_median_yields_only_to_an_estimate_within_its_error() {
+        let common = |other_us| {
+            let offsets = [(750_000, 251_000), (other_us, 100)];
+            common_offset_us(offsets.map(|(us, error_us)| ClockOffset { ahead_us: Some(us), error_us }).into_iter())
+        };
+        assert_eq!([common(1_000_000), common(2_000_000)], [1_000_000, 750_000]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::{Deployment, Seeds};
 use crate::model::hash::point;
 use crate::model::ids::{NODES_MAX, NodeId};
 use crate::remote::backend::observation::Observation;
-use crate::remote::backend::skew::ClockOffset;
+use crate::remote::backend::skew::{self, ClockOffset};
 use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, HEARTBEAT_MS, Problem};
 use crate::remote::protocol::member::{MemberId, State};
 use crate::remote::protocol::request::{Hello, Request};
@@ -115,6 +115,7 @@ impl<T: Transport> Deployment<T> {
         let replicas = if asks_replicas { before.replica_batches(round) } else { Vec::new() };
         let mut reports = self.ask(asked.iter().map(batch).chain(replicas)).await;
         let received_us = self.now_us();
+        self.resample_clocks(&asked, &mut reports, sent_us, received_us).await;
         let mut survey = None;
         if before.is_cluster {
             let is_complete = asked.len() == before.primaries.len();
@@ -154,6 +155,13 @@ impl<T: Transport> Deployment<T> {
             // Another server may be behind the same address, with older data.
             self.shared.flush_near();
         }
+    }
+
+    /// Adds better clock estimates to the reports of these primaries: see [`skew::resample`].
+    async fn resample_clocks(&self, asked: &[&Primary], reports: &mut [Report], sent_us: u64, received_us: u64) {
+        let times = asked.iter().zip(&*reports).map(|(of, report)| (of.id(), of.clock, report.time_us)).collect();
+        let clocks = skew::resample(&self.transport, times, sent_us, received_us).await;
+        reports.iter_mut().zip(clocks).for_each(|(report, clock)| report.resampled = clock);
     }
 
     /// Sets the client's clock from the primaries'. While none has told its time, a replica in the URL is better than nothing.
@@ -241,6 +249,7 @@ fn apply(layout: &mut Layout, report: &Report, (sent_us, received_us): (u64, u64
     let (generation, is_cluster) = (layout.next_generation(), layout.is_cluster);
     // The primary may have been replaced meanwhile.
     let Some(primary) = layout.primary_at_mut(&report.address) else { return };
+    primary.clock = report.resampled.unwrap_or(primary.clock);
     report.time_us.inspect(|&time_us| primary.clock.update(time_us, sent_us, received_us));
     if primary.asked_us > sent_us {
         // A later heartbeat has overtaken this one.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::remote::backend::Problem;
+use crate::remote::backend::skew::ClockOffset;
 use crate::remote::protocol::durability::{EpochReport, Persistence, Replication};
 use crate::remote::protocol::request::{
     ClearState, ClusterInfo, Hello, Memory, MetadataKey, NodeName, Request, Response, SlotReport,
@@ -20,6 +21,8 @@ pub(super) struct Report {
     /// `None` if it did not answer.
     pub(super) hello: Option<Hello>,
     pub(super) time_us: Option<u64>,
+    /// The estimate of its clock, if it was asked for the time again.
+    pub(super) resampled: Option<ClockOffset>,
     pub(super) memory: Option<Memory>,
     pub(super) clear_state: Option<ClearState>,
     pub(super) listed_members: usize,

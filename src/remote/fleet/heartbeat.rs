@@ -14,11 +14,11 @@ use std::sync::Arc;
 use super::Fleet;
 use super::history::{HeartbeatReply, TimedHeartbeat};
 use super::topology::Topology;
-use super::view::View;
+use super::view::{MemberState, View};
 use crate::model::error::Error;
 use crate::model::hash::point;
 use crate::model::ids::NodeId;
-use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS};
+use crate::remote::backend::{Backend, HEARTBEAT_AGE_MAX_MS, skew};
 use crate::remote::protocol::member::{Member, MemberId, Rank, State};
 use crate::remote::protocol::request::{Heartbeat, Request, Response};
 use crate::remote::protocol::transport::{BatchReply, ServerBatch, Transport};
@@ -57,15 +57,21 @@ impl<T: Transport> Fleet<T> {
         let received_us = self.transport.now_us();
         let mut replies: Vec<_> =
             batches.iter().map(|batch| (batch.server, heartbeat_of(batch, received_us))).collect();
+        let time_of = |(member, (id, reply)): (&MemberState, &HeartbeatReply)| {
+            (*id, member.clock, reply.as_ref().map(|(heartbeat, ..)| heartbeat.time_us))
+        };
+        let times = view.members().iter().zip(&replies).map(time_of).collect();
+        let clocks = skew::resample(&self.transport, times, sent_us, received_us).await;
         self.observe_members(&view, &batches, &mut replies, sent_us);
         let newer = self.newer_topology(&mut replies).await;
         self.view.rcu(|view| {
             let mut view = View::clone(view);
-            for (from, reply) in &replies {
+            for ((from, reply), clock) in replies.iter().zip(&clocks) {
                 match reply {
                     // The membership changed meanwhile, and this id now belongs to another server.
                     _ if !view.member(*from).is_some_and(|member| member_ids.contains(&member.member_id)) => {}
                     Some((heartbeat, link, received_us)) => {
+                        clock.inspect(|&clock| view.set_clock(*from, clock));
                         view.record_heartbeat(*from, heartbeat.clone(), sent_us, *link, *received_us)
                     }
                     None => view = view.with_lost_link(*from, false),

@@ -227,6 +227,11 @@ impl View {
         view
     }
 
+    /// Replaces the estimate of a server's clock.
+    pub(super) fn set_clock(&mut self, id: NodeId, clock: ClockOffset) {
+        self.members.iter_mut().filter(|member| member.member_id.id == id).for_each(|member| member.clock = clock);
+    }
+
     /// Records a heartbeat response. `sent_us` and `received_us` are by this process's clock.
     pub fn record_heartbeat(&mut self, id: NodeId, heartbeat: Heartbeat, sent_us: u64, link: u64, received_us: u64) {
         let Some(member) = self.members.iter_mut().find(|member| member.member_id.id == id) else { return };

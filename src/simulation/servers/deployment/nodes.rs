@@ -193,7 +193,6 @@ impl Nodes {
             Request::Hello => {
                 Response::Hello(Hello { is_cluster, is_primary: !self.is_replica(node), run: server.run })
             }
-            Request::Time => Response::Time(server.clock_us(clock_us)),
             Request::Memory => Response::Memory(None),
             Request::Replication => {
                 Response::Replication(server.replication.map(|of| Replication { replicas: 1, ..of }))

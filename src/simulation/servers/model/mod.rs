@@ -206,6 +206,7 @@ impl Server {
                 Response::Done
             }
             Request::Heartbeat(member_ids) => Response::Heartbeat(Box::new(self.heartbeat(&member_ids, now_us))),
+            Request::Time => Response::Time(self.clock_us(now_us)),
             Request::Scan(from) => self.scan(from),
             Request::Hints(member_id) => {
                 let hints = self.memory.hints.get(&member_id).into_iter().flatten();

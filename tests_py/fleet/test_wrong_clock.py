@@ -1,0 +1,27 @@
+"""A client with a wrong clock learns the servers' time, also if one of them is silent."""
+
+import pytest
+
+import outside
+from distributed_consistent_cache import Cache
+from shifted_clock import NEEDS_A_SHIM, run_shifted
+
+pytestmark = [outside.needs("server"), NEEDS_A_SHIM, pytest.mark.slow, pytest.mark.timing]
+
+SCRIPT = """
+    import os, pathlib, sys, time
+    pathlib.Path(os.environ["SHIFT_FILE"]).write_text("-3600")
+    from distributed_consistent_cache import Cache
+    with Cache.connect(sys.argv[1:], unsigned=True, timeout=1, connect_timeout=1) as cache:
+        behind = time.time() + 3600 - cache.now() / 1e6
+        assert abs(behind) < 0.3, behind
+"""
+
+
+@pytest.mark.parametrize("silent", [0, 2])
+def test_silent_member_does_not_put_a_new_client_behind(start_server, tmp_path, silent):
+    members = [start_server() for _ in range(3)]
+    urls = [member.url for member in members]
+    Cache.connect(urls, unsigned=True, timeout=20).close()
+    members[silent].ask("CLIENT", "PAUSE", 20_000, "WRITE")
+    run_shifted(SCRIPT, tmp_path, *urls)
