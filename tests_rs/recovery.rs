@@ -284,3 +284,44 @@ fn guarded_set_loses_to_a_failed_delete_whose_key_another_client_refilled_before
 fn guarded_set_loses_to_a_failed_delete_whose_key_the_deleter_refilled_before_the_retry() {
     assert_eq!(set_after_a_failed_delete_and_a_refill(true), Verdict::Lost);
 }
+
+#[test]
+fn stored_values_are_no_misses_if_a_second_quarantine_begins_during_the_wait() {
+    // The second restart is of the same shard, or of the other one.
+    for second in 0..2 {
+        let (servers, names) = (Direct::new(2), ["a", "b", "c", "d"]);
+        let client = connect(&servers);
+        assert!(names.iter().all(|name| block_on(put(&client, name)).is_ok()));
+        servers.restart(0, |_| {});
+        tick(&client);
+        let (keys, began_us) = (names.map(key), servers.now_us());
+        let mut read = pin!(client.read_many(&keys, None));
+        while servers.now_us() == began_us {
+            begin(read.as_mut());
+        }
+        servers.restart(second, |_| {});
+        block_on(client.backend.heartbeat());
+        let found = block_on(read).expect("open");
+        assert!(found.iter().all(|lookup| matches!(lookup, Ok(Lookup::Hit(_)))), "{found:?}");
+        assert_eq!(servers.now_us() - began_us, 3_000_000);
+    }
+}
+
+#[test]
+fn slow_read_that_outlasts_a_quarantine_does_not_return_the_removed_value() {
+    let servers = Direct::new(1);
+    let (writer, reader) = (connect(&servers), connect(&servers));
+    block_on(put(&writer, "key")).expect("stored");
+    let saved = servers.servers.borrow()[0].memory.clone();
+    block_on(writer.remove_by_clock(key("key"), None)).expect("removed");
+    servers.restart(0, |server| server.memory = saved);
+    tick(&reader);
+    let mut read = pin!(reader.read(key("key")));
+    begin(read.as_mut());
+    for _ in 0..10 {
+        tick(&writer);
+        tick(&reader);
+    }
+    assert!(!has(&reader, "key"), "the remove was replayed");
+    assert!(matches!(block_on(read), Ok(Lookup::Miss(_))));
+}

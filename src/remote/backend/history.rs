@@ -27,6 +27,9 @@ const AFTER_OUTAGE_US: u64 = 1_000_000;
 /// The quarantine without an outage, when an idle client notices the change only with its next heartbeat.
 const WITHOUT_OUTAGE_US: u64 = 1_500_000;
 
+/// A quarantine is kept this long after its end, for the reads that began in it and are still running.
+const REMEMBERED_US: u64 = 600_000_000;
+
 /// An append-only file may lack the writes of this last period.
 const APPEND_DELAY_US: u64 = 3_000_000;
 
@@ -125,9 +128,9 @@ impl Servers {
         self.known.values().filter(|known| known.last.server == server).max_by_key(|known| known.last.sent_us)
     }
 
-    /// Drops the quarantines that have ended, and adds one for this server if `new` gives its `before_us` and `until_us`.
+    /// Drops the quarantines that ended long ago, and adds one for this server if `new` gives its `before_us` and `until_us`.
     fn update_quarantines(&mut self, now: &Observation, now_us: u64, new: Option<(u64, u64)>) {
-        self.quarantined.retain(|of| now_us < of.until_us);
+        self.quarantined.retain(|of| now_us < of.until_us + REMEMBERED_US);
         for quarantine in &mut self.quarantined {
             quarantine.server.take_if(|(server, name)| *server == now.server && *name != now.name);
         }

@@ -141,19 +141,20 @@ impl<B: Backend> Client<B> {
         let doubtful: Vec<_> = (0..used.len()).filter(is_doubtful).collect();
         if !doubtful.is_empty() {
             let keys: Vec<_> = doubtful.iter().map(|&at| used[at].0).collect();
+            let read_us = self.backend.now_us();
             for (at, replicas) in doubtful.into_iter().zip(self.backend.inspect(&keys).await) {
-                marked[at] = marked[at].filter(|_| self.holds(used[at], &replicas));
+                marked[at] = marked[at].filter(|_| self.holds(used[at], &replicas, read_us));
             }
         }
         Ok(names.into_iter().zip(marked).map(|(name, timestamp)| Some((name, timestamp?))).collect())
     }
 
     /// Whether a key's newest record is the value with this timestamp. It may have expired.
-    fn holds(&self, (key, seen): (Key<'_>, Option<Timestamp>), replicas: &[Replica]) -> bool {
+    fn holds(&self, (key, seen): (Key<'_>, Option<Timestamp>), replicas: &[Replica], read_us: u64) -> bool {
         Replica::newest(replicas).is_some_and(|held| {
             Some(held.version.timestamp) == seen
                 && !held.is_remove()
-                && !(self.has_doubts() && self.is_hidden(key, held))
+                && !(self.has_doubts_since(read_us) && self.is_hidden(key, held, read_us))
         })
     }
 

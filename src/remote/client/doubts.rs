@@ -1,4 +1,6 @@
 //! Checks each record that was read against what may have invalidated it. The rules are in `recovery.rs`.
+//!
+//! A record is judged by the time at which its read began, `read_us`: a slow reply can outlast the quarantine that it was sent in.
 
 use super::Client;
 use crate::model::error::Error;
@@ -41,12 +43,11 @@ impl<B: Backend> Client<B> {
         keys: &[Key<'_>],
         read: impl Future<Output = Vec<Result<ReadOutcome, Error>>>,
     ) -> Vec<Result<ReadOutcome, Error>> {
-        let pending = self.pending_of(keys);
+        let (pending, read_us) = (self.pending_of(keys), self.backend.now_us());
         let mut outcomes = read.await;
         self.apply_pending(&pending, &mut outcomes);
-        if self.has_doubts() {
-            Box::pin(self.wait_out_quarantine(keys, &mut outcomes)).await;
-            self.hide_doubtful(keys, &mut outcomes);
+        if self.has_doubts_since(read_us) {
+            Box::pin(self.wait_out_quarantines(keys, &mut outcomes, read_us)).await;
         }
         if outcomes.iter().filter_map(header_of).any(|header| self.is_before_epoch(header)) {
             Box::pin(self.remove_before_epoch(keys, &mut outcomes)).await;
@@ -96,48 +97,63 @@ impl<B: Backend> Client<B> {
         pending.iter().any(|pending| pending.invalidation.tombstone(Some(header), uncertainty_us).is_some())
     }
 
-    /// Reads stored values again after their quarantine, by when other clients have repeated their writes.
-    async fn wait_out_quarantine(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
-        let (backend, until_us) = (&self.backend, self.backend.now_us() + WAIT_MAX_US);
-        let waits = |at: &usize| {
-            header_of(&outcomes[*at])
-                .is_some_and(|of| !is_expendable(keys[*at], of) && self.is_quarantined(keys[*at], of))
-        };
-        // Results do not wait, but must not pass for good because others have waited.
-        let is_suspect = |at: &usize| header_of(&outcomes[*at]).is_some_and(|of| self.is_quarantined(keys[*at], of));
-        let waiting: Vec<usize> = (0..outcomes.len()).filter(is_suspect).collect();
-        if !waiting.iter().any(waits) {
-            return;
+    /// Reads stored values again after their quarantine, by when other clients have repeated their writes. Another quarantine
+    /// may begin meanwhile.
+    async fn wait_out_quarantines(&self, keys: &[Key<'_>], outcomes: &mut Outcomes, mut read_us: u64) {
+        let until_us = self.backend.now_us() + WAIT_MAX_US;
+        loop {
+            let hidden = self.hide_doubtful(keys, outcomes, read_us);
+            let stored = || hidden.iter().filter(|&&(at, header)| !is_expendable(keys[at], header));
+            if stored().next().is_none() || !self.may_wait(until_us) {
+                return;
+            }
+            let waits = |now_us| stored().any(|&(at, header)| self.is_quarantined(keys[at], header, now_us));
+            self.wait_while(waits, until_us).await;
+            // Results cause no wait, but are read again with the others.
+            let keys: Vec<_> = hidden.iter().map(|&(at, _)| keys[at]).collect();
+            let pending = self.pending_of(&keys);
+            read_us = self.backend.now_us();
+            let mut again = self.backend.read_many(&keys, Fetch::Value, None).await;
+            self.apply_pending(&pending, &mut again);
+            hidden.into_iter().zip(again).for_each(|((at, _), outcome)| outcomes[at] = outcome);
         }
-        while waiting.iter().any(waits) && backend.now_us() < until_us && !backend.shared().is_closed() {
-            backend.transport().sleep(WAIT_STEP_MS).await;
-        }
-        let keys: Vec<_> = waiting.iter().map(|&at| keys[at]).collect();
-        let pending = self.pending_of(&keys);
-        let mut again = backend.read_many(&keys, Fetch::Value, None).await;
-        self.apply_pending(&pending, &mut again);
-        waiting.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
     }
 
-    /// Waits for the end of the quarantine of these keys' servers. Returns whether there was one.
-    pub(super) async fn wait_for_replays(&self, keys: &[Key<'_>]) -> bool {
-        let (backend, until_us) = (&self.backend, self.backend.now_us() + WAIT_MAX_US);
-        let waits = || keys.iter().any(|&key| self.has_suspect_owner(key, None));
-        let was_quarantined = waits();
-        while waits() && backend.now_us() < until_us && !backend.shared().is_closed() {
-            backend.transport().sleep(WAIT_STEP_MS).await;
-        }
+    /// Waits for the end of the quarantine of these keys' servers. Returns whether there was one since `read_us`.
+    pub(super) async fn wait_for_replays(&self, keys: &[Key<'_>], read_us: u64) -> bool {
+        let waits = |since_us| keys.iter().any(|&key| self.has_suspect_owner(key, None, since_us));
+        let was_quarantined = waits(read_us);
+        self.wait_while(waits, self.backend.now_us() + WAIT_MAX_US).await;
         was_quarantined
     }
 
-    /// Turns hits that may be stale into misses, without waiting.
-    pub(super) fn hide_doubtful(&self, keys: &[Key<'_>], outcomes: &mut Outcomes) {
+    /// Sleeps while `waits` holds for the current time, at most until `until_us`.
+    async fn wait_while(&self, waits: impl Fn(u64) -> bool, until_us: u64) {
+        while waits(self.backend.now_us()) && self.may_wait(until_us) {
+            self.backend.transport().sleep(WAIT_STEP_MS).await;
+        }
+    }
+
+    fn may_wait(&self, until_us: u64) -> bool {
+        self.backend.now_us() < until_us && !self.backend.shared().is_closed()
+    }
+
+    /// Turns hits that may be stale into misses, without waiting. Returns the index and header of each quarantined one.
+    pub(super) fn hide_doubtful(
+        &self,
+        keys: &[Key<'_>],
+        outcomes: &mut Outcomes,
+        read_us: u64,
+    ) -> Vec<(usize, Header)> {
         self.apply_pending(&self.pending_of(keys), outcomes);
-        for (&key, outcome) in keys.iter().zip(outcomes) {
-            if header_of(outcome).is_some_and(|header| self.is_quarantined(key, header)) {
+        let mut hidden = Vec::new();
+        for (at, (&key, outcome)) in keys.iter().zip(outcomes).enumerate() {
+            if let Some(header) = header_of(outcome).filter(|&header| self.is_quarantined(key, header, read_us)) {
                 *outcome = uncached(Lookup::Miss(Miss::ServerDown));
+                hidden.push((at, header));
             }
         }
+        hidden
     }
 
     /// Whether this is a result of an earlier epoch, or of one that may be about to end.
@@ -167,29 +183,35 @@ impl<B: Backend> Client<B> {
     /// Whether a record may be stale although the servers hold it.
     #[inline]
     pub(in crate::remote) fn has_doubts(&self) -> bool {
+        self.has_doubts_since(self.backend.now_us())
+    }
+
+    /// Whether a record may be stale if its read began at `read_us`.
+    #[inline]
+    pub(super) fn has_doubts_since(&self, read_us: u64) -> bool {
         let shared = self.backend.shared();
-        shared.journal.has_work() || shared.epoch.is_undecided() || shared.history.has_suspects(self.backend.now_us())
+        shared.journal.has_work() || shared.epoch.is_undecided() || shared.history.has_suspects(read_us)
     }
 
     /// Whether reads report this record as a miss until recovery has ended.
     #[cold]
-    pub(super) fn is_hidden(&self, key: Key<'_>, header: Header) -> bool {
+    pub(super) fn is_hidden(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
         self.is_covered(&self.pending_for(key), header)
-            || is_expendable(key, header) && self.is_quarantined(key, header)
+            || is_expendable(key, header) && self.is_quarantined(key, header, read_us)
     }
 
-    fn is_quarantined(&self, key: Key<'_>, header: Header) -> bool {
+    fn is_quarantined(&self, key: Key<'_>, header: Header, read_us: u64) -> bool {
         let backend = &self.backend;
         // All writes of the seconds after a clear get the same write time. Without a clock timestamp, their age is unknown.
         let is_dated = was_of_clock(header.version.timestamp)
             || backend.last_clear().is_none_or(|cleared| header.written_ms > cleared.written_ms + 1);
-        self.has_suspect_owner(key, is_dated.then_some(header))
+        self.has_suspect_owner(key, is_dated.then_some(header), read_us)
     }
 
-    fn has_suspect_owner(&self, key: Key<'_>, header: Option<Header>) -> bool {
+    fn has_suspect_owner(&self, key: Key<'_>, header: Option<Header>, read_us: u64) -> bool {
         let (backend, history) = (&self.backend, &self.backend.shared().history);
         let partition = backend.partition_of(key);
-        let is_suspect = |&server: &_| history.is_suspect(server, Some(partition), header, backend.now_us());
+        let is_suspect = |&server: &_| history.is_suspect(server, Some(partition), header, read_us);
         backend.owners_of(partition).iter().any(is_suspect)
     }
 }

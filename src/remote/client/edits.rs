@@ -131,7 +131,7 @@ impl<B: Backend> Client<B> {
             }
             _ => codec.pack(Write::remove(key, stamp).by_clock(true)),
         };
-        let (mut reads, mut done) = (Vec::new(), Vec::with_capacity(keys.len()));
+        let (mut reads, mut done, read_us) = (Vec::new(), Vec::with_capacity(keys.len()), self.backend.now_us());
         if let Verb::Touch(ttl) = *verb {
             let [key] = keys[..] else { return Ok(None) };
             let touched = self.backend.read_and_touch(keys, key, self.lifetime_from_now(ttl)).await;
@@ -160,8 +160,8 @@ impl<B: Backend> Client<B> {
                 done.push(outcome.newest && (outcome.was_live || write.value.is_some()));
             }
         }
-        if self.has_doubts() {
-            self.hide_doubtful(keys, &mut reads);
+        if self.has_doubts_since(read_us) {
+            self.hide_doubtful(keys, &mut reads, read_us);
         }
         self.remove_before_epoch(keys, &mut reads).await;
         let mut all = Vec::with_capacity(keys.len());

@@ -49,11 +49,12 @@ impl<B: Backend> Guarding for Client<B> {
     }
 
     async fn versions(&self, keys: &[Key<'_>], records: &[Key<'_>]) -> Result<Versions, Error> {
+        let read_us = self.backend.now_us();
         let versions = self.versions_now(keys, records).await?;
         // After a failover, the record of the delete that a value hides may not have been replayed yet.
         let has_value = |(_, last): &(&Key<'_>, &Option<Version>)| last.is_some_and(|last| last.kind() == Kind::Put);
         let refilled: Vec<_> = keys.iter().zip(&versions.0).filter(has_value).map(|(key, _)| *key).collect();
-        if self.has_doubts() && self.wait_for_replays(&refilled).await {
+        if self.has_doubts_since(read_us) && self.wait_for_replays(&refilled, read_us).await {
             return self.versions_now(keys, records).await;
         }
         Ok(versions)

@@ -216,7 +216,8 @@ impl<B: Backend> Client<B> {
                 let replicas = Box::pin(self.backend.inspect(&[write.key])).await.concat();
                 let mut values =
                     replicas.iter().filter_map(|replica| replica.held.flatten().filter(|held| !held.is_remove()));
-                if values.any(|held| self.is_hidden(write.key, held) && !self.is_overwritten(write.key, held)) {
+                let is_hidden = |held| self.is_hidden(write.key, held, self.backend.now_us());
+                if values.any(|held| is_hidden(held) && !self.is_overwritten(write.key, held)) {
                     *outcome = Err(Error::NoLiveNode);
                 }
             }
