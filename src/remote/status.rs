@@ -14,8 +14,8 @@ pub(super) const VOLATILE: &str = "its maxmemory-policy evicts only keys with a 
 pub(super) const NO_CLIENT_LIMIT: &str = "invalidations for a stopped process can pile up until they evict every entry: set \
                                maxmemory-clients, for example to 60%, which still allows the largest value";
 
-const QUARANTINED: &str =
-    "it has just come back, and older entries are misses until all clients have repeated their invalidations";
+const QUARANTINED: &str = "it has just come back: until all clients have replayed their writes, older \
+                           results are misses and reads of older values wait";
 
 /// A server's state, as this process last saw it.
 #[derive(Clone, Debug)]

@@ -157,5 +157,7 @@ class SharedValues(Values):
         poll(self._is_live, "all servers to become live without a manual repair (F6)", seconds=self.REPAIR_SECONDS)
 
     def repair(self) -> None:
+        # A new process joins the quarantine of a server that has just restarted, which hides that server's state.
+        poll(lambda: all(server.state != "unheard" for server in self.cache.servers()), "the end of a quarantine")
         assert self.cache.sync().converged, "the repair did not converge (F6)"
         assert self._is_live(), f"a server is not live after the repair (F6): {self.cache.servers()}"
