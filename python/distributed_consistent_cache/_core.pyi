@@ -2530,7 +2530,8 @@ class ServerStatus:
     def state(self) -> Literal["live", "behind", "cold", "unheard", "down"]:
         """ "live" (in sync), "behind" (lagging: it is receiving writes that it
         missed), "cold" (needs resync: it lost data and is being refilled),
-        "unheard" (no heartbeat reply yet, or just back from an outage) or "down".
+        "unheard" (no heartbeat reply yet, or just back from an outage)
+        or "down".
         """
     @property
     def trouble(self) -> str:

@@ -79,7 +79,8 @@ pub(crate) struct ServerStatus {
     address: String,
     /// "live" (in sync), "behind" (lagging: it is receiving writes that it
     /// missed), "cold" (needs resync: it lost data and is being refilled),
-    /// "unheard" (no heartbeat reply yet, or just back from an outage) or "down".
+    /// "unheard" (no heartbeat reply yet, or just back from an outage)
+    /// or "down".
     state: &'static str,
     /// Why it is down and what to do about it, or "".
     trouble: String,
