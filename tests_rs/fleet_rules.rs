@@ -110,6 +110,13 @@ fn fill_is_dropped_if_its_key_has_moved_meanwhile() {
 }
 
 #[test]
+fn simulated_caller_keeps_a_row_that_was_stored_since_its_miss() {
+    for seed in [8_030_053, 8_046_770, 8_078_819, 8_094_825, 8_097_769] {
+        assert_eq!(fleet::run(seed, Workload::Full).err(), None, "seed {seed}");
+    }
+}
+
+#[test]
 fn minority_of_servers_cannot_change_the_membership() {
     let servers = Direct::new(3);
     let client = connect(&servers, 2);

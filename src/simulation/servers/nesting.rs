@@ -41,6 +41,11 @@ impl<S: Checked> Process<S> {
             return Ok(None);
         };
         if level == 0 {
+            // `get_or_compute` replaces a value that was stored since its miss only if a fault hides that value.
+            if fill.start.time_left.is_some() && !S::allows_refills() && S::is_undisturbed(&self.network.borrow()) {
+                self.client.end_fills(&self.codec, vec![(fill, None)]).await?;
+                return Ok(None);
+            }
             let stored = self.compute(key, fill, call.compute_us, call.ttl_ms, None).await?;
             return Ok(stored.zip(own).map(|(row, own)| (row, vec![own])));
         }
