@@ -41,7 +41,8 @@ impl<S: Checked> Process<S> {
             return Ok(None);
         };
         if level == 0 {
-            // `get_or_compute` replaces a value that was stored since its miss only if a fault hides that value.
+            // `get_or_compute` keeps a fresh value that was stored since its miss, unless a fault hides it.
+            // Where the oracle allows refills, this one stands for a refresh.
             if fill.start.time_left.is_some() && !S::allows_refills() && S::is_undisturbed(&self.network.borrow()) {
                 self.client.end_fills(&self.codec, vec![(fill, None)]).await?;
                 return Ok(None);
