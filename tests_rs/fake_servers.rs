@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use distributed_consistent_cache::wire::{ConnectionError, STEP_BYTES, ServerErrorKind};
+use distributed_consistent_cache::wire::{ConnectionError, STEP_BYTES, Server, ServerErrorKind, Settings};
 
 use crate::servers::free_port;
 use crate::wire::{LONG, SHORT, ask, ask_until_there, commands, refused, server};
@@ -225,4 +225,18 @@ fn panicking_caller_does_not_lose_the_replies_of_other_callers() {
     let mut answer = None;
     server.receive(other, deadline, &mut |_, reply| answer = Some(format!("{reply:?}"))).expect("an answer");
     assert_eq!(answer.as_deref(), Some("Number(3)"));
+}
+
+#[test]
+fn call_that_waited_for_a_failed_attempt_finds_the_breaker_open() {
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("valkey://{}", silent.local_addr().expect("an address"));
+    let settings = Settings { connect_timeout: Duration::from_secs(1), ..Settings::default() };
+    let start = || {
+        let server = Server::new(url.parse().expect("a URL"), settings.clone());
+        server.start_connecting();
+        let why = ask(&server, &[b"PING"], LONG).expect_err("it is silent");
+        assert!(server.is_down() && why.to_string().contains("does not reply"), "{why}");
+    };
+    std::thread::scope(|scope| (0..20).for_each(|_| drop(scope.spawn(start))));
 }

@@ -36,6 +36,10 @@ const PAUSE_MAX_MISCONFIGURED: Duration = Duration::from_secs(10);
 /// The longest pause between logins that are refused while a provider may have valid credentials at any moment.
 const PAUSE_MAX_REJECTED: Duration = Duration::from_secs(1);
 
+/// A call waits at most this many `connect_timeout`s for another thread's attempt. That attempt ends by itself within three,
+/// even with a second login and a distant server.
+const WAIT_FACTOR: u32 = 4;
+
 /// What a forked child shares with its parent.
 pub(super) struct About {
     pub(super) endpoint: Endpoint,
@@ -86,22 +90,30 @@ impl Link {
         Arc::new(Self { about, state, changed, is_down, size_limit: Arc::default() })
     }
 
-    /// The shared connection, and whether the caller had to wait for it. Connecting takes `timeout` at most.
-    pub(super) fn connection(self: &Arc<Self>, timeout: Duration) -> Result<(Arc<Connection>, bool), ConnectionError> {
+    /// The shared connection, and whether the caller had to wait for it. A caller that finds an attempt under way gets its
+    /// result: giving up earlier would fail the call while the breaker is closed and the cause is unknown.
+    pub(super) fn connection(self: &Arc<Self>) -> Result<(Arc<Connection>, bool), ConnectionError> {
+        self.connection_within(self.about.settings.connect_timeout.saturating_mul(WAIT_FACTOR))
+    }
+
+    /// Like [`Link::connection`], but gives up after `limit`.
+    pub(super) fn connection_within(
+        self: &Arc<Self>,
+        limit: Duration,
+    ) -> Result<(Arc<Connection>, bool), ConnectionError> {
         let last_resume = suspension::last_resume();
         let mut state = self.state.lock();
-        let mut deadline = None;
+        let mut waiting_since = None;
         loop {
             match &state.phase {
                 Phase::Live(connection) if connection.last_resume >= last_resume => {
-                    return Ok((Arc::clone(connection), deadline.is_some()));
+                    return Ok((Arc::clone(connection), waiting_since.is_some()));
                 }
                 Phase::Down { why, .. } => return Err(why.before_sending()),
                 // A connection from before a suspension is replaced. It closes when its last caller is done.
                 Phase::Live(_) | Phase::Idle => break,
                 Phase::Connecting => {
-                    let now = Instant::now();
-                    let left = deadline.get_or_insert(now + timeout).saturating_duration_since(now);
+                    let left = limit.saturating_sub(waiting_since.get_or_insert_with(Instant::now).elapsed());
                     if left.is_zero() {
                         return Err(ConnectionError::Down("connecting timed out".into()));
                     }
@@ -111,7 +123,10 @@ impl Link {
         }
         let replaced = self.enter(&mut state, Phase::Connecting);
         drop((state, replaced));
-        self.connect(timeout).map(|connection| (connection, true))
+        let opened = self.open(limit.min(self.about.settings.connect_timeout));
+        // The attempt ends before it is logged, because a log handler may use the cache.
+        self.end_attempt(&opened);
+        opened.inspect_err(|why| self.warn(why)).map(|connection| (connection, true))
     }
 
     /// Starts to connect in a thread, if the next call would have to connect. That call then waits for the thread.
@@ -124,25 +139,23 @@ impl Link {
             _ => return,
         }
         let link = Arc::clone(self);
+        // This thread only queues its log message, and does so before the waiting calls return.
+        let connect =
+            move || link.end_attempt(&link.open(link.about.settings.connect_timeout).inspect_err(|why| link.warn(why)));
         // The lock is held, so the thread cannot finish before the phase is set. Without a thread, the next call connects.
-        if begin("cache-connect", move || drop(link.connect(link.about.settings.connect_timeout))).is_ok() {
+        if begin("cache-connect", connect).is_ok() {
             let replaced = self.enter(&mut state, Phase::Connecting);
             drop((state, replaced));
         }
     }
 
-    /// Opens the shared connection, and ends the phase [`Phase::Connecting`].
-    fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, ConnectionError> {
-        match self.open(timeout) {
-            Ok(connection) => {
-                self.go_live(&connection);
-                Ok(connection)
-            }
+    /// Ends the phase [`Phase::Connecting`], and wakes the waiting calls.
+    fn end_attempt(self: &Arc<Self>, opened: &Result<Arc<Connection>, ConnectionError>) {
+        match opened {
+            Ok(connection) => self.go_live(connection),
             Err(why) => {
-                self.warn(&why);
-                self.enter(&mut self.state.lock(), self.down(&why, false));
+                self.enter(&mut self.state.lock(), self.down(why, false));
                 self.changed.notify_all();
-                Err(why)
             }
         }
     }

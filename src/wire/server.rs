@@ -101,7 +101,12 @@ impl Server {
     /// If the server is unreachable or unusable, or the breaker is open.
     pub fn connect(&self, deadline: Instant) -> Result<Arc<ServerInfo>, ConnectionError> {
         let timeout = deadline.saturating_duration_since(Instant::now()).min(self.about.settings.connect_timeout);
-        self.here().link.connection(timeout).map(|(connection, _)| Arc::clone(connection.info()))
+        self.here().link.connection_within(timeout).map(|(connection, _)| Arc::clone(connection.info()))
+    }
+
+    /// Connects as [`Server::send`] does: an attempt that is under way is finished.
+    pub(crate) fn ensure_connected(&self) -> Result<Arc<ServerInfo>, ConnectionError> {
+        self.here().link.connection().map(|(connection, _)| Arc::clone(connection.info()))
     }
 
     /// Starts to connect in a thread, unless it is connected or the breaker is open. Does not block. A caller that needs several
@@ -127,7 +132,7 @@ impl Server {
         let connect_timeout = self.about.settings.connect_timeout;
         let (mut at, mut postponed, mut is_retry) = (began, None, false);
         loop {
-            let (mut connection, mut has_waited) = here.link.connection(connect_timeout)?;
+            let (mut connection, mut has_waited) = here.link.connection()?;
             let mut trial = None;
             // If no second connection can be opened, the request takes its chance on the shared one.
             if let Some(unproven) = here.link.size_limit.check(commands, || Some(Arc::clone(connection.info())))?
@@ -214,7 +219,7 @@ impl Server {
     /// If the connection has ended.
     pub fn listen(&self, until: Instant) -> Result<(), ConnectionError> {
         let (here, connect_timeout) = (self.here(), self.about.settings.connect_timeout);
-        let (connection, _) = here.link.connection(connect_timeout)?;
+        let (connection, _) = here.link.connection()?;
         connection.reauthenticate(&self.about.endpoint, until.max(Instant::now() + connect_timeout));
         let listened = connection.listen(until);
         if listened.is_err() {

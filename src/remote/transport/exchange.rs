@@ -136,7 +136,7 @@ impl Exchange {
         let asks_cluster = |request: &Request<'_>| matches!(request, Request::ClusterInfo | Request::NodeName);
         let connect = || {
             let may_wait = batch.requests.iter().any(asks_cluster) && EventLoop::present().is_none();
-            may_wait.then(|| peer.main.connect(Instant::now() + transport.peers.connect_timeout()).ok())?
+            may_wait.then(|| peer.main.ensure_connected().ok())?
         };
         let Some(info) = peer.main.facts().or_else(connect) else { return Ok(()) };
         for (index, request) in batch.requests.iter().enumerate() {
@@ -185,7 +185,7 @@ impl Exchange {
             // A task does not wait for the first connection. The background heartbeat makes it.
             None if EventLoop::present().is_some() => return Err(TransportError::Down),
             None => {
-                let info = peer.main.connect(Instant::now() + transport.peers.connect_timeout()).map_err(error_of)?;
+                let info = peer.main.ensure_connected().map_err(error_of)?;
                 (&transport.scripts.get_or_init(|| info.scripts.clone())[..], Instant::now() + transport.timeout)
             }
         };

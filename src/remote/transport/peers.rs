@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
@@ -87,10 +87,6 @@ impl Peers {
         let given = given.into_iter().map(|endpoint| (endpoint.to_string(), endpoint)).collect();
         let (given, peers) = (ArcSwap::from_pointee(given), ArcSwap::default());
         Self { settings, given, deployment: None, only_local: false, peers }
-    }
-
-    pub(super) const fn connect_timeout(&self) -> Duration {
-        self.settings.connect_timeout
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<Arc<Peer>> {
