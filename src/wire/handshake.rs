@@ -79,6 +79,7 @@ pub(super) struct Handshake<'a> {
 }
 
 impl Handshake<'_> {
+    /// Fails with [`ConnectionError::Lost`] if the connection was closed, so that a new one may work.
     pub(super) fn run(
         &self,
         stream: &Stream,
@@ -87,7 +88,7 @@ impl Handshake<'_> {
     ) -> Result<ServerInfo, ConnectionError> {
         let mut info = ServerInfo::default();
         let mut exchange = |Pipeline { commands, steps }, deadline| {
-            stream.write(commands.bytes(), deadline).map_err(|cut| ConnectionError::of(&cut.error).before_sending())?;
+            stream.write(commands.bytes(), deadline).map_err(|cut| ConnectionError::of(&cut.error))?;
             for step in steps {
                 let reply = next(stream, inbox, self.login, deadline)?;
                 self.note_permission(step, reply);
@@ -256,15 +257,15 @@ fn next<'a>(
             }
         }
         match inbox.fill(stream, deadline) {
-            Ok(0) => return Err(ConnectionError::Down(CLOSED.into())),
+            Ok(0) => return Err(ConnectionError::Lost(CLOSED.into())),
             Ok(_) => {}
             Err(error) => {
                 return Err(match error.kind() {
                     ErrorKind::TimedOut => ConnectionError::Down(SILENT.into()),
-                    ErrorKind::ConnectionReset => ConnectionError::Down(CLOSED.into()),
+                    ErrorKind::ConnectionReset => ConnectionError::Lost(CLOSED.into()),
                     // With TLS 1.3, a server rejects the client's certificate only after the TLS handshake.
                     ErrorKind::InvalidData => explain(&error).into(),
-                    _ => ConnectionError::of(&error).before_sending(),
+                    _ => ConnectionError::of(&error),
                 });
             }
         }

@@ -19,8 +19,12 @@ use super::stream::Stream;
 use super::suspension;
 use super::tls::Session;
 
-/// Load balancers close connections during the TLS handshake while they switch backends. The pauses before the retries.
-const TLS_RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(25)];
+/// Load balancers close connections during a handshake while they switch backends. The pauses before the retries.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(25)];
+
+const TLS_SILENT: &str = "the TLS handshake timed out: the server hangs, or this port does not use TLS";
+const TLS_CLOSED: &str =
+    "it closed the connection during the TLS handshake: it is restarting, or this port does not use TLS";
 
 /// A connection that is ready for commands.
 pub(super) struct Opened {
@@ -78,37 +82,34 @@ fn open_at(
     permissions: &Permissions,
     deadline: Instant,
 ) -> Result<Opened, ConnectionError> {
-    let stream = open_stream(address, endpoint, deadline)?;
-    let mut inbox = Inbox::new(settings.reply_bytes_max);
-    let (credentials_version, login) = (endpoint.credentials_version(), endpoint.credentials());
-    let handshake = Handshake { login: login.as_ref(), database: endpoint.database, settings, permissions };
-    let info = handshake.run(&stream, &mut inbox, deadline)?;
-    Ok(Opened { stream, inbox, info, credentials_version })
+    let attempt = || {
+        let stream = open_stream(address, endpoint, deadline)?;
+        let mut inbox = Inbox::new(settings.reply_bytes_max);
+        let (credentials_version, login) = (endpoint.credentials_version(), endpoint.credentials());
+        let handshake = Handshake { login: login.as_ref(), database: endpoint.database, settings, permissions };
+        let info = handshake.run(&stream, &mut inbox, deadline)?;
+        Ok(Opened { stream, inbox, info, credentials_version })
+    };
+    let mut pauses = RETRY_PAUSES.into_iter();
+    loop {
+        match (attempt(), pauses.next()) {
+            (Err(ConnectionError::Lost(_)), Some(pause)) if Instant::now() + pause < deadline => {
+                std::thread::sleep(pause)
+            }
+            (result, _) => return result.map_err(|why| why.before_sending()),
+        }
+    }
 }
 
 fn open_stream(address: &SockAddr, endpoint: &Endpoint, deadline: Instant) -> Result<Stream, ConnectionError> {
     let connect = || Socket::open(address, deadline).map_err(|error| unreachable(&error));
     let Some(options) = &endpoint.tls else { return Ok(Stream { socket: connect()?, session: None }) };
     let (config, name) = configure(options, &endpoint.certificate_names())?;
-    let mut pauses = TLS_RETRY_PAUSES.into_iter();
-    loop {
-        let socket = connect()?;
-        let why = match Session::open(config.clone(), name.clone(), &socket, deadline) {
-            Ok(session) => return Ok(Stream { socket, session: Some(session) }),
-            Err(error) if error.kind() == ErrorKind::InvalidData => return Err(explain(&error).into()),
-            Err(error) if error.kind() == ErrorKind::TimedOut => {
-                "the TLS handshake timed out: the server hangs, or this port does not use TLS"
-            }
-            Err(_) => match pauses.next().filter(|&pause| Instant::now() + pause < deadline) {
-                Some(pause) => {
-                    std::thread::sleep(pause);
-                    continue;
-                }
-                None => {
-                    "it closed the connection during the TLS handshake: it is restarting, or this port does not use TLS"
-                }
-            },
-        };
-        return Err(ConnectionError::Down(why.into()));
-    }
+    let socket = connect()?;
+    let session = Session::open(config, name, &socket, deadline).map_err(|error| match error.kind() {
+        ErrorKind::InvalidData => explain(&error).into(),
+        ErrorKind::TimedOut => ConnectionError::Down(TLS_SILENT.into()),
+        _ => ConnectionError::Lost(TLS_CLOSED.into()),
+    })?;
+    Ok(Stream { socket, session: Some(session) })
 }

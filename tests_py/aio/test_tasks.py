@@ -6,7 +6,6 @@ import functools
 import gc
 import os
 import random
-import re
 import threading
 from collections.abc import Coroutine, Iterator
 from typing import Any
@@ -173,23 +172,14 @@ def test_a_server_that_dies_in_the_middle_takes_no_answer_with_it(run: Any) -> N
     run(main())
 
 
-def cut_established_connections(server: servers.Server) -> int:
-    """A heartbeat may be reconnecting. Cutting its handshake would mark the server down."""
-    handshake = "hello|client|select|info|acl|config|script|ping"
-    ids = re.findall(rf"(?m)^id=(\d+) .* name=dccache.* cmd=(?!{handshake})", server.ask("CLIENT", "LIST").decode())
-    return sum(server.ask("CLIENT", "KILL", "ID", one) for one in ids)
-
-
 def test_a_connection_that_is_cut_is_made_again(run: Any, server: servers.Server, tmp_path: Any) -> None:
     async def main() -> None:
         async with await connect(f"unix://{tmp_path}/line", timeout=20) as cache:
             await cache.put("key", 1, timestamp=1)
-            cut = 0
             for _ in range(5):
-                cut += cut_established_connections(server)
+                server.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
                 found = await asyncio.gather(*(cache.get("key") for _ in range(100)))
                 assert found == [(1, 1)] * 100
-            assert cut > 0
 
     with Proxy(server.socket, str(tmp_path / "line")):
         run(main())
