@@ -73,6 +73,13 @@ class Load(contextlib.AbstractContextManager):
         self.ask("ping")
         self.ask("start")
 
+    def stop(self, *names: str) -> None:
+        """Closes the clients' caches and ends their processes. A repair that is under way would outlast `close`."""
+        self.ask("close", *names)
+        for name in names:
+            self.processes[name].kill()
+            self.processes[name].wait()
+
     def restart(self, name: str) -> None:
         """Kills a client in the middle of its calls, and starts another in its place."""
         process = self.processes[name]

@@ -106,7 +106,7 @@ class Run:
         # With the other seeds, the last repair finds the work undone.
         if self.seed % 2:
             load.ask("await_repair", *CLIENTS)
-        load.ask("close", *CLIENTS)
+        load.stop(*CLIENTS)
         before = self._contents()
         self._repair("last repair")
         load.history.update()
