@@ -7,7 +7,6 @@ import time
 import pytest
 
 import outside
-import topologies
 from distributed_consistent_cache import AsyncCache
 from faults.proxy import Proxy
 from helpers import wait_until
@@ -18,10 +17,9 @@ pytestmark = outside.needs("server")
 
 @pytest.mark.parametrize("closed", [1, 2])
 @pytest.mark.parametrize("caller", ["thread", "task"])
-def test_sessions_counters_and_locks_survive_closed_handshakes(stack, connect, caller, closed):
-    node = topologies.Node('save ""')
-    stack.callback(node.close)
-    proxy = stack.enter_context(Proxy(node.port))
+def test_sessions_counters_and_locks_survive_closed_handshakes(start_server, stack, connect, caller, closed):
+    server = start_server()
+    proxy = stack.enter_context(Proxy(server.socket))
     cache = connect(f"redis://{HOST}:{proxy.port}", near=None)
     cache.set("session", "signed in")
     cache.set("counter", 1)
@@ -29,7 +27,7 @@ def test_sessions_counters_and_locks_survive_closed_handshakes(stack, connect, c
 
     proxy.to_close = closed
     if caller == "thread":
-        node.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        server.ask("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         assert cache.get_value("session") == "signed in"
     else:
         # A new event loop opens its own connection.
@@ -39,11 +37,10 @@ def test_sessions_counters_and_locks_survive_closed_handshakes(stack, connect, c
     assert not cache.add("lock", "second")
 
 
-def test_a_log_filter_that_uses_the_cache_does_not_wait_for_its_own_connection_attempt(stack, connect):
+def test_a_log_filter_that_uses_the_cache_does_not_wait_for_its_own_connection_attempt(start_server, stack, connect):
     """Filters that limit the rate of messages keep their counts in the cache."""
-    node = topologies.Node('save ""')
-    stack.callback(node.close)
-    cache, waits = connect(node.url, near=None), []
+    server = start_server()
+    cache, waits = connect(server.url, near=None), []
 
     def read_count(record):
         if "the server is down" in record.getMessage():
@@ -55,7 +52,7 @@ def test_a_log_filter_that_uses_the_cache_does_not_wait_for_its_own_connection_a
     logger = logging.getLogger("distributed_consistent_cache.wire.link")
     logger.addFilter(read_count)
     stack.callback(logger.removeFilter, read_count)
-    node.kill()
+    server.kill()
     wait_until(lambda: cache.get_value("row") is None and waits)
     # An attempt may take 60 s.
     assert max(waits) < 30

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
@@ -154,7 +153,7 @@ impl Peers {
         let endpoint = endpoint.filter(|endpoint| !self.only_local || endpoint.is_local());
         let endpoint = endpoint.ok_or_else(|| ConnectionError::Down(NOT_LOCAL.into()))?;
         let settings = Settings { accepts: Accepts::Standalone, is_quiet: true, ..self.settings.clone() };
-        let info = Server::new(endpoint.clone(), settings).connect(Instant::now() + self.settings.connect_timeout)?;
+        let info = Server::new(endpoint.clone(), settings).ensure_connected()?;
         let address = endpoint.to_string();
         self.remember(&address, &endpoint);
         Ok((address, info))

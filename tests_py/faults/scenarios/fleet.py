@@ -122,7 +122,7 @@ class Run:
         """One repair by a new process."""
         self.add_client(name)
         self.load.ask("repair", name)
-        self.load.ask("close", name)
+        self.load.stop(name)
 
     def _contents(self) -> Contents:
         def ranks(server: Server) -> dict[str, int]:
