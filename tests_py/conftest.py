@@ -20,8 +20,10 @@ from typing import Any, Protocol
 import pytest
 from hypothesis import HealthCheck, settings
 
+import outside
 import servers
-from outside import LEFT_OUT
+from distributed_consistent_cache import _local
+from reporting import Reporter
 
 # Every run tries the same examples, and none fails because the machine is slow.
 settings.register_profile(
@@ -62,25 +64,21 @@ def seeds(count: int, *, everyday: int) -> list[Any]:
     return [pytest.param(seed, marks=[pytest.mark.slow] if seed >= everyday else []) for seed in range(count)]
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the tests that were skipped because something is not installed. For `make`, append them to $LEFT_OUT."""
-    # A pytest-xdist worker sends its reports to the main process, which writes them.
-    if hasattr(terminalreporter.config, "workerinput"):
-        return
-    left_out: dict[str, int] = {}
-    for report in terminalreporter.stats.get("skipped", []):
-        _, _, why = report.longrepr
-        if LEFT_OUT in why:
-            what = f"{Path(report.nodeid.split('::')[0]).name}: {why.split(LEFT_OUT)[1].strip()}"
-            left_out[what] = left_out.get(what, 0) + 1
-    lines = [f"{count} test{'s' if count > 1 else ''} of {what}" for what, count in sorted(left_out.items())]
-    if lines:
-        terminalreporter.section("left out")
-        for line in lines:
-            terminalreporter.line(line)
-    if path := os.environ.get("LEFT_OUT"):
-        with Path(path).open("a", encoding="utf-8") as file:
-            file.writelines(f"== left out: {line}\n" for line in lines)
+def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Reporter(config))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _skip_when_a_server_is_missing() -> Iterator[None]:
+    """On a machine without a server, skip each test at the point where it would start one. Tests need no mark for it.
+
+    `servers.Server` and `Cache.local` both look for the program through `_local.program`.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if outside.why_missing("server"):
+            patch.setattr(_local, "program", lambda: outside.require("server"))
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -172,6 +170,8 @@ def _run_program(source: str, *, seconds: float = 60.0) -> str:
         _end_session(process.pid)
         output, errors = process.communicate()
         pytest.fail(f"the program was not done after {seconds:g} s\nstdout: {output}\nstderr: {errors}")
+    if _local.HOW_TO_INSTALL in errors:
+        outside.require("server")
     assert (process.returncode, errors) == (0, ""), (
         f"exit code {process.returncode}\nstdout: {output}\nstderr: {errors}"
     )

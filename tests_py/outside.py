@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-import servers
+from distributed_consistent_cache import _local
+from distributed_consistent_cache._cli.demo_servers import install_command
 
 LEFT_OUT = "left out:"
 
@@ -26,7 +27,7 @@ REDIS_6_2 = os.environ.get("DCC_REDIS_6_2")
 REDIS_8 = os.environ.get("DCC_REDIS_8")
 
 # The package of the previous release. `make test-full` builds it from the git history.
-PREVIOUS_RELEASE = Path(__file__).parent.parent / "target/released/c1dfd77/site"
+PREVIOUS_RELEASE = Path(__file__).parent.parent / "target/released/1fe3eda/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
@@ -47,7 +48,7 @@ def _python_of_uwsgi() -> str:
 
 
 @functools.cache
-def _why_missing(what: str) -> str | None:
+def why_missing(what: str) -> str | None:
     """Probes only what is asked for: each worker, and each program that imports a test module, pays for it."""
     match what:
         case "browser":
@@ -64,8 +65,14 @@ def _why_missing(what: str) -> str | None:
             if not _works(shutil.which(what)):
                 return f"{what} is not installed (apt-get install prometheus)"
         case "server":
-            if not _works(servers.program()):
-                return "there is no Valkey or Redis server (apt-get install redis-server)"
+            if not _works(_local.program()):
+                return f"there is no Valkey or Redis server ({install_command()})"
+        case "redis":
+            if not _works(shutil.which("redis-server")):
+                return "redis-server is not on PATH (apt-get install redis-server)"
+        case "/proc":
+            if not Path("/proc/self/task").exists():
+                return "this system has no /proc"
         case "redis 6.2":
             if not _works(REDIS_6_2):
                 return "DCC_REDIS_6_2 does not name a Redis 6.2 server (conda-forge: redis-server=6.2)"
@@ -74,13 +81,22 @@ def _why_missing(what: str) -> str | None:
                 return "DCC_REDIS_8 does not name a Redis 8 server (conda-forge: redis-server=8)"
         case "previous release":
             if not PREVIOUS_RELEASE.with_name("installed").exists():
-                return "the previous release is not built (make test-full builds it if the clone has commit c1dfd77)"
+                return "the previous release is not built (make test-full builds it if the clone has commit 1fe3eda)"
         case package if package in PACKAGES and importlib.util.find_spec(package) is None:
             return f"{package} is not installed (pip install {package.replace('_', '-')})"
     return None
 
 
 def needs(what: str) -> pytest.MarkDecorator:
-    """Skip where there is no `browser`, `uwsgi`, `prometheus`, `promtool` or `server`, or none of `PACKAGES`."""
-    why = _why_missing(what)
+    """Skip a test where something that `why_missing` knows is missing.
+
+    A test needs the mark for "server" only if another process starts the server, as gunicorn does for `local://`.
+    """
+    why = why_missing(what)
     return pytest.mark.skipif(why is not None, reason=f"{LEFT_OUT} {why}")
+
+
+def require(what: str) -> None:
+    """Skip the running test where something that `why_missing` knows is missing."""
+    if why := why_missing(what):
+        pytest.skip(f"{LEFT_OUT} {why}")

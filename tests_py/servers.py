@@ -20,12 +20,12 @@ from typing import Any, BinaryIO
 from distributed_consistent_cache import _local
 
 
-@functools.cache
-def program() -> str | None:
-    """The path of the server program, or None."""
-    if named := os.environ.get("DCC_SERVERS"):
-        return named.split(os.pathsep)[0]
-    return _local.program()
+def program() -> str:
+    """The path of the server program. If there is none, a fixture of `conftest.py` skips the calling test."""
+    found = os.environ.get("DCC_SERVERS", "").split(os.pathsep)[0] or _local.program()
+    if found is None:
+        raise FileNotFoundError(_local.HOW_TO_INSTALL)
+    return found
 
 
 def free_port() -> int:
@@ -68,10 +68,10 @@ class Server:
 
     def __init__(self, *options: str, executable: str | None = None) -> None:
         """With these options, or as `docs/servers.md` advises."""
+        self.executable = executable or program()
         self.folder = tempfile.TemporaryDirectory(prefix="dcc-", ignore_cleanup_errors=True)
         self.socket = f"{self.folder.name}/socket"
         self.options = options
-        self.executable = executable or program() or ""
         atexit.register(self.kill)
         self.start()
 

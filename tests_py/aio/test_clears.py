@@ -5,12 +5,11 @@ from typing import Any
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import AsyncCache, Cache
 
 
-@pytest.fixture(params=["nodes", pytest.param("servers", marks=outside.needs("server"))])
+@pytest.fixture(params=["nodes", "servers"])
 def cache(request: pytest.FixtureRequest) -> Any:
     if request.param == "nodes":
         made: Cache[Any] = Cache(nodes=3, replicas=2)

@@ -2,13 +2,11 @@
 
 import asyncio
 
-import outside
 import servers
 from distributed_consistent_cache import AsyncCache, Cache
 from distributed_consistent_cache._aio.thread_fallback import ThreadFallback
 
 
-@outside.needs("server")
 def test_every_request_of_an_event_loop_also_runs_in_a_thread() -> None:
     async def main(cache: AsyncCache) -> None:
         assert await cache.put("a", 1, 1)

@@ -6,11 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import AsyncCache
-
-pytestmark = outside.needs("server")
 
 
 @pytest.fixture

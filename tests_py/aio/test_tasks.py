@@ -19,8 +19,6 @@ from distributed_consistent_cache import AsyncCache, Cache
 from faults.proxy import Proxy
 from helpers import wait_until
 
-pytestmark = outside.needs("server")
-
 
 def _run_under_uvloop(main: Coroutine[Any, Any, Any]) -> Any:
     uvloop = pytest.importorskip("uvloop", reason=f"{outside.LEFT_OUT} uvloop is not installed (pip install uvloop)")

@@ -12,7 +12,6 @@ from distributed_consistent_cache import AsyncCache
 from face.test_fleet_page import certificates
 
 
-@outside.needs("server")
 @pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed")
 def test_tasks_are_answered_over_tls(tmp_path: Path) -> None:
     certificates(tmp_path)

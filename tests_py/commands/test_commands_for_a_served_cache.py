@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -237,7 +238,7 @@ def test_whole_numbers_arrive_whole(cache: Cache, url: str) -> None:
     "command", ["status", "status --json", "explain absent", "metrics", "top --count 1", "no-such"]
 )
 def test_streams_that_are_closed_or_full_leave_no_traceback(closed: str, command: str, url: str) -> None:
-    if closed.endswith("full") and not os.path.exists("/dev/full"):  # noqa: PTH110 - as the shell sees it
+    if closed.endswith("full") and not Path("/dev/full").is_char_device():
         pytest.skip("this system has no /dev/full")
     line = f"{shlex.join(COMMAND)} {command} {closed}"
     done = subprocess.run(

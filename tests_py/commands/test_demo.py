@@ -84,7 +84,9 @@ def test_where_there_is_no_server_it_says_how_to_get_one(
 ) -> None:
     monkeypatch.setattr(demo_servers, "program", lambda: None)
     demo_servers.tell({"key": (1, 1)}, tmp_path, lambda *_: pytest.fail("nothing is claimed"))
-    assert "apt install redis-server" in capsys.readouterr().out
+    monkeypatch.setattr(demo_servers.shutil, "which", lambda name: name == "apt")
+    demo_servers.print_left_out()
+    assert capsys.readouterr().out.endswith("To install one: sudo apt install redis-server\n")
 
 
 @outside.needs("server")
@@ -109,7 +111,7 @@ def test_the_cluster_is_skipped_without_a_server_program(
 
 
 def test_the_demo_counts_its_claims(demo: subprocess.CompletedProcess[str]) -> None:
-    assert demo.stdout.endswith(f"All {demo.stdout.count('  ok: ')} claims hold.\n")
+    assert demo.stdout.partition("Left out: ")[0].endswith(f"All {demo.stdout.count('  ok: ')} claims hold.\n")
 
 
 def test_the_demo_works_on_a_whole_library(demo: subprocess.CompletedProcess[str]) -> None:

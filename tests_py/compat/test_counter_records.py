@@ -5,11 +5,7 @@ from pathlib import Path
 
 import pytest
 
-import outside
-
 from . import sample_data, server_dump
-
-pytestmark = outside.needs("server")
 
 RECORDS = json.loads((Path(__file__).parent / "counter_records.json").read_text())
 

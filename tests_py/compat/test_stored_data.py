@@ -5,7 +5,6 @@ import json
 import pytest
 
 from distributed_consistent_cache import Cache, SerializationError
-from outside import needs
 
 from . import sample_data, server_dump
 from .record import FIXTURES, dump_fixed, save_fixed, signing
@@ -45,7 +44,6 @@ def test_a_released_snapshot_loads_whole(path):
         check_snapshot(cache, facts)
 
 
-@needs("server")
 @fixtures("snapshot-*zstd-dict.snapshot")
 def test_a_released_snapshot_restores_whole_onto_a_server(path):
     facts = snapshot_facts(path)
@@ -68,7 +66,6 @@ def test_only_values_with_an_unsigned_dictionary_are_rejected():
         assert cache.get_or_compute("user:1", lambda: "computed again", ttl=60) == "computed again"
 
 
-@needs("server")
 @fixtures("servers-*.json")
 def test_released_server_data_opens_whole(path):
     facts = json.loads(path.read_bytes())
@@ -101,7 +98,6 @@ def records(dumps):
     return [{key: dump["keys"][key].get("string") for key in dump["keys"].keys() - ignored} for dump in dumps]
 
 
-@needs("server")
 @fixtures("fixed-servers-*.json")
 def test_records_have_the_released_names_bytes_and_servers(path):
     facts = json.loads(path.read_bytes())
@@ -109,7 +105,6 @@ def test_records_have_the_released_names_bytes_and_servers(path):
         assert records(dump_fixed(started, facts)) == records(server_dump.relocated(facts["dumps"], started)), CHANGED
 
 
-@needs("server")
 @fixtures("nested-*.json")
 def test_released_dependencies_and_epoch_still_decide_what_is_a_hit(path):
     facts = json.loads(path.read_bytes())
@@ -121,7 +116,6 @@ def test_released_dependencies_and_epoch_still_decide_what_is_a_hit(path):
             sample_data.check_dependencies(cache)
 
 
-@needs("server")
 @fixtures("nested-single*.json")
 def test_released_results_are_misses_after_a_restart_and_stored_values_stay(path):
     facts = json.loads(path.read_bytes())
@@ -138,7 +132,6 @@ def shared_names(dumps):
     return [{key for key in dump["keys"] if key.startswith("dcc:dcc:") and "shop" not in key} for dump in dumps]
 
 
-@needs("server")
 @fixtures("nested-*.json")
 def test_generation_keys_and_delete_records_have_the_released_names(path):
     facts = json.loads(path.read_bytes())

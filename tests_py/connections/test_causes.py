@@ -4,13 +4,10 @@ import asyncio
 
 import pytest
 
-import outside
 import topologies
 from distributed_consistent_cache import AsyncCache, NoLiveNodeError
 from faults.proxy import Proxy
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 WRONG = "the user or the password is wrong"
 

@@ -18,7 +18,6 @@ from helpers import wait_until
 from topologies import HOST, Cluster, Node, poll
 
 pytestmark = [
-    outside.needs("server"),
     pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed"),
 ]
 

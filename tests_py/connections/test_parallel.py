@@ -7,12 +7,11 @@ import time
 
 import pytest
 
-import outside
 import topologies
 from faults.proxy import Proxy
 from topologies import HOST, Cluster, poll
 
-pytestmark = [outside.needs("server"), pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
+pytestmark = [pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")]
 
 ROWS = {f"row:{number}": number for number in range(100)}
 

@@ -8,12 +8,9 @@ from pathlib import Path
 
 import pytest
 
-import outside
 import topologies
 from distributed_consistent_cache import AsyncCache, CacheError, NoLiveNodeError, ValueTooLargeError, _credentials
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 MANUAL = Path(__file__).parents[2].joinpath("docs/servers.md").read_text(encoding="utf-8")
 RULE = re.search(r"user app on \S+ \S+ (.*)", MANUAL)[1].split()
@@ -78,6 +75,7 @@ def test_a_user_who_may_read_the_configuration_knows_the_size_limit(start_server
 
 
 @pytest.mark.parametrize("denied", ["-@dangerous", "-client|tracking", "-@write"])
+@pytest.mark.timing
 def test_a_denied_command_is_not_sent_with_each_heartbeat(start_server, connect, denied):
     server = start_server("--user", "app", "on", ">secret", "~*", "+@all", denied)
     # A summary is published at a random time, and is one more denied request.

@@ -10,14 +10,11 @@ import threading
 
 import pytest
 
-import outside
 import servers
 import topologies
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.contrib._http import Request
 from faults.proxy import Proxy
-
-pytestmark = outside.needs("server")
 
 
 @dataclasses.dataclass

@@ -21,7 +21,6 @@ from typing import Any, ClassVar, TypeAlias
 import pytest
 
 import helpers
-import outside
 import servers
 import topologies
 from aio.awaited import Awaited, Loops
@@ -208,14 +207,10 @@ class AwaitingCluster(Awaiting):
     name, of = "cluster-awaited", Cluster
 
 
-def on_servers(*engines: type[Engine]) -> list[Any]:
-    return [pytest.param(engine, marks=outside.needs("server")) for engine in engines]
-
-
-ENGINES: list[Any] = [Embedded, *on_servers(Fleet)]
+ENGINES: list[Any] = [Embedded, Fleet]
 
 # The tests of what methods do, and not of what else a `Cache` is to Python, or of what becomes of its values.
-AWAITED: list[Any] = [AwaitingEmbedded, *on_servers(AwaitingFleet)]
+AWAITED: list[Any] = [AwaitingEmbedded, AwaitingFleet]
 OF_METHODS = {
     *("test_bulk", "test_expiry", "test_newest_wins", "test_quorums", "test_serialization_errors", "test_timestamps"),
     *("test_where_bulk_calls_stop", "test_conditional_writes", "test_get_or_compute"),
@@ -223,8 +218,8 @@ OF_METHODS = {
 # An event loop keeps errors in circles, until they are collected.
 NOT_AWAITED = {"test_errors_leave_no_reference_to_the_value"}
 
-DEPLOYMENTS = on_servers(Database, Cluster)
-AWAITED_DEPLOYMENTS = on_servers(AwaitingDatabase, AwaitingCluster)
+DEPLOYMENTS = [Database, Cluster]
+AWAITED_DEPLOYMENTS = [AwaitingDatabase, AwaitingCluster]
 # These modules and tests are about converting arguments and values, which a fleet and a deployment share.
 OF_CONVERSION = {
     *("test_arguments", "test_numbers_of_any_kind", "test_plain_data_only", "test_plain_decoder", "test_serializers"),

@@ -176,6 +176,7 @@ def test_an_error_is_answered_with_what_is_stale_and_the_source_is_left_alone(ma
         cache.get_or_compute("key", factory, **how)
 
 
+@pytest.mark.timing
 def test_a_hit_close_to_expiry_is_refreshed_in_the_background(make_cache: MakeCache) -> None:
     clock = ManualClock()
     cache, factory = make_cache(clock=clock), Factory()

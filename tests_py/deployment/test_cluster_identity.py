@@ -6,13 +6,12 @@ import time
 
 import pytest
 
-import outside
 import servers
 from deployment.events import IMPATIENT, KEYS, Endpoint, assert_follows, values, writes_all
 from distributed_consistent_cache import CacheError, NoLiveNodeError
 from topologies import HOST, SLOTS, Cluster, Node, poll, slot_of
 
-pytestmark = [outside.needs("server"), pytest.mark.slow, pytest.mark.timing]
+pytestmark = [pytest.mark.slow, pytest.mark.timing]
 
 
 def one_node_cluster(*lines):

@@ -2,12 +2,9 @@
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import NoLiveNodeError
 from topologies import HOST, Cluster, Node, Sentinels, poll
-
-pytestmark = outside.needs("server")
 
 ENTRIES = {f"key-{number}": number for number in range(30)}
 

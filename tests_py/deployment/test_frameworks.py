@@ -7,9 +7,7 @@ import textwrap
 
 import pytest
 
-import outside
-
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 PROGRAMS = {
     "django": """

@@ -4,11 +4,10 @@ import asyncio
 
 import pytest
 
-import outside
 from distributed_consistent_cache import AsyncCache
 from topologies import slot_of
 
-pytestmark = [outside.needs("server"), pytest.mark.slow, pytest.mark.timing]
+pytestmark = [pytest.mark.slow, pytest.mark.timing]
 
 
 def test_calls_to_other_shards_finish_while_calls_to_a_frozen_shard_wait(cluster, connect, options):

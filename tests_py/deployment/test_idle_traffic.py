@@ -4,11 +4,10 @@ import time
 
 import pytest
 
-import outside
 from deployment.events import IMPATIENT, writes_all
 from topologies import SLOTS, Cluster, poll
 
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = pytest.mark.timing
 
 SECONDS = 4
 

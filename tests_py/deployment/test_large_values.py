@@ -4,10 +4,7 @@ import random
 
 import pytest
 
-import outside
 import topologies
-
-pytestmark = outside.needs("server")
 
 VALUE = random.Random(1).randbytes(100_000)
 KEYS = ["plain", "{tag}ged", "open{brace", "{}empty", "~ours"]

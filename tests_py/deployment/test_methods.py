@@ -6,11 +6,8 @@ import threading
 
 import pytest
 
-import outside
 from distributed_consistent_cache import AsyncCache, Cache
 from topologies import poll
-
-pytestmark = outside.needs("server")
 
 ENTRIES = {f"key-{number}": number for number in range(60)}
 

@@ -5,13 +5,10 @@ import time
 
 import pytest
 
-import outside
 import servers
 from deployment.events import IMPATIENT, Endpoint, assert_follows, writes_all
 from distributed_consistent_cache import NoLiveNodeError
 from topologies import HOST, Node, poll
-
-pytestmark = outside.needs("server")
 
 
 @pytest.fixture

@@ -6,11 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import outside
 from distributed_consistent_cache import AsyncCache
 from topologies import poll
-
-pytestmark = outside.needs("server")
 
 KEYS = [
     *("plain", "{user}:1", "{user}:2", "a{b}c{d}", "{}", "{}x{y}", "{{x}}", "}{", "{", "}", "{x", "x}", "x}{y}"),

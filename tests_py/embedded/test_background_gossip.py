@@ -1,11 +1,11 @@
 """Gossip in the background makes the nodes agree by itself; without it they agree when they are told to."""
 
-import sys
 import time
 from pathlib import Path
 
 import pytest
 
+import outside
 from distributed_consistent_cache import Cache
 from helpers import copies, wait_until
 
@@ -79,7 +79,7 @@ def test_a_gossip_round_reports_what_it_moved() -> None:
 
 
 @pytest.mark.timing
-@pytest.mark.skipif(sys.platform != "linux", reason="threads of the process are counted in /proc")
+@outside.needs("/proc")
 def test_closing_or_dropping_a_cache_ends_its_thread() -> None:
     def threads() -> set[Path]:
         return set(Path("/proc/self/task").iterdir())

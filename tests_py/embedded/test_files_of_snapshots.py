@@ -142,7 +142,8 @@ def test_a_link_is_followed_also_to_where_nothing_is(tmp_path: Path) -> None:
 
 def test_what_is_no_file_is_left_as_it_is(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
-    for path in (tmp_path / "pipe", Path("/dev/null"), Path("/dev/full"), tmp_path):
+    devices = [path for path in (Path("/dev/null"), Path("/dev/full")) if path.is_char_device()]
+    for path in (tmp_path / "pipe", *devices, tmp_path):
         before = path.stat()
         for call in (filled().save, filled().restore, Cache.load, verify_snapshot):
             with pytest.raises(OSError, match=r"directory|not a regular file"):

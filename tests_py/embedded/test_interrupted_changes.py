@@ -4,7 +4,7 @@ import pytest
 
 from conftest import RunProgram
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.timing
 
 PROGRAM = """
     import os, signal, threading, time

@@ -402,6 +402,7 @@ late = Late()
 
 
 @pytest.mark.parametrize("what", ENDINGS)
+@pytest.mark.timing
 def test_a_process_ends_at_once_with(what: str, run_program: RunProgram) -> None:
     program = START + ENDINGS[what]
     started = time.monotonic()

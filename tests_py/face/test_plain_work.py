@@ -183,6 +183,7 @@ def test_a_bomb_takes_time_in_proportion_to_its_length(run_program: RunProgram) 
     assert run_program(program, seconds=150).splitlines() == [f"{name} None" for name in BOMBS]
 
 
+@pytest.mark.timing
 def test_equal_buffers_are_compared_once(run_program: RunProgram) -> None:
     # Each comparison takes a ten thousandth of a second: a hundred seconds, if each is made.
     assert float(run_program(PROGRAM + "print(tests.seconds_of_equal_buffers())")) < 10

@@ -6,13 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError
 from face.manual import block
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 ABSENT_PRIMARY_PORT = str(servers.free_port())
 

@@ -10,13 +10,10 @@ from typing import Any
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache, CacheError, NoLiveNodeError
 from helpers import wait_until
 from servers import free_port
-
-pytestmark = outside.needs("server")
 
 # Longer than the hang guard: a call that waits for this timeout fails the run.
 NEVER = 600

@@ -7,12 +7,9 @@ import threading
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError, _credentials
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 
 class Provider:

@@ -7,12 +7,9 @@ import time
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache
 from faults.proxy import Proxy
-
-pytestmark = outside.needs("server")
 
 # Each line of input is an expression. `incr` must not run twice, so it is never retried after a lost connection.
 WORKER = """

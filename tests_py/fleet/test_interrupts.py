@@ -7,11 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache
 
-pytestmark = [outside.needs("server"), pytest.mark.timing]
+pytestmark = pytest.mark.timing
 
 
 class PressedError(Exception):

@@ -7,13 +7,12 @@ import time
 
 import pytest
 
-import outside
 import servers
 from conftest import RunThreads
 from distributed_consistent_cache import AsyncCache, Cache, CacheError, ValueTooLargeError
 from helpers import wait_until
 
-pytestmark = [outside.needs("server"), pytest.mark.timing]
+pytestmark = pytest.mark.timing
 
 KEYS = [f"key {number}" for number in range(200)]
 

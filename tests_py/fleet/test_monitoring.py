@@ -13,12 +13,9 @@ from typing import Any
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache, Event
 from helpers import wait_until
 from servers import Server
-
-pytestmark = outside.needs("server")
 
 COMMAND = [sys.executable, "-m", "distributed_consistent_cache"]
 

@@ -12,14 +12,11 @@ from typing import Any
 
 import pytest
 
-import outside
 import servers
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, NearStats
 from embedded.test_clock_set_back import NEEDS_A_SHIM, run_shifted
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 Connect = Callable[..., Cache[Any]]
 
@@ -188,6 +185,7 @@ def test_a_flush_or_a_lost_connection_empties_the_near_cache(what: str, connect:
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_without_tracking_near_cache_entries_expire_early(connect: Connect) -> None:
     server = servers.Server()
     server.ask("ACL", "SETUSER", "app", "on", "nopass", "~*", "&*", "+@all", "-client|tracking")

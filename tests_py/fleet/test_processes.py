@@ -9,12 +9,9 @@ import time
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 # What it does last is the second argument.
 SHORT = """

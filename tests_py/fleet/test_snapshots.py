@@ -7,12 +7,9 @@ from typing import Any
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache, CacheError, ManualClock, SnapshotError
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 SAMPLES: dict[str, Any] = {
     "int": 7,

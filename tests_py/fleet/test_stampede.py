@@ -8,10 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import outside
 import servers
-
-pytestmark = outside.needs("server")
 
 # Each process says that it is ready, waits until it is told to begin, and says how often it computed.
 PROGRAM = """
@@ -70,6 +67,7 @@ def test_of_the_processes_of_a_fleet_one_computes(near: str | None) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_another_process_takes_over_when_the_computing_one_dies(tmp_path: Path) -> None:
     url = servers.three()[0].url
     source = f"""

@@ -13,7 +13,6 @@ from distributed_consistent_cache import AsyncCache, Cache, NoLiveNodeError
 from faults.proxy import Proxy
 
 pytestmark = [
-    outside.needs("server"),
     pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed"),
 ]
 

@@ -2,11 +2,10 @@
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
 from shifted_clock import NEEDS_A_SHIM, run_shifted
 
-pytestmark = [outside.needs("server"), NEEDS_A_SHIM, pytest.mark.slow, pytest.mark.timing]
+pytestmark = [NEEDS_A_SHIM, pytest.mark.slow, pytest.mark.timing]
 
 SCRIPT = """
     import os, pathlib, sys, time

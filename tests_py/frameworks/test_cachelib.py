@@ -86,7 +86,6 @@ def test_a_value_without_room_leaves_no_older_one_behind() -> None:
         cache.set("key", (one for one in "values"))
 
 
-@outside.needs("server")
 def test_an_unreachable_cache_is_a_miss() -> None:
     server = servers.Server()
     cache = Cache(server.url, timeout=20)
@@ -101,7 +100,6 @@ def test_an_unreachable_cache_is_a_miss() -> None:
         Cache(server.url, ignore_delete_many_errors=False).delete_many("none")
 
 
-@outside.needs("server")
 def test_what_flask_caching_has_on_a_network_is_signed_with_a_key_made_of_the_apps() -> None:
     port = free_port()
     servers.Server("--port", str(port))
@@ -123,7 +121,6 @@ def test_what_flask_caching_has_on_a_network_is_signed_with_a_key_made_of_the_ap
 
 
 @pytest.mark.slow
-@outside.needs("server")
 @outside.needs("gunicorn")
 def test_the_workers_of_the_example_share_reports_and_sessions(tmp_path: Path) -> None:
     port = free_port()

@@ -12,7 +12,6 @@ from celery import Celery, chord, group, states
 from celery.app.task import Context
 from celery.exceptions import BackendStoreError, ChordError
 
-import outside
 import servers
 from distributed_consistent_cache.contrib import celery as backend_module
 from distributed_consistent_cache.contrib._chord import Chord
@@ -72,7 +71,7 @@ class Canvas:
         return [request.args[0] for request in self.take()]
 
 
-@pytest.fixture(scope="module", params=["memory", pytest.param("server", marks=outside.needs("server"))])
+@pytest.fixture(scope="module", params=["memory", "server"])
 def url(request):
     if request.param == "memory":
         yield "memory://"
@@ -232,7 +231,7 @@ def test_lost_result_fails_the_callback_despite_repeats(canvas):
 
 
 @pytest.mark.filterwarnings("ignore::distributed_consistent_cache.TimestampWarning")
-@pytest.mark.parametrize("url", [pytest.param("server", marks=outside.needs("server"))], indirect=True)
+@pytest.mark.parametrize("url", ["server"], indirect=True)
 @pytest.mark.parametrize(
     ("theirs", "ours", "is_error"),
     [

@@ -12,14 +12,11 @@ from django.http import HttpRequest, HttpResponse
 from django.test import override_settings
 from django.views.decorators.cache import cache_page
 
-import outside
 import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import CacheError, NoLiveNodeError
 from distributed_consistent_cache.contrib.django import Cache, _outages
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 BACKEND = "distributed_consistent_cache.contrib.django.Cache"
 # Beyond any test's time limit: a call that waits hangs.

@@ -20,8 +20,6 @@ from distributed_consistent_cache.contrib.django._patterns import compile_patter
 from distributed_consistent_cache.contrib.django.lock import LockError, LockNotOwnedError
 from frameworks.sources import PLACES, passed, released
 
-pytestmark = outside.needs("server")
-
 
 @pytest.fixture(scope="module", autouse=True)
 def _settings():

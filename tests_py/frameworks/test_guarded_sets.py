@@ -19,7 +19,6 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache.backends.redis import RedisCache
 from django.core.exceptions import ImproperlyConfigured
 
-import outside
 import servers
 import topologies
 from distributed_consistent_cache import AsyncCache, Cache, CacheError
@@ -29,8 +28,7 @@ from faults.proxy import Proxy
 from helpers import wait_until
 
 NUMBERS = itertools.count()
-ON_SERVERS = outside.needs("server")
-PLACES = ["process", *(pytest.param(name, marks=ON_SERVERS) for name in ("server", "cluster", "fleet"))]
+PLACES = ["process", "server", "cluster", "fleet"]
 APIS = ["django", "async django", "cachelib", "Cache", "async namespace"]
 
 
@@ -300,7 +298,6 @@ def test_delete_records_are_invisible(site):
     assert (list(site.cache), len(site.cache), site.cache.stats().removes) == ([], 0, 1)
 
 
-@ON_SERVERS
 @pytest.mark.parametrize("prefix", ["plain:", "{tagged}:", "open{"])
 def test_delete_record_is_in_the_slot_of_its_key_and_expires_soon(cluster, prefix):
     with Cache.connect(cluster.url, prefix=prefix, guard_sets=True, unsigned=True, timeout=20) as cache:
@@ -314,7 +311,6 @@ def test_delete_record_is_in_the_slot_of_its_key_and_expires_soon(cluster, prefi
             node.ask("DEL", record)
 
 
-@ON_SERVERS
 def test_delete_that_is_retried_after_an_outage_still_counts():
     server = servers.Server()
     with contextlib.closing(Site("django", server.url)) as site:
@@ -329,7 +325,6 @@ def test_delete_that_is_retried_after_an_outage_still_counts():
     server.kill()
 
 
-@ON_SERVERS
 def test_retried_delete_counts_although_its_key_was_filled_before_the_retry(server):
     options = {"prefix": f"guarded{next(NUMBERS)}:", "guard_sets": True, "decode": "plain", "timeout": 20}
     with (
@@ -444,7 +439,6 @@ def admitted(make_backend, limit=20, clients=8):
         return sum(pool.map(client, range(clients)))
 
 
-@ON_SERVERS
 def test_throttle_under_eight_clients_admits_as_many_as_djangos_redis_backend(server):
     with contextlib.closing(Site("django", server.url)) as site:
         assert admitted(lambda: site.target) == admitted(lambda: RedisCache(f"{server.url}?db=1", {})) == 8 * 20

@@ -14,7 +14,7 @@ import outside
 from distributed_consistent_cache import Cache
 from face.manual import page
 
-pytestmark = [outside.needs("server"), outside.needs("django_redis"), pytest.mark.slow]
+pytestmark = [outside.needs("django_redis"), pytest.mark.slow]
 
 PACKAGE = "distributed_consistent_cache.contrib.django"
 DJANGO_REDIS, DJANGO = "django_redis.cache.RedisCache", "django.core.cache.backends.redis.RedisCache"

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from requests_cache import CachedSession
 
-import outside
 import servers
 from distributed_consistent_cache import ManualClock
 from distributed_consistent_cache.contrib.requests_cache import Cache
@@ -82,7 +81,6 @@ def test_responses_may_end_by_themselves(site: str) -> None:
 
 
 @pytest.mark.timing
-@outside.needs("server")
 def test_a_session_continues_while_the_cache_is_unreachable(site: str) -> None:
     server = servers.Server()
     session = CachedSession(backend=Cache(server.url, near=None, timeout=0.1))

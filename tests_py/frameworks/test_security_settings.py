@@ -25,7 +25,6 @@ from topologies import HOST, Node
 redis = pytest.importorskip("redis", reason=f"{outside.LEFT_OUT} redis-py is not installed")
 
 pytestmark = [
-    outside.needs("server"),
     pytest.mark.skipif(shutil.which("openssl") is None, reason=f"{outside.LEFT_OUT} openssl is not installed"),
 ]
 

@@ -89,7 +89,7 @@ def test_other_greenlets_run_while_put_many_retries_after_clock_skew(server, lib
     assert proxy.tries == 2
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it finds the server in /proc")
+@outside.needs("/proc")
 @libraries
 def test_local_cache_opens_and_its_server_is_restarted(library):
     with tempfile.TemporaryDirectory() as folder:

@@ -11,14 +11,13 @@ import celery
 import httpx
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
 from servers import listens
 from topologies import poll
 
 from .test_greenlets import server  # noqa: F401 - a fixture
 
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 CALLERS = 20
 

@@ -23,12 +23,13 @@ OPTIONS = {"near": None, "timeout": 30}
 @pytest.fixture(
     autouse=True,
     params=[
-        pytest.param(servers.program(), id="default", marks=outside.needs("server")),
+        pytest.param(None, id="default"),
         pytest.param(outside.REDIS_6_2, id="redis-6.2", marks=outside.needs("redis 6.2")),
     ],
 )
 def _program(request, monkeypatch):
-    monkeypatch.setattr(_local, "program", lambda: request.param)
+    program = request.param or servers.program()
+    monkeypatch.setattr(_local, "program", lambda: program)
 
 
 def ask(command):

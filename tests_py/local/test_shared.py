@@ -148,6 +148,7 @@ def test_a_server_that_dies_is_started_again_with_the_memory_that_it_had() -> No
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends a server with its keeper")
+@outside.needs("/proc")
 def test_a_client_restarts_the_server_and_its_supervisor() -> None:
     with Cache.local("shop") as cache:
         cache.put("key", 1)

@@ -3,10 +3,7 @@
 import asyncio
 import time
 
-import outside
 from distributed_consistent_cache import AsyncCache
-
-pytestmark = outside.needs("server")
 
 
 def test_fill_begins_when_its_reply_arrives_in_the_same_turn_of_the_loop(site):

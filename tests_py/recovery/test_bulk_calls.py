@@ -6,13 +6,10 @@ import time
 
 import pytest
 
-import outside
 from distributed_consistent_cache import CacheError
 from helpers import wait_until
 
 from .conftest import wait_until_live
-
-pytestmark = outside.needs("server")
 
 
 def churn(cache, name, count):

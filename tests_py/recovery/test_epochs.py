@@ -5,12 +5,9 @@ import socket
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
 from faults.proxy import Proxy
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 METADATA = "dcc:~ledger"
 WITHOUT_INFO = ("--user", "default", "on", "nopass", "~*", "&*", "+@all", "-info")

@@ -7,11 +7,8 @@ import sys
 
 import pytest
 
-import outside
 from distributed_consistent_cache import CacheError
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 # The server refuses the remove. It takes writes again afterwards, but the next retry is a heartbeat away.
 PROGRAM = """

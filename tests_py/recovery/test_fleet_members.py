@@ -4,15 +4,12 @@ import contextlib
 
 import pytest
 
-import outside
 import servers
 import topologies
 from distributed_consistent_cache import Cache
 from helpers import wait_until
 
 from .conftest import wait_until_live
-
-pytestmark = outside.needs("server")
 
 
 def replicate(replica, primary):

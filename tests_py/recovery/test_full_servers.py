@@ -5,11 +5,8 @@ import time
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 
 def test_late_result_loses_when_a_server_has_evicted_the_tombstone(site, style):

@@ -4,10 +4,9 @@ import time
 
 import pytest
 
-import outside
 from helpers import wait_until
 
-pytestmark = [outside.needs("server"), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 def test_lease_is_renewed_while_the_function_runs(start, style):

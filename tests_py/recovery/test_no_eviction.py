@@ -9,8 +9,6 @@ import outside
 from distributed_consistent_cache import Cache, CacheError
 from single.rewriting_proxy import RewritingProxy
 
-pytestmark = outside.needs("server")
-
 VALUE = random.Random(0).randbytes(2000)
 
 

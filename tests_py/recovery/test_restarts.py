@@ -4,13 +4,10 @@ import random
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
 from helpers import wait_until
 
 from .conftest import wait_until_live
-
-pytestmark = outside.needs("server")
 
 METADATA = "dcc:~ledger"
 

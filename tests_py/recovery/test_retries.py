@@ -2,13 +2,10 @@
 
 import pytest
 
-import outside
 from distributed_consistent_cache import CacheError
 from helpers import wait_until
 
 from .conftest import wait_until_live
-
-pytestmark = outside.needs("server")
 
 
 def settle(writer, reader):

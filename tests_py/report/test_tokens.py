@@ -11,7 +11,6 @@ from urllib.parse import quote
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache, CacheError, SerializationError, ValueTooLargeError
 from distributed_consistent_cache._core import mask_tokens
 from distributed_consistent_cache._text import quoted
@@ -92,7 +91,6 @@ def test_shortening_a_key_for_a_message_reveals_no_part_of_a_token(padding):
     assert not reveals(str(raised.value))
 
 
-@outside.needs("server")
 def test_summaries_and_reports_have_no_tokens(server, connect, dccache):
     cache, other = connect(server.url, report_interval=120), "ZkQ-_qwXbTv-abc-LwYhPq"
     for key in (KEY, f"{SESSION_ID}:cart:1", f"cart.{other}:1", "." * 108 + SESSION_ID):
@@ -109,7 +107,6 @@ def test_summaries_and_reports_have_no_tokens(server, connect, dccache):
     assert [namespace["name"] for namespace in found["namespaces"]] == ["user:*"]
 
 
-@outside.needs("server")
 def test_the_report_masks_the_summaries_of_earlier_releases(server, connect, report):
     cache = connect(server.url, report_interval=120)
     for place in (cache, cache.namespace("marker")):
@@ -137,7 +134,6 @@ def test_errors_logs_and_events_have_no_tokens(caplog):
         assert not reveals(text)
 
 
-@outside.needs("server")
 def test_errors_of_servers_have_no_tokens(server, connect):
     signed, unsigned = connect(server.url, signing_key=bytes(16)), connect(server.url)
     unsigned.put(KEY, 1)

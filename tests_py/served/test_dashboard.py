@@ -337,7 +337,6 @@ def test_both_schemes_can_be_read(scheme: str, cache: Cache, server: Server, ope
     assert page.evaluate(CONTRAST) == []
 
 
-@needs("server")
 def test_servers_are_shown_with_what_is_wrong_with_them(open_page: Any) -> None:
     three = [servers.Server() for _ in range(3)]
     with Cache.connect([server.url for server in three], timeout=5) as cache, cache.serve() as served:

@@ -384,6 +384,7 @@ def test_no_bytes_end_it(server: Server) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_client_that_says_nothing_is_hung_up_on(server: Server) -> None:
     started = time.monotonic()
     with ExitStack() as stack:
@@ -691,6 +692,7 @@ time.sleep(0.1)
 
 
 @pytest.mark.parametrize("what", ENDINGS)
+@pytest.mark.timing
 def test_a_process_ends_at_once_with(what: str, run_program: RunProgram) -> None:
     program = """
 import socket, sys, threading, time, urllib.request

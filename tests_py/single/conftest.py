@@ -15,7 +15,7 @@ def start(start_server):
 @pytest.fixture(
     params=[
         pytest.param(None, id="usual"),
-        pytest.param(shutil.which("redis-server"), id="redis"),
+        pytest.param(shutil.which("redis-server"), id="redis", marks=outside.needs("redis")),
         pytest.param(outside.REDIS_6_2, id="redis-6.2", marks=outside.needs("redis 6.2")),
         pytest.param(outside.REDIS_8, id="redis-8", marks=outside.needs("redis 8")),
     ]

@@ -10,14 +10,11 @@ import warnings
 
 import pytest
 
-import outside
 import servers
 import topologies
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache.__main__ import main
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 
 @pytest.fixture

@@ -5,11 +5,8 @@ import time
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 METADATA = b"dcc:~ledger"
 
@@ -33,6 +30,7 @@ def test_connecting_scans_nothing_and_stores_no_address(start):
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_idle_client_sends_at_most_ten_commands_a_second(start):
     server = start()
     with Cache.connect(server.url, timeout=20) as cache:

@@ -7,13 +7,10 @@ import uuid
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache, SerializationError
 
 from .rewriting_proxy import RewritingProxy
-
-pytestmark = outside.needs("server")
 
 KEY = "a key for these tests"
 # The header, the flag and the signature.

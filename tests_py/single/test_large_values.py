@@ -7,14 +7,11 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache, CacheError
 from helpers import wait_until
 
 from .counting import CountingProxy, calls
-
-pytestmark = outside.needs("server")
 
 VALUE = random.Random(1).randbytes(300_000)
 

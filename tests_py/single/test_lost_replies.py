@@ -2,12 +2,9 @@
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache, QuorumError
 
 from .rewriting_proxy import RewritingProxy
-
-pytestmark = outside.needs("server")
 
 
 def test_put_that_was_applied_raises_quorum_error_when_its_retry_cannot_connect(start):

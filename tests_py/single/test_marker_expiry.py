@@ -2,12 +2,10 @@
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache
 
 
-@outside.needs("server")
 @pytest.mark.parametrize("options", [{}, {"ttl": lambda _: 60}], ids=["default ttl", "ttl function"])
 def test_marker_of_invalidate_all_expires_when_the_cache_has_a_default_ttl(options):
     server = servers.Server()

@@ -4,13 +4,10 @@ import re
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache, CacheError
 from helpers import wait_until
 
 from .counting import CountingProxy, calls
-
-pytestmark = outside.needs("server")
 
 
 def has_set_if_equal(cache):

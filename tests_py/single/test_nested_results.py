@@ -2,14 +2,11 @@
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache
 from helpers import wait_until
 
 from .test_round_trips import CountingProxy
-
-pytestmark = outside.needs("server")
 
 OPTIONS = {"signing_key": "a key for these tests", "timeout": 20, "connect_timeout": 60}
 

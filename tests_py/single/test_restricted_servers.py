@@ -13,8 +13,6 @@ from helpers import wait_until
 
 from .rewriting_proxy import RewritingProxy
 
-pytestmark = outside.needs("server")
-
 
 def check_every_kind_of_call(url):
     """Two clients use one cache, and each sees the other's writes and invalidations."""

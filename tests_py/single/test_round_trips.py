@@ -6,7 +6,6 @@ import django
 import pytest
 from django.conf import settings
 
-import outside
 import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
@@ -14,8 +13,6 @@ from distributed_consistent_cache.contrib.django import Cache as Backend
 from helpers import functions_called, wait_until
 
 from .counting import NUMBERS, CountingProxy
-
-pytestmark = outside.needs("server")
 
 
 @pytest.fixture(scope="module")

@@ -5,10 +5,7 @@ import random
 
 import pytest
 
-import outside
 from distributed_consistent_cache import AsyncCache, Cache, ValueTooLargeError
-
-pytestmark = outside.needs("server")
 
 MIB = 1 << 20
 

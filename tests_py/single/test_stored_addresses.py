@@ -5,11 +5,8 @@ from pathlib import Path
 
 import pytest
 
-import outside
 from distributed_consistent_cache import Cache, NoLiveNodeError
 from helpers import wait_until
-
-pytestmark = outside.needs("server")
 
 
 def restore(source, target):

@@ -38,8 +38,7 @@ def pytest_generate_tests(metafunc):
         pairs = itertools.product(kinds, ["process", "server"])
     elif re.search("loses|lock|dated", metafunc.function.__name__):
         pairs.append(("sqlite", "fleet"))
-    marks = {"process": (), "server": outside.needs("server"), "fleet": outside.needs("server")}
-    cases = [pytest.param(kind, place, marks=marks[place]) for kind, place in pairs if kind in kinds]
+    cases = [(kind, place) for kind, place in pairs if kind in kinds]
     metafunc.parametrize(("kind", "place"), cases)
 
 

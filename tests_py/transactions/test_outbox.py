@@ -9,14 +9,11 @@ from pathlib import Path
 
 import pytest
 
-import outside
 import servers
 from distributed_consistent_cache import Cache, CacheError
 from helpers import wait_until
 
 from . import postgres
-
-pytestmark = outside.needs("server")
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "outbox"
 KEY = "a key for these tests"

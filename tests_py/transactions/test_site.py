@@ -18,7 +18,7 @@ from helpers import wait_until
 from . import postgres
 
 # A worker sees another's write once its invalidation has arrived, which a starved process notices late.
-pytestmark = [outside.needs("server"), outside.needs("gunicorn"), pytest.mark.slow, pytest.mark.timing]
+pytestmark = [outside.needs("gunicorn"), pytest.mark.slow, pytest.mark.timing]
 
 WORKERS = 4
 

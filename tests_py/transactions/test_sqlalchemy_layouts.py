@@ -13,7 +13,6 @@ from fastapi import Depends, FastAPI
 from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
-import outside
 import servers
 from distributed_consistent_cache import Cache, QuorumError
 from distributed_consistent_cache.contrib.sqlalchemy import track_transactions
@@ -276,7 +275,6 @@ def test_flush_without_a_statement_in_autocommit_mode_stores_a_set(cache, autoco
     assert cache.get_value("key") == "new"
 
 
-@outside.needs("server")
 def test_set_that_times_out_in_a_stall_is_not_turned_into_a_delete():
     server, engine = servers.Server(), sa.create_engine("sqlite://")
     with Cache.connect(server.url, timeout=2, near=None) as cache, Session(engine) as session:

@@ -4,17 +4,15 @@ import itertools
 
 import pytest
 
-import outside
 import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
 from distributed_consistent_cache import Cache
 from distributed_consistent_cache._compute import computation, patience
 
 _numbers = itertools.count()
-_ON_SERVERS = [pytest.param(name, marks=outside.needs("server")) for name in ("client", "server", "fleet")]
 
 
-@pytest.fixture(params=["process", *_ON_SERVERS])
+@pytest.fixture(params=["process", "client", "server", "fleet"])
 def connect(request):
     """Returns the cache of one more caller. On "server" and "fleet" each is a new client, as in another process."""
     with contextlib.ExitStack() as stack:

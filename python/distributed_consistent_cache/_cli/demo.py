@@ -117,6 +117,7 @@ class _Demo:
         heading("A Cluster of three shards loses a primary")
         demo_cluster.show(known, self.folder, self.claim)
         print(f"\nAll {self.claims} claims hold.")
+        demo_servers.print_left_out()
 
     def fill(self, modules: Sequence[Module]) -> Pass:
         """Parse every module into the cache, then read them all back."""

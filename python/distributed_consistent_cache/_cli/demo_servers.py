@@ -6,6 +6,7 @@ Each worker reads the index and writes its own keys. Each entry has two replicas
 import contextlib
 import json
 import logging
+import shutil
 import subprocess
 import sys
 import threading
@@ -29,9 +30,29 @@ SECONDS: Final = 1.0
 # How long to wait for servers to start, which is slow on a busy machine.
 SECONDS_MAX: Final = 30.0
 
-NO_SERVER: Final = """\
-  Skipped: there is no Valkey or Redis server on this machine.
-  Install one (`apt install redis-server`) and run the demo again."""
+NO_SERVER: Final = "  Skipped: there is no Valkey or Redis server on this machine."
+
+# By package manager.
+_INSTALL_COMMANDS: Final = {
+    "apt": "sudo apt install redis-server",
+    "dnf": "sudo dnf install valkey",
+    "apk": "sudo apk add valkey",
+    "pacman": "sudo pacman -S valkey",
+    "brew": "brew install valkey",
+}
+
+
+def install_command() -> str:
+    """Return the command that installs a server on this machine."""
+    commands = (command for manager, command in _INSTALL_COMMANDS.items() if shutil.which(manager))
+    return next(commands, "conda install -c conda-forge valkey-server")
+
+
+def print_left_out() -> None:
+    """If the demo found no server, print what it left out and how to install one."""
+    if sys.platform != "win32" and program() is None:
+        print("Left out: the fleet and the Cluster, which need Valkey or Redis 6.2 or newer.")
+        print(f"To install one: {install_command()}")
 
 
 def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[bool, str], None]) -> None:
