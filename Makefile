@@ -3,12 +3,18 @@
 
 export PYTHON ?= python3
 export PYTHON_FREE_THREADED ?= python3.14t
+export PYTHON_NEWEST ?= python3.15
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
 # constraints.txt pins every tool, so that a new release cannot break a check. Most modules are never imported.
 INSTALL := $(PIP) install --constraint constraints.txt --no-compile
 STAGE := tools/stage
+# Runs a command with a server from PATH, or else with one that it unpacks in target/server.
+WITH_SERVER := $(BIN)/python tools/with_server.py
+RUN_TESTS := $(WITH_SERVER) tools/run-tests
+# Each step lists here what it left out, for the end of the run.
+export LEFT_OUT := $(CURDIR)/target/stages/left-out
 SOURCES := Cargo.toml build.rs $(wildcard Cargo.lock) pyproject.toml $(wildcard README.md LICENSE THIRD-PARTY.txt) \
   $(shell find src python -type f -not -path '*/__pycache__/*' -not -name '*.so')
 
@@ -25,60 +31,67 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust build-rust-tests \
-  test-package test-simulators test-timing
+  test-package test-timing test-left-out cross-check
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
 	@echo "To use another Python than python3:  make clean demo PYTHON=python3.12"
 
 demo: $(VENV)/installed ## build the package, install it into .venv and run it on real input
-	@$(BIN)/python -m distributed_consistent_cache demo
+	@$(WITH_SERVER) $(BIN)/python -m distributed_consistent_cache demo
 
 test: | tools ## the everyday check: lints, types and the deterministic tests, on a quick build
 	@$(STAGE) --begin
 	@$(MAKE) $(IN_PARALLEL) test-package lint-python clippy build-rust-tests
-	@tools/run-tests rust python
+	@$(RUN_TESTS) rust python
 	@$(STAGE) --report
-	@echo "== make test passed; make test-full runs the remaining tests"
+	@echo "== make test passed; make test-full and make test-timing run the remaining tests"
 
 check: test
 
-# Runs a command on idle CPU time only. Empty where the system cannot do that. On a busy machine, pass `IDLE=`.
-export IDLE := $(shell setsid chrt --idle 0 true 2>/dev/null && echo tools/idle)
-
 # The release build ends with minutes of link-time optimisation on one core. The other builds use the idle cores.
-# The timing tests mostly wait, and the simulators use that time.
-test-full: | tools ## the remaining tests, on the release wheel: timing, fault injection, browser, foreign suites, 3.14t
+test-full: | tools ## the slow deterministic tests, on the release wheel: browser, foreign suites, other Pythons
 	@$(STAGE) --begin
-	@$(MAKE) $(IN_PARALLEL) dist/.built lint-rust build-rust-tests target/free-threaded/installed $(VENV)/uwsgi \
-	  target/released/c1dfd77/installed
+	@$(MAKE) $(IN_PARALLEL) dist/.built lint-rust cross-check target/free-threaded/installed $(VENV)/uwsgi \
+	  target/released/1fe3eda/installed
 	@$(MAKE) --no-print-directory $(VENV)/installed
-	@$(MAKE) $(if $(IDLE),$(IN_PARALLEL) --output-sync=target,--no-print-directory) test-simulators test-timing
-	@tools/run-tests slow free-threaded
+	@$(RUN_TESTS) slow newest-python free-threaded
 	@$(STAGE) --report
 	@echo "== make test-full passed"
 
+test-timing: | tools ## the tests that assert on elapsed time or inject random faults; needs an idle machine
+	@$(STAGE) --begin
+	@$(MAKE) $(IN_PARALLEL) dist/.built build-rust-tests $(VENV)/uwsgi
+	@$(MAKE) --no-print-directory $(VENV)/installed
+	@$(RUN_TESTS) timing simulators
+	@$(STAGE) --report
+	@echo "== make test-timing passed"
+
+test-left-out: target/quick-package/installed $(VENV)/dev-tools ## after an installation, run what `make test` left out
+	@$(RUN_TESTS) left-out
 test-free-threaded: target/free-threaded/installed ## the part of test-full that runs without the GIL; needs python3.14t
-	@tools/run-tests free-threaded
+	@$(RUN_TESTS) free-threaded
 lint: lint-python clippy lint-rust ## formatting, lints and types only
+cross-check: | tools ## type-check the extension for macOS and Windows
+	@tools/cross-check aarch64-apple-darwin x86_64-pc-windows-msvc
 
 bench: dist/.built ## compare the speed with the fastest Python peers; BENCH=--quick for a short run
-	@tools/bench peers $(BENCH)
+	@$(WITH_SERVER) tools/bench peers $(BENCH)
 bench-nodes: $(VENV)/installed ## measure in-process nodes: threads, compression, snapshots, whole-cache calls
 	@tools/bench nodes $(BENCH)
 bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on free-threaded Python
 	@tools/bench threads $(BENCH)
 beside: $(VENV)/installed ## compare with lru_cache, cachetools, diskcache and Redis clients, also under load
-	@tools/bench beside $(BENCH)
+	@$(WITH_SERVER) tools/bench beside $(BENCH)
 
 simulate: $(VENV)/installed ## run the seeded fault simulation; SEEDS=1000000 for a long run
 	@$(BIN)/python -m distributed_consistent_cache simulate --seeds $(or $(SEEDS),10000) --first-seed $(or $(FIRST_SEED),0)
 faults: $(VENV)/installed $(VENV)/dev-tools ## inject faults into real servers (kill, pause, flush, partition); MINUTES=30
-	@PYTHONPATH=tests_py $(BIN)/python -m faults $(or $(SCENARIOS),fleet-random) --long --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
+	@PYTHONPATH=tests_py $(WITH_SERVER) $(BIN)/python -m faults $(or $(SCENARIOS),fleet-random) --long --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
 collide: tools ## run Rust tests and the simulator with 3-bit key hashes, so that keys collide
 	@tools/collide $(or $(FIRST_SEED),0) $(or $(SEEDS),1000)
 mutants: $(VENV)/dev-tools ## mutation testing: break one rule at a time and expect a failure; takes an hour or two
-	@$(BIN)/python tests_rs/mutants.py $(MUTANTS)
+	@$(WITH_SERVER) $(BIN)/python tests_rs/mutants.py $(MUTANTS)
 fuzz: ## fuzz the nodes and the decoders; needs nightly Rust and cargo-fuzz
 	@tools/fuzz
 
@@ -103,10 +116,10 @@ lint-python: $(VENV)/dev-tools
 	@$(STAGE) "mypy: types" $(BIN)/mypy
 	@$(STAGE) "mutants: each still applies" sh -c '$(BIN)/python tests_rs/mutants.py --list >/dev/null'
 clippy: $(VENV)/made
-	@$(STAGE) "rustfmt" cargo fmt --check
-	@$(STAGE) "clippy: with the Python binding" cargo clippy --quiet --all-targets --features python -- -D warnings
+	@$(STAGE) "rustfmt" tools/lint-rust fmt
+	@$(STAGE) "clippy: with the Python binding" tools/lint-rust clippy --features python
 lint-rust: | tools
-	@$(STAGE) "clippy: without the Python binding" cargo clippy --quiet --all-targets -- -D warnings
+	@$(STAGE) "clippy: without the Python binding" tools/lint-rust clippy
 	@$(STAGE) "cargo check: the fuzz targets" \
 	  cargo check --quiet --manifest-path fuzz/Cargo.toml --no-default-features --target-dir target
 build-rust-tests: | tools
@@ -114,11 +127,10 @@ build-rust-tests: | tools
 # After the lints, because stubtest and mypy share a cache.
 test-package: target/quick-package/installed lint-python
 	@tools/run-tests package
-test-simulators test-timing: test-%: $(VENV)/installed $(VENV)/dev-tools
-	@tools/run-tests $*
 
 tools:
 	@tools/prerequisites
+	@mkdir -p target/stages
 $(VENV)/made: | tools
 	@echo "== .venv: a virtual environment with $$($(PYTHON) --version)"
 	@$(PYTHON) -m venv --clear $(VENV)

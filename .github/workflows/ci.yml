@@ -1,4 +1,4 @@
-# Every check and every test, on the oldest and the newest Python that the package is for.
+# The deterministic checks and tests. timing.yml runs the others.
 name: ci
 
 on:
@@ -31,12 +31,16 @@ jobs:
           # The last one is `python`.
           python-version: |
             3.14t
+            3.15
             ${{ matrix.python }}
+      # First as a newcomer: `make test` gets its own server, or leaves those tests out.
+      - run: make test PYTHON=python
+      - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
       # Tests whose programs are missing are left out, and the run says so at its end.
       - if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install --yes redis-server prometheus
       - if: runner.os == 'macOS'
         run: brew install valkey
-      - run: make test PYTHON=python
+      - run: make test-left-out PYTHON=python
       - run: make test-full PYTHON=python
       - run: make docs PYTHON=python
