@@ -17,7 +17,7 @@ TESTS = Path(__file__).parent.parent
 OLD = outside.PREVIOUS_RELEASE
 NEW = Path(distributed_consistent_cache.__file__).parent.parent
 
-MARKS = [outside.needs("server"), outside.needs("previous release"), pytest.mark.slow]
+MARKS = [outside.needs("previous release"), pytest.mark.slow]
 
 
 def environment(build, **variables):

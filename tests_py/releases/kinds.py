@@ -85,6 +85,8 @@ KINDS = {
     "memoize nested": _computed(
         "nested(key)",
         "cache.clear_tag(key)",
+        "inner.invalidate(key)",
+        "inner.invalidate_all()",
         "inner.invalidate(key), nested.invalidate(key)",
         "inner.invalidate_all(), nested.invalidate_all()",
     ),
