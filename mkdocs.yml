@@ -17,6 +17,7 @@ nav:
       - Overview: index.md
       - building.md
       - tutorial.md
+      - architecture.md
       - migrate.md
       - comparison.md
       - promises.md

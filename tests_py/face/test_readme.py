@@ -3,6 +3,8 @@ to what is there."""
 
 import ast
 import re
+import subprocess
+import sys
 import textwrap
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,6 +19,7 @@ from distributed_consistent_cache import Cache
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 PAGES = [README, *sorted((ROOT / "docs").rglob("*.md"))]
+ARCHITECTURE = ROOT / "docs" / "architecture.md"
 README_LINES_MAX = 200
 
 
@@ -140,6 +143,39 @@ def test_a_page_for_users_has_examples(page: Path) -> None:
 
 def test_the_readme_is_read_in_one_go() -> None:
     assert len(README.read_text(encoding="utf-8").splitlines()) <= README_LINES_MAX
+
+
+def test_the_first_example_of_the_readme_runs_unchanged_without_a_server(tmp_path: Path) -> None:
+    source = python_blocks(README.read_text(encoding="utf-8"))[0].source
+    assert "://" not in source
+
+    command = [sys.executable, "-c", source]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
+
+    assert result.returncode == 0, result.stderr
+
+
+def linked_file(cell: str) -> Path:
+    """The file that a cell of the architecture table links to. The link's text must name it."""
+    link = re.fullmatch(r"\[(.+)\]\((.+)\)", cell.strip())
+    assert link, f"not a link: {cell}"
+
+    name, target = link.groups()
+    assert target.endswith(f"/{name}")
+    return ARCHITECTURE.parent / target
+
+
+def test_each_feature_of_the_architecture_has_a_module_and_a_test() -> None:
+    table = ARCHITECTURE.read_text(encoding="utf-8").partition("| feature | module | test |")[2]
+    rows = re.findall(r"^\| (.*) \|$", table, re.MULTILINE)
+    assert rows
+
+    for row in rows:
+        feature, module, test = row.split("|")
+        assert linked_file(module).is_file(), feature
+
+        test_source = linked_file(test).read_text(encoding="utf-8")
+        assert "def test_" in test_source or "#[test]" in test_source, feature
 
 
 def anchors(page: Path) -> set[str]:

@@ -113,6 +113,15 @@ def test_a_search_without_a_network_finds_a_word(site: Path, phone: Any) -> None
     phone.wait_for_url("**/timestamps.html*")
 
 
+@outside.needs("browser")
+def test_the_architecture_diagrams_load_without_a_network(site: Path, phone: Any) -> None:
+    phone.goto((site / "architecture.html").as_uri())
+    widths = phone.evaluate("[...document.querySelectorAll('article img')].map(image => image.naturalWidth)")
+
+    assert widths
+    assert 0 not in widths
+
+
 def test_the_reference_has_every_public_name(site: Path) -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in (site / "reference").glob("*.html"))
     there = {name.rpartition(".")[2] for name in re.findall(r'id="distributed_consistent_cache\.([\w.]+)"', text)}

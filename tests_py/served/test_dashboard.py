@@ -463,7 +463,7 @@ def test_it_can_be_used_by_keyboard(server: Server, open_page: Any) -> None:
 
 
 def test_a_screenshot_for_people_to_look_at(tmp_path: Path, open_page: Any) -> None:
-    """SCREENSHOT=docs/dashboard.png keeps it."""
+    """SCREENSHOT=docs/dashboard.png keeps it, and its top part for the README."""
     kept = os.environ.get("SCREENSHOT")
     chance = random.Random(1)
     with Cache(5, 3, "256KiB", gossip_interval=0.05) as cache:
@@ -488,6 +488,8 @@ def test_a_screenshot_for_people_to_look_at(tmp_path: Path, open_page: Any) -> N
             explain(page, "user:7")
             path = Path(kept) if kept else tmp_path / "dashboard.png"
             page.screenshot(path=path, full_page=True)
+            top = {"x": 40, "y": 0, "width": 1200, "height": 652}
+            page.screenshot(path=path.with_stem(f"{path.stem}-overview"), full_page=True, clip=top)
             leave(page)
         finally:
             ended.set()
