@@ -45,7 +45,7 @@ SIGNED_IN = {"Authorization": "Bearer 1"}
         ({**GOOD, "status": "500"}, {}, False),
         (GOOD, SIGNED_IN, False),
         ({"Cache-Control": "max-age=60, public"}, SIGNED_IN, True),
-        ({"Cache-Control": "s-maxage=60"}, SIGNED_IN, True),
+        ({"Cache-Control": "s-maxage=60"}, SIGNED_IN, False),
         (GOOD, {"Cache-Control": "no-cache"}, False),
         (GOOD, {"Cache-Control": "no-store"}, False),
         (GOOD, {"Range": "bytes=0-0"}, False),

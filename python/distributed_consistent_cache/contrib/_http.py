@@ -11,6 +11,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from .._keys.text import without_hash_tag
+from ._http_credentials import credentials_of
 from ._http_date import parse_date
 
 if TYPE_CHECKING:
@@ -54,6 +55,8 @@ _BODY_HEADERS: Final = {
     b"trailer",
     b"transfer-encoding",
 }
+# A pseudo-header with the names of a request's credentials. Every page varies by it, unless it is public.
+_CREDENTIALS: Final = ":credentials"
 _LENGTH: Final = re.compile(r"[0-9]{1,19}")
 _DIRECTIVE: Final = re.compile(r'([^\s,;="]+)(?:\s*=\s*("[^"]*"|[^\s,]*))?')
 _ETAG: Final = re.compile(r'"[^"]*"')
@@ -148,16 +151,21 @@ class Page(NamedTuple):
 class Request:
     """The parts of a request that matter for caching."""
 
-    def __init__(self, scope: Mapping[str, Any]) -> None:
-        """scope: the ASGI connection scope."""
+    def __init__(self, scope: Mapping[str, Any], credential_headers: tuple[str, ...] = ()) -> None:
+        """scope: the ASGI connection scope. credential_headers: more than the usual ones."""
         self.path, self.method, self.headers = scope["path"], scope["method"], by_name(scope["headers"])
         self.cache_control = directives(self.headers)
+        self.credentials = credentials_of(scope, self.headers, credential_headers)
+        self.headers[_CREDENTIALS] = ",".join(self.credentials)
+
         host = self.headers.get("host") or scope.get("server")
         path = (scope.get("raw_path") or self.path.encode()).decode("latin-1")
         query = scope.get("query_string", b"").decode("latin-1")
         # Change the "page2:" prefix when the fields of `Page` change: workers of two versions may share a cache. The
         # parts are quoted because the client chooses them: a host such as "shop/products" must not name another page.
-        self.key = without_hash_tag(f"page2:{(scope.get('scheme', 'http'), host, path, query)!r}")
+        # The last part keeps out the pages of workers that know fewer credentials, including earlier releases.
+        parts = (scope.get("scheme", "http"), host, path, query, credential_headers)
+        self.key = without_hash_tag(f"page2:{parts!r}")
 
     @property
     def is_unsafe(self) -> bool:
@@ -206,11 +214,11 @@ class Request:
             return None
         if cache_control.keys() & {"no-store", "private", "no-cache"}:
             return None
-        if not cache_control.keys() & {"public", "s-maxage"}:
-            # Unless a response is public, it is neither stored from nor served to an authorized request.
-            if "authorization" in self.headers:
+        # Stricter than 3.5, which also accepts s-maxage: apps send that for its lifetime, on protected routes too.
+        if "public" not in cache_control:
+            if "authorization" in self.credentials or not varies.issuperset(self.credentials):
                 return None
-            varies.add("authorization")
+            varies.add(_CREDENTIALS)
         # A missing Date is not added: ASGI servers such as uvicorn add theirs regardless, and two would be invalid.
         date = _date_or(headers.get("date", ""), received_at)
         # Of several ages the first counts (5.1). It is relative to the request, and Date may show a higher one (4.2.3).

@@ -23,10 +23,11 @@ from .._compute.runner import Raised, run_async
 from .._core import Cache, CacheError
 from ..aio import AsyncCache
 from ._http import Page, Request, by_name, not_modified_headers
+from ._http_credentials import parse_header_names
 from ._shared import Shared
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMapping
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, MutableMapping
 
     Message: TypeAlias = MutableMapping[str, Any]
     Receive: TypeAlias = Callable[[], Awaitable[Message]]
@@ -53,25 +54,35 @@ class CacheMiddleware:
     cache: a `Cache` or an `AsyncCache`. body_max: bytes; longer responses are not stored. inherit: with True, whatever
     invalidates a result that the app has used from this cache also invalidates the page. An unavailable cache fails no
     request: `failures` counts such calls by error type.
+
+    A request with credentials, such as a token, an API key or a cookie, shares no page with other clients unless the
+    response has `Cache-Control: public`. credential_headers: the names of more headers that identify a client.
     """
 
     def __init__(
-        self, app: App, cache: Cache[Any] | AsyncCache[Any], *, body_max: int = 1_048_576, inherit: bool = True
+        self,
+        app: App,
+        cache: Cache[Any] | AsyncCache[Any],
+        *,
+        body_max: int = 1_048_576,
+        inherit: bool = True,
+        credential_headers: str | Iterable[str] = (),
     ) -> None:
         self.app, self.cache = app, cache if isinstance(cache, AsyncCache) else AsyncCache(cache)
         self._body_max, self._inherit, self._driver = body_max, inherit, AsyncDriver(self.cache)
+        self._credential_headers = parse_header_names(credential_headers)
         # Used only to count and log failures; it creates no cache.
         self._shared = Shared("", {})
         self.failures = self._shared.failures
-        # By key: until when its requests are not coalesced.
-        self._uncacheable_until: dict[str, float] = {}
+        # By key and names of credentials: until when such requests are not coalesced.
+        self._uncacheable_until: dict[tuple[str, tuple[str, ...]], float] = {}
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Handle a request."""
         if scope["type"] != "http":
             await self.app(scope, receive, send)
             return
-        request = Request(scope)
+        request = Request(scope, self._credential_headers)
         if not request.is_cacheable:
             send_response = partial(self._send_and_invalidate, request.path, send) if request.is_unsafe else send
             await self.app(scope, receive, send_response)
@@ -113,8 +124,10 @@ class CacheMiddleware:
             await self._or_none(self._store_late(call, call.page))
 
     async def _answer(self, key: str, call: _Call, request: Request, send: Send) -> None:
-        page, must_call_app = None, "no-cache" in request.cache_control or "authorization" in request.headers
-        if not (must_call_app or self._is_uncacheable(key)):
+        # Browsers send their cookies for public pages too. With other credentials, a page is rarely worth waiting for.
+        must_call_app = "no-cache" in request.cache_control or request.credentials not in {(), ("cookie",)}
+        page = None
+        if not (must_call_app or self._is_uncacheable(key, call.request)):
             page = await self._coalesce(key, call)
             if page is not None and not request.matches(page):
                 key = request.variant_key(page)
@@ -124,15 +137,15 @@ class CacheMiddleware:
         elif (page := await self._make(key, call)) is not None:
             await _send_new(page, call.headers, request, send)
 
-    def _is_uncacheable(self, key: str) -> bool:
-        return self._uncacheable_until.get(key, 0.0) > time.monotonic()
+    def _is_uncacheable(self, key: str, request: Request) -> bool:
+        return self._uncacheable_until.get((key, request.credentials), 0.0) > time.monotonic()
 
     async def _coalesce(self, key: str, call: _Call) -> Page | None:
         """Return the page that the first of several concurrent misses produces, which may be this call."""
 
         async def make() -> Page | None:
             # The request that this one waited for may have found the page uncacheable.
-            return None if self._is_uncacheable(key) else await self._make(key, call)
+            return None if self._is_uncacheable(key, call.request) else await self._make(key, call)
 
         async def coalesce() -> tuple[Any]:
             # In a tuple, so that the runner does not raise the app's exception among those of the cache.
@@ -151,17 +164,17 @@ class CacheMiddleware:
         call.key, call.as_of = key, self.cache.cache.now()
         async with Fills(self._driver, _STORE) as fills:
             # A response that was uncacheable just now is not worth a lease, which other processes would wait for.
-            is_guarded = not self._is_uncacheable(key)
+            is_guarded = not self._is_uncacheable(key, call.request)
             if is_guarded:
                 await self._or_none(fills.begin([key]))
             page = await call.begin(Dependencies(inherits=self._inherit).recording(self.cache.cache))
             if page is not None:
-                self._uncacheable_until.pop(key, None)
+                self._uncacheable_until.pop((key, call.request.credentials), None)
                 await self._or_none(self._store(call, page, fills) if is_guarded else self._store_late(call, page))
                 return page
         if len(self._uncacheable_until) >= _UNCACHEABLE_KEYS_MAX:
             self._uncacheable_until.clear()
-        self._uncacheable_until[key] = time.monotonic() + _UNCACHEABLE_SECONDS
+        self._uncacheable_until[key, call.request.credentials] = time.monotonic() + _UNCACHEABLE_SECONDS
         return None
 
     # ---- storing and invalidating pages
@@ -206,7 +219,8 @@ class _Call:
 
     def __init__(self, app: App, scope: Message, receive: Receive, send: Send, request: Request, body_max: int) -> None:
         self._app, self._scope, self._receive, self._send = app, scope, receive, send
-        self._request, self._body_max = request, body_max
+        self.request = request
+        self._body_max = body_max
         self._requested_at, self._is_disconnected = 0.0, False
         # The headers as the app sent them.
         self.headers: list[tuple[bytes, bytes]] = []
@@ -259,7 +273,7 @@ class _Call:
         """Handle a message that the app sends."""
         if message["type"] == "http.response.start":
             message["headers"] = self.headers = list(message.get("headers", ()))
-            draft = self._request.draft(message["status"], self.headers, self._requested_at, time.time())
+            draft = self.request.draft(message["status"], self.headers, self._requested_at, time.time())
             self._draft = None if draft is None or (draft.length or 0) > self._body_max else draft
             self._holds = self._draft is not None
         elif message["type"] != "http.response.body":
