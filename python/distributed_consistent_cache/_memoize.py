@@ -15,6 +15,7 @@ from itertools import count
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
+from ._class_methods import CLASSMETHOD_SKIPS_BINDING, BindingClassMethod, hook_class_body, is_in_plain_classmethod
 from ._compute.dependencies import inheriting
 from ._compute.function_results import FunctionResults
 from ._compute.generations import ROOT, Path, Purpose, find_path
@@ -107,6 +108,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         self._calls, self._misses = count(), count()
         # Computes the tags of a result from the arguments of its call.
         self._tags_of: Callable[..., Any] | None = None
+        self._may_lose_class = CLASSMETHOD_SKIPS_BINDING and key_builder.takes_class
         self._copy, self._is_unplanned = copy, not self._plan_keys()
 
     if TYPE_CHECKING:
@@ -157,6 +159,18 @@ class Memoized(_Memo, Generic[_Params, _Result]):
             self._plan_keys()
         return self._key_builder.stored(text)
 
+    def _checked_text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the key for `key_for`, `invalidate` or `refresh`. Raises TypeError if the class was left out."""
+        if self._may_lose_class and not (args and isinstance(args[0], type)):
+            if is_in_plain_classmethod(self):
+                raise TypeError(
+                    f"classmethod does not pass the class to the methods of {self!r}; nothing was done. "
+                    "Apply memoize last, as in cache.memoize(ttl=60)(classmethod(function))"
+                )
+            self._may_lose_class = False
+
+        return self._key_builder.text(args, kwargs)
+
     def _plan_keys(self) -> bool:
         plan = self._key_builder.plan()
         if plan is not None:
@@ -200,7 +214,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
         return was_cached
 
     async def _refresh(self, driver: Driver, factory: Call) -> Any:
-        text = self._key_builder.text(factory.args, factory.keywords)
+        text = self._checked_text(factory.args, factory.keywords)
         try:
             path = await find_path(driver, self._namespace, Purpose.INVALIDATE)
         except CacheError:
@@ -223,7 +237,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
     def key_for(self, *args: _Params.args, **kwargs: _Params.kwargs) -> str:
         """Return the cache key of a call. It is the same in every process."""
-        text = self._key_builder.text(args, kwargs)
+        text = self._checked_text(args, kwargs)
         return self._sync_path(Purpose.FILL).prefix + self._key_builder.stored(text)
 
     def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> Any:
@@ -231,7 +245,7 @@ class Memoized(_Memo, Generic[_Params, _Result]):
 
         Raises CacheError if the servers are unreachable. This process then repeats the invalidation when they return.
         """
-        return run_sync(self._invalidate(self._driver, self._key_builder.text(args, kwargs)))
+        return run_sync(self._invalidate(self._driver, self._checked_text(args, kwargs)))
 
     def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """Call the function now, then store and return its result."""
@@ -293,7 +307,7 @@ class MemoizedCoroutine(Memoized[_Params, Coroutine[Any, Any, _Result]]):
 
     async def invalidate(self, *args: _Params.args, **kwargs: _Params.kwargs) -> bool:
         """See `Memoized.invalidate`."""
-        return await self._invalidate(self._driver, self._key_builder.text(args, kwargs))
+        return await self._invalidate(self._driver, self._checked_text(args, kwargs))
 
     async def refresh(self, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
         """See `Memoized.refresh`."""
@@ -343,7 +357,16 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
                 return vars(self).get(name) or getattr(self.__func__, name)
             return super().__getattribute__(name)
 
+        def __getattr__(self, name: str) -> Any:
+            # Like any bound method, it has the attributes that other decorators have given its function.
+            if name == "__isabstractmethod__" or not name.startswith("_"):
+                return getattr(self.__func__, name)
+            return super().__getattribute__(name)
+
     def __reduce__(self) -> tuple[Any, ...]:
+        if isinstance(self.__self__, type):
+            # The name of a class method leads to the bound form, so pickle cannot find the function by it.
+            return getattr, (self.__self__, self.__name__)
         return BoundMemoized, (self.__func__, self.__self__)
 
     def _unbound(self) -> Memoized[..., _Result]:
@@ -374,13 +397,6 @@ class BoundMemoized(_BoundMemo, Generic[_Params, _Result]):
 
     def __hash__(self) -> int:
         return hash((id(self.__func__), id(self.__self__)))
-
-
-class _ClassMethod(classmethod):  # type: ignore[type-arg]
-    """A memoized class method."""
-
-    def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        return BoundMemoized(self.__func__, type(instance) if owner is None else owner)  # type: ignore[arg-type]
 
 
 def memoizer(
@@ -430,7 +446,7 @@ def memoized(
 ) -> Any:
     """Return the memoized function. Raises TypeError for anything whose results cannot be cached."""
     if isinstance(function, (classmethod, staticmethod)):
-        kind_of_method = _ClassMethod if isinstance(function, classmethod) else staticmethod
+        kind_of_method = BindingClassMethod if isinstance(function, classmethod) else staticmethod
         return kind_of_method(memoized(cache, function.__func__, key_builder_of, policy, tags_of, namespace, copy))
     if not callable(function):
         raise TypeError(
@@ -450,4 +466,6 @@ def memoized(
     wrapper._tags_of = tags_of
     if kind is Memoized and tags_of is None and not (namespace or callable(policy.ttl)):
         wrapper._use_recipe(function, Recipe(cache, wrapper._results.policy_of(ROOT, policy.tags), copy))
+    if CLASSMETHOD_SKIPS_BINDING:
+        hook_class_body()
     return wrapper

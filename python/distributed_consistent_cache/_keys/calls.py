@@ -141,6 +141,7 @@ class KeyBuilder:
         self._late_text = None if captured.may_change and "<" in function.__qualname__ else ""
         positional = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
         self._is_method = bool(self._names) and self._names[0] == "self"
+        self.takes_class = bool(self._names) and self._names[0].strip("_") in {"cls", "klass", "class", "mcs"}
         # By number of positional arguments: the key text of the remaining defaults, or None if one is missing.
         self._default_suffixes: list[str | None] = [None] * (len(self._names) + 1)
         if key is None and ignore.isdisjoint(self._names) and all(one.kind in positional for one in parameters):

@@ -57,7 +57,15 @@ def text_of(value: Any) -> str:
     except ValueError:
         # An int with too many digits.
         pass
+
+    # The first argument of every class method.
+    if issubclass(kind, type) and not hasattr(kind, "__cache_key__"):
+        return _text_of_class(value)
     return _write(_Writer, value)
+
+
+def _text_of_class(value: type) -> str:
+    return identity_of(value) if "<" in value.__qualname__ else class_name(value)
 
 
 def text_of_self(instance: Any) -> str:
@@ -197,7 +205,7 @@ class _Writer:
     def _describe_routine(self, value: Any) -> str:
         name, bound = value.__qualname__, getattr(value, "__self__", None)
         if isinstance(value, type):
-            return identity_of(value) if "<" in name else class_name(value)
+            return _text_of_class(value)
         if "<" in name:
             # The name of a closure does not identify the values that it captured.
             raise UnkeyableError(f"the lambda or nested function {name}")
