@@ -226,6 +226,12 @@ class ManualClock:
     def now(self) -> float:
         """Returns the clock's time in seconds since 1970."""
 
+def _parse_setting(name: str, value: object, default: object) -> Any:
+    """Returns the value that the text of the setting `name` spells, or
+    `default` for blank text. Other values and unknown settings are returned
+    as they are. Raises TypeError for text that is not of the setting's type.
+    """
+
 def _seconds(name: str, given: _Seconds) -> float:
     """Parses the duration argument `name` as `put` parses its ttl. Returns
     seconds, or math.inf for no expiry.
@@ -1780,7 +1786,8 @@ class Cache(Generic[_Value]):
         crash, and stops 10 seconds after its last client exits or dies. A
         forked child counts as a client.
 
-        name: any str; the same name opens the same cache.
+        name: the same name opens the same cache. "local://shop" means "shop",
+        and the URL of another kind of cache raises ValueError.
 
         memory: the server's limit in bytes, or text such as "1GiB", at least 8
         MiB. It also applies to a running server. None keeps a running server's

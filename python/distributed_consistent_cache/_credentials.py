@@ -1,5 +1,6 @@
 """The thread that calls the `credentials=` callable of `Cache.connect`. Rust imports this module by name."""
 
+import codecs
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -22,7 +23,7 @@ def start(provider: Callable[[], object], slot: "_CredentialSlot", must_succeed:
     """Fetch the first credentials on the caller's thread, then start the refresh thread."""
     pause = REFRESH_SECONDS
     try:
-        slot.store(*_parse(provider()))
+        slot.store(*_fetch(provider))
     except Exception:
         if must_succeed:
             raise
@@ -49,7 +50,7 @@ def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: flo
         nonlocal pause
         pause = REFRESH_SECONDS
         try:
-            slot.store(*_parse(provider()))
+            slot.store(*_fetch(provider))
         except BaseException:  # noqa: BLE001 - there is no caller to raise it to
             log_raised("the credentials callable raised; the cache keeps the last credentials and tries again")
             pause = min(pause, _RETRY_SECONDS)
@@ -59,8 +60,16 @@ def _refresh(provider: Callable[[], object], slot: "_CredentialSlot", pause: flo
     calls.close()
 
 
-def _parse(result: object) -> tuple[str | None, str]:
-    """Return the username and password in a provider's result. An error names only its type: it may be a secret."""
+def _fetch(provider: Callable[[], object]) -> tuple[str | None, str]:
+    """Return the username and password from a provider. An error names only the result's type: it may be a secret."""
+    try:
+        result = provider()
+    except UnicodeDecodeError as error:
+        # The `repr` of that error has the whole secret.
+        is_utf16 = error.object.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        problem = "starts with the byte order mark of UTF-16" if is_utf16 else f"is not valid {error.encoding}"
+        raise UnicodeError(f"credentials read a secret that {problem}; nothing was done. Save it as UTF-8") from None
+
     match result:
         case str(password) | (str(password),) | (None, str(password)):
             return None, password

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from contextlib import suppress
 from typing import Any, Final
-from urllib.parse import parse_qsl, quote, unquote
+from urllib.parse import parse_qsl, quote
 
 from ._core import Cache
+from ._options import check_encoding, is_local_url, local_name, parse_options, trim
 from ._text import quoted
 
 # The options that the query of a URL may set. `Cache.connect` parses the URLs of servers itself.
@@ -38,6 +38,8 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
     """
     if not isinstance(url, str):
         raise TypeError(f'url must be a str, such as "memory://", not {type(url).__name__}; no cache was opened')
+
+    options = parse_options(options)
     in_process = inspect.signature(Cache).parameters.keys()
     on_servers = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
     if unknown := options.keys() - in_process - on_servers - {"memory"}:
@@ -45,7 +47,9 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
             f"from_url() has no option {min(unknown)!r}; no cache was opened. "
             "Use the arguments of Cache, Cache.local or Cache.connect"
         )
-    scheme, separator, rest = _normalized(url).partition("://")
+
+    url = _normalized(url)
+    scheme, separator, rest = url.partition("://")
     name, _, query = rest.partition("?")
     if not separator:
         raise ValueError(
@@ -61,22 +65,22 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
             chosen["replicas"] = min(chosen["replicas"], chosen["nodes"])
         return Cache(**chosen)
     if scheme.lower() == "local":
-        if not name.rstrip("/"):
-            raise ValueError('local:// needs a name, as in "local://shop"; no cache was opened')
         chosen = _only(options, on_servers - {"replicas"} | {"memory"}) | _parse_query(query, _LOCAL_QUERY)
-        return Cache.local(unquote(name.rstrip("/")), **chosen)
+        return Cache.local(local_name(url), **chosen)
     return Cache.connect(url, **_only(options, on_servers))
 
 
 def _normalized(url: str) -> str:
     """Accept the framework backends' `local:NAME`, and name the usual mistakes in an environment file."""
-    url = url.strip()
+    check_encoding(url)
+
+    url = trim(url)
     if url.startswith(("'", '"')):
         raise ValueError("the URL starts with a quotation mark; no cache was opened. Remove the quotes where it is set")
     if url.startswith("$"):
         raise ValueError("the URL is an unexpanded $VARIABLE; no cache was opened. Pass the value, from os.environ")
-    if url.startswith("local:") and "://" not in url:
-        return f"local://{quote(url.removeprefix('local:'), safe='')}"
+    if is_local_url(url) and "://" not in url:
+        return f"local://{quote(local_name(url), safe='')}"
     return url
 
 
@@ -87,14 +91,7 @@ def _only(options: dict[str, Any], names: Any) -> dict[str, Any]:
 def _parse_query(query: str, allowed: tuple[str, ...]) -> dict[str, Any]:
     options = {}
     for name, text in parse_qsl(query, keep_blank_values=True):
-        if name not in allowed:
+        if name.lower() not in allowed:
             raise ValueError(f"the URL has no option {quoted(name)}; no cache was opened. Use {', '.join(allowed)}")
-        options[name] = text if name == "prefix" else _parse_value(text)
-    return options
-
-
-def _parse_value(text: str) -> object:
-    for number in (int, float):
-        with suppress(ValueError):
-            return number(text)
-    return None if text.lower() == "none" else text
+        options[name] = text
+    return parse_options(options)

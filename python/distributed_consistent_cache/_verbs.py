@@ -21,6 +21,7 @@ from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._keys.key_function import check_keys
 from ._memoize import OMITTED, memoizer
+from ._options import parse_values
 from .mapping import CacheMapping
 
 if TYPE_CHECKING:
@@ -270,6 +271,7 @@ def memoize(
         "verify": verify,
         "inherit": inherit,
     }
+    options = parse_values(options)
     return memoizer(self, (), function, key=key, ignore=ignore, version=version, tags=tags, **options, **unknown)
 
 

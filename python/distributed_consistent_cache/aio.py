@@ -114,7 +114,8 @@ class AsyncCache(Generic[_Value]):
     def __init__(self, cache: Cache[_Value]) -> None:
         """cache: a `Cache`. Raises TypeError for anything else."""
         if not isinstance(cache, Cache):
-            raise TypeError(f"cache must be a Cache, not {type(cache).__name__}")
+            hint = ". For a URL, use `await AsyncCache.from_url(url)`" if isinstance(cache, str) else ""
+            raise TypeError(f"cache must be a Cache, not {type(cache).__name__}{hint}")
         self.cache = cache
         self._drivers: LoopDrivers | None = None
         # Import here, so that programs without an event loop do not load asyncio. It must not be left to the first call

@@ -24,6 +24,7 @@ from ._compute.runner import run_async
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._core import Cache, _NoHit, _Scope, _seconds
 from ._memoize import memoizer
+from ._options import parse_values
 from .aio import AsyncCache
 from .mapping import CacheMapping
 
@@ -160,7 +161,7 @@ class _NamespaceBase(_Scope):
 
     def memoize(self, *args: Any, **kwargs: Any) -> Any:
         """See `Cache.memoize`."""
-        return memoizer(self._driver.cache, self._names, *args, **kwargs)
+        return memoizer(self._driver.cache, self._names, *args, **parse_values(kwargs))
 
     def __repr__(self) -> str:
         return f"<{self.name!r} of {self.cache!r}>"

@@ -15,7 +15,7 @@ from opentelemetry import metrics, trace
 from opentelemetry.metrics import CallbackOptions, Observation
 
 from ._compute.singleflight import singleflight_of
-from ._core import CacheError, __version__, mask_tokens
+from ._core import CacheError, __version__, _parse_setting, mask_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -124,6 +124,8 @@ def instrument(
     The metrics are cache.requests (by `cache.operation` and `cache.result`), cache.fills (by `cache.result`),
     cache.evictions, cache.entry.count, and cache.memory.usage and cache.memory.limit in bytes.
     """
+    spans = _parse_setting("spans", spans, default=False)
+
     provider = meter_provider or metrics.get_meter_provider()
     with _lock:
         caches = _caches.get(provider)

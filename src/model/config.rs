@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::model::error::Error;
 use crate::model::ids::NODES_MAX;
 use crate::model::lifetime::check_ttl;
+use crate::model::text::file_artifact;
 
 /// The minimum capacity of a node, in bytes: 16 KiB.
 pub const NODE_BYTES_MIN: u64 = 16 * 1024;
@@ -83,8 +84,11 @@ impl SigningKey {
         if Self::BYTES.contains(&secret.len()) {
             return Ok(Self(secret.into()));
         }
-        // The error reveals only the secret's length.
-        let value = format!("a key of {} bytes", secret.len());
+        // The error reveals only the secret's length and encoding.
+        let value = match file_artifact(secret) {
+            Some(artifact) => format!("a key of {} bytes that {artifact}", secret.len()),
+            None => format!("a key of {} bytes", secret.len()),
+        };
         Err(Error::Invalid { argument: "signing_key", value, expected: "of 16 to 64 bytes".to_owned() })
     }
 

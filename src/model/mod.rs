@@ -19,6 +19,7 @@ pub mod lifetime;
 pub mod marker;
 pub mod node_set;
 pub mod shown;
+pub(crate) mod text;
 pub mod tokens;
 pub mod value;
 pub mod version;

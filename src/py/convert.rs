@@ -64,7 +64,7 @@ pub(super) fn timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
 
 /// The argument of `clear`, which is often mistaken for a pattern or a prefix.
 pub(super) fn timestamp_of_clear(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
-    if index(given)?.is_some() {
+    if index(given)?.is_some() || may_be_time(given)? {
         return timestamp(given);
     }
     Err(PyTypeError::new_err(format!(
@@ -76,7 +76,10 @@ pub(super) fn timestamp_of_clear(given: &Bound<'_, PyAny>) -> PyResult<Timestamp
 
 /// An expected timestamp: the one that `get` returned, or -1 for a miss.
 pub(super) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
-    let Some(number) = index(given)? else { return Err(wrong_type("expected", "int", given)) };
+    let Some(number) = index(given)? else {
+        let expected = if may_be_time(given)? { "the int timestamp that get() returned" } else { "int" };
+        return Err(wrong_type("expected", expected, given));
+    };
     match number.extract::<i64>() {
         Ok(-1) => Ok(Condition::IfAbsent),
         Ok(seen @ 0..) => Ok(Condition::IfNothingSince(Timestamp::new(seen.unsigned_abs()).unwrap_or_default())),
@@ -84,11 +87,23 @@ pub(super) fn expected(given: &Bound<'_, PyAny>) -> PyResult<Condition> {
     }
 }
 
+/// Whether a value that is not an int may be a reading of a clock: a float, a `datetime` or a `date`.
+#[cold]
+fn may_be_time(given: &Bound<'_, PyAny>) -> PyResult<bool> {
+    let is_float = given.is_instance_of::<PyFloat>();
+    Ok(is_float || is_of_numpy(given, &["datetime64"]) || given.get_type().hasattr("timetuple")?)
+}
+
+/// A time is not converted, because the other writes of the key may use any unit, and the finest unit would always win.
+const TIME_ADVICE: &str = "Pass cache.now(), or microseconds since 1970: int(time.time() * 1e6), or \
+                           int(when.timestamp() * 1e6) for a datetime. For a TTL in seconds from now, pass ttl=";
+
 #[cold]
 fn unusual_timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {
     let Some(number) = index(given)? else {
         let error = wrong_type("timestamp", "int or None", given);
-        return Err(PyTypeError::new_err(format!("{}. For an expiry time, pass ttl=", error.value(given.py()))));
+        let advice = if may_be_time(given)? { TIME_ADVICE } else { "For an expiry time, pass ttl=" };
+        return Err(PyTypeError::new_err(format!("{}. {advice}", error.value(given.py()))));
     };
     if let Some(timestamp) = number.extract::<u64>().ok().and_then(Timestamp::new) {
         return Ok(timestamp);

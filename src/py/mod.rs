@@ -36,6 +36,7 @@ mod pickle;
 mod read_through;
 mod runtime;
 mod servers;
+mod settings;
 mod simulation;
 mod snapshot;
 mod stamp;
@@ -123,6 +124,7 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(given::mask_tokens, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::process::deliver_pending, module)?)?;
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;
+    module.add_function(wrap_pyfunction!(settings::parse_setting, module)?)?;
     module.add_function(wrap_pyfunction!(timestamps::seconds, module)?)?;
     module.add_function(wrap_pyfunction!(errors::break_down, module)?)?;
     Ok(())

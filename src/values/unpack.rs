@@ -162,7 +162,10 @@ impl ValueCodec {
         if dictionary.is_some() && signer.verifies(&Signed { dictionary: None, ..signed }, signature) {
             return Err(self.refuse(key, "its signature, of an earlier release, does not cover its dictionary"));
         }
-        Err(self.refuse(key, "its signature is wrong: it was changed, or signed under another key"))
+
+        let reason = "its signature is wrong: it was changed, or signed under another key (a line end or a byte order \
+                      mark counts as part of a signing key)";
+        Err(self.refuse(key, reason))
     }
 
     /// Checks that a large declared size is plausible, before memory is allocated for it.

@@ -54,8 +54,8 @@ pub(super) fn configure(
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let config = match &options.identity {
         Some((certificate, key)) => {
-            let key =
-                PrivateKeyDer::from_pem_file(key).map_err(|why| unreadable(key, "unencrypted private key", &why))?;
+            let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?)
+                .map_err(|why| unreadable(key, "unencrypted private key", &why))?;
             builder.with_client_auth_cert(read_certificates(certificate)?, key).map_err(failed)?
         }
         None => builder.with_no_client_auth(),
@@ -70,12 +70,22 @@ fn failed(why: impl std::fmt::Display) -> ServerError {
 fn unreadable(path: &Path, wanted: &str, why: &pem::Error) -> ServerError {
     match why {
         pem::Error::NoItemsFound => failed(format!("{} contains no {wanted} in PEM format", path.display())),
-        why => failed(format!("cannot read {}: {why}", path.display())),
+        // The parser's error may quote a private key.
+        _ => failed(format!("cannot read {}: invalid PEM; check its line breaks and its END line", path.display())),
     }
 }
 
+/// Reads a PEM file in UTF-8 or UTF-16, with or without byte order marks.
+fn read_pem(path: &Path) -> Result<Vec<u8>, ServerError> {
+    let mut bytes = std::fs::read(path).map_err(|why| failed(format!("cannot read {}: {why}", path.display())))?;
+
+    // PEM is ASCII. A byte order mark has no ASCII byte, and UTF-16 adds only zeros.
+    bytes.retain(|&byte| byte.is_ascii() && byte != 0);
+    Ok(bytes)
+}
+
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerError> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let read = CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>();
     let read = read.and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) });
     read.map_err(|why| unreadable(path, "certificate", &why))
 }
@@ -115,7 +125,11 @@ fn private_cas(options: &TlsOptions) -> Result<Trusted, ServerError> {
     }
     let mut certificates = options.ca_file.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
     if let Some(folder) = &options.ca_folder {
-        certificates.extend(rustls_native_certs::load_certs_from_paths(None, Some(folder)).certs);
+        // The folder may hold other files, and a file may hold invalid sections.
+        let paths = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        for pem in paths.filter(|path| path.is_file()).filter_map(|path| read_pem(&path).ok()) {
+            certificates.extend(CertificateDer::pem_slice_iter(&pem).flatten());
+        }
     }
     let trusted = Trusted::new(certificates);
     let system_has_none = || SYSTEM_CA_AGES.iter().all(|&age_max| system_cas(age_max).roots.is_empty());

@@ -6,6 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
+use crate::model::text::trim;
+
 /// What a connection authenticates with.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
@@ -18,6 +20,15 @@ pub struct Credentials {
 impl Credentials {
     pub(super) fn username(&self) -> &str {
         self.username.as_deref().unwrap_or("default")
+    }
+
+    /// These credentials without the line end or byte order mark of a secret file; `None` if they have neither.
+    ///
+    /// A server may have been set up from the same file, so only the server can tell which form is right.
+    pub(super) fn trimmed(&self) -> Option<Self> {
+        let username = self.username.as_deref().map(|username| trim(username).to_owned());
+        let trimmed = Self { username, password: trim(&self.password).to_owned() };
+        (trimmed != *self).then_some(trimmed)
     }
 }
 

@@ -15,6 +15,7 @@ use super::permissions::{CONFIG_CHECK, ConfigAccess, Permissions};
 use super::server_error::{ServerError, ServerErrorKind, Trouble};
 use super::settings::{Accepts, Mode, ServerInfo, Settings};
 use super::stream::Stream;
+use crate::model::text::{file_artifact, trim};
 use crate::resp::{Commands, Reply};
 
 /// A fleet's hinted handoff uses `HRANDFIELD`. Everything else needs only RESP3, which came with Redis 6.0.
@@ -188,14 +189,24 @@ impl Handshake<'_> {
             Some(false) if error.kind == ServerErrorKind::NoPassword => ServerErrorKind::TooOld,
             _ => error.kind,
         };
-        ServerError { kind, said: without_password(&error.said, self.login) }
+
+        let mut message = without_password(&error.said, self.login);
+        if matches!(kind, ServerErrorKind::WrongPassword | ServerErrorKind::SentinelLogin)
+            && let Some(artifact) = self.login.and_then(|login| file_artifact(trim(&login.password).as_bytes()))
+        {
+            message = format!("{message} The password {artifact}: save it as UTF-8");
+        }
+        ServerError { kind, said: message }
     }
 }
 
-/// The `AUTH` command for an open connection. If it fails, the connection stays authenticated as before.
+/// The `AUTH` command for an open connection. If it fails, the connection stays authenticated as before, so credentials
+/// with two forms are sent in both.
 pub(super) fn auth(login: &Credentials) -> Commands {
     let mut commands = Commands::default();
-    commands.command(b"AUTH", 2).argument(login.username().as_bytes()).argument(login.password.as_bytes());
+    for form in login.trimmed().iter().chain([login]) {
+        commands.command(b"AUTH", 2).argument(form.username().as_bytes()).argument(form.password.as_bytes());
+    }
     commands
 }
 
@@ -333,10 +344,10 @@ fn shown(reply: &[u8], login: Option<&Credentials>) -> String {
     without_password(&reply, login).chars().take(SHOWN_CHARS_MAX).collect()
 }
 
-/// Some servers echo the arguments of a command that they reject.
+/// Some servers echo the arguments of a command that they reject, with spaces in place of line ends.
 fn without_password(text: &str, login: Option<&Credentials>) -> String {
-    match login {
-        Some(login) if !login.password.is_empty() => text.replace(&login.password, "***"),
+    match login.map(|login| trim(&login.password)) {
+        Some(password) if !password.is_empty() => text.replace(password, "***"),
         _ => text.to_owned(),
     }
 }

@@ -13,6 +13,7 @@ use super::endpoint::Endpoint;
 use super::handshake::Handshake;
 use super::inbox::Inbox;
 use super::permissions::Permissions;
+use super::server_error::ServerErrorKind;
 use super::settings::{ServerInfo, Settings};
 use super::socket::Socket;
 use super::stream::Stream;
@@ -61,6 +62,13 @@ pub(super) fn open(
     Ok(opened)
 }
 
+/// Whether a server has rejected credentials that have two forms: as given, and trimmed.
+fn may_accept_other_form(endpoint: &Endpoint, error: &ConnectionError) -> bool {
+    let ConnectionError::Refused(refusal) = error else { return false };
+    let is_rejected = refusal.kind.is_authentication() || refusal.kind == ServerErrorKind::SentinelLogin;
+    is_rejected && endpoint.credentials().is_some_and(|login| login.trimmed().is_some())
+}
+
 fn open_any_address(
     endpoint: &Endpoint,
     settings: &Settings,
@@ -82,14 +90,28 @@ fn open_at(
     permissions: &Permissions,
     deadline: Instant,
 ) -> Result<Opened, ConnectionError> {
-    let attempt = || {
+    let log_in = |trims: bool, deadline| {
         let stream = open_stream(address, endpoint, deadline)?;
         let mut inbox = Inbox::new(settings.reply_bytes_max);
-        let (credentials_version, login) = (endpoint.credentials_version(), endpoint.credentials());
+
+        let credentials_version = endpoint.credentials_version();
+        let login = endpoint.credentials().map(|login| login.trimmed().filter(|_| trims).unwrap_or(login));
         let handshake = Handshake { login: login.as_ref(), database: endpoint.database, settings, permissions };
         let info = handshake.run(&stream, &mut inbox, deadline)?;
+
+        permissions.set_wants_trimmed_login(trims);
         Ok(Opened { stream, inbox, info, credentials_version })
     };
+
+    let attempt = || {
+        let trims = permissions.wants_trimmed_login();
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        match log_in(trims, deadline) {
+            Err(error) if may_accept_other_form(endpoint, &error) => log_in(!trims, Instant::now() + timeout),
+            result => result,
+        }
+    };
+
     let mut pauses = RETRY_PAUSES.into_iter();
     loop {
         match (attempt(), pauses.next()) {

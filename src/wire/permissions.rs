@@ -28,6 +28,7 @@ pub(super) struct Permissions {
     config: AtomicU8,
     denies_cluster_info: AtomicBool,
     info_denied_us: AtomicU64,
+    wants_trimmed_login: AtomicBool,
 }
 
 impl Permissions {
@@ -46,6 +47,15 @@ impl Permissions {
 
     pub(super) fn set_denies_cluster_info(&self, is_denied: bool) {
         self.denies_cluster_info.store(is_denied, Ordering::Relaxed);
+    }
+
+    /// Whether the last login that succeeded used `Credentials::trimmed`.
+    pub(super) fn wants_trimmed_login(&self) -> bool {
+        self.wants_trimmed_login.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_wants_trimmed_login(&self, is_wanted: bool) {
+        self.wants_trimmed_login.store(is_wanted, Ordering::Relaxed);
     }
 
     pub(super) fn was_info_denied(&self) -> bool {

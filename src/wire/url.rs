@@ -16,6 +16,7 @@ use std::str::FromStr;
 use super::credentials::Credentials;
 use super::endpoint::{Address, Endpoint, Target};
 use super::url_query::{Query, database, decode, has_option, is_secret};
+use crate::model::text::BYTE_ORDER_MARK;
 
 const PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26379;
@@ -115,7 +116,7 @@ impl FromStr for Endpoint {
 }
 
 fn is_separator(c: char) -> bool {
-    c.is_whitespace() || matches!(c, ',' | ';')
+    c.is_whitespace() || matches!(c, ',' | ';' | BYTE_ORDER_MARK)
 }
 
 /// The scheme that `text` starts with, and what follows its `://`.
@@ -140,9 +141,26 @@ fn segments(text: &str) -> Vec<&str> {
     segments
 }
 
+/// The error for text that starts with no known scheme. It names the usual mistakes in an environment file.
+fn unknown_scheme(url: &str) -> WrongUrl {
+    let url = url.to_ascii_lowercase();
+    let hint = if url.contains('\0') {
+        ". This one looks like UTF-16: save it as UTF-8"
+    } else if url.starts_with(['"', '\'']) {
+        ". This one starts with a quotation mark: remove the quotes where it is set"
+    } else if url.starts_with('$') {
+        ". This one is an unexpanded $VARIABLE"
+    } else if url.starts_with("local:") || url.starts_with("memory:") {
+        ". For local:// and memory://, use Cache.from_url"
+    } else {
+        ""
+    };
+    WrongUrl { scheme: None, why: format!("{UNKNOWN_SCHEME}{hint}") }
+}
+
 /// Parses one URL. Also returns the offset, after `://`, of the `@` that ends its credentials.
 fn parse(url: &str) -> Result<(Target, Option<usize>), WrongUrl> {
-    let (scheme, rest) = scheme_of(url).ok_or_else(|| WrongUrl { scheme: None, why: UNKNOWN_SCHEME.to_owned() })?;
+    let (scheme, rest) = scheme_of(url).ok_or_else(|| unknown_scheme(url))?;
     let read = |at: Option<usize>| {
         let (login, location) = at.map_or(("", rest), |at| (&rest[..at], &rest[at + 1..]));
         target(scheme, login, location).map(|target| (target, at))

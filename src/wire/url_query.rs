@@ -8,6 +8,7 @@ use std::time::Duration;
 use percent_encoding::percent_decode_str;
 
 use super::endpoint::{Address, TlsOptions, Verification};
+use crate::model::text::{parse_bool, trim};
 
 /// Options that have an effect.
 const SUPPORTED: [&str; 18] = [
@@ -101,8 +102,11 @@ impl Query {
             // redis-py reads + as a space. Our own file options never did.
             let is_ours = matches!(name, "cacert" | "cert" | "key");
             let value = if is_ours { decode(value)? } else { decode(&value.replace('+', " "))? };
+
+            let is_login = name.ends_with("username") || name.ends_with("password");
+            let value = if is_login { value.as_str() } else { trim(&value) };
             if !value.is_empty() {
-                query.set(name, value, is_sentinel)?;
+                query.set(name, value.to_owned(), is_sentinel)?;
             }
         }
         Ok(query)
@@ -126,6 +130,12 @@ impl Query {
             "ssl" => self.ssl = Some(boolean(name, &value)?),
             "ssl_cert_reqs" => self.verifies = Some(requires_certificate(&value)?),
             "ssl_check_hostname" => self.checks_hostname = Some(boolean(name, &value)?),
+            // Errors show paths, and this one may be a private key.
+            "cacert" | "cert" | "key" | "ssl_ca_certs" | "ssl_certfile" | "ssl_keyfile"
+                if value.contains("-----BEGIN") =>
+            {
+                return Err(format!("{name} must be the path of a PEM file, not its content"));
+            }
             "cacert" | "ssl_ca_certs" => {
                 (self.ca_file, self.replaces_system_cas) = (Some(value.into()), name == "cacert")
             }
@@ -234,11 +244,7 @@ fn seconds(name: &str, value: &str) -> Result<Option<Duration>, String> {
 }
 
 fn boolean(name: &str, value: &str) -> Result<bool, String> {
-    match value.to_ascii_lowercase().as_str() {
-        "1" | "t" | "true" | "y" | "yes" | "on" => Ok(true),
-        "0" | "f" | "false" | "n" | "no" | "off" => Ok(false),
-        _ => Err(format!("{name} must be true or false")),
-    }
+    parse_bool(value).ok_or_else(|| format!("{name} must be true or false"))
 }
 
 /// Reads `ssl_cert_reqs` as redis-py and Celery write it. For a client, `optional` means the same as `required`.

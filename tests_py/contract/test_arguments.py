@@ -47,7 +47,7 @@ BAD_CACHES: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"replicas": 4}, ValueError, "replicas is 4, but must be from 1 to 3"),
     ({"replicas": -1}, ValueError, "replicas is -1, but must be from 1 to 3"),
     ({"replicas": False}, TypeError, "replicas must be int.*, not bool"),
-    ({"replicas": "all"}, TypeError, "replicas must be int.*, not str"),
+    ({"replicas": "all"}, TypeError, "replicas must be int.*, not str 'all'"),
     *(
         (given, error, message.replace("QUORUM", name))
         for name in ("write_quorum", "read_quorum")
@@ -59,7 +59,7 @@ BAD_CACHES: list[tuple[dict[str, Any], type[Exception], str]] = [
             ({name: -1}, ValueError, "QUORUM is -1, but must be from 1 to 3"),
             ({name: 2, "replicas": 1}, ValueError, "QUORUM is 2, but must be from 1 to 1"),
             ({name: "two"}, ValueError, "QUORUM is 'two', but must be \"one\", \"majority\", \"all\" or an int"),
-            ({name: "ALL"}, ValueError, "QUORUM is 'ALL', but must be \"one\", \"majority\", \"all\" or an int"),
+            ({name: "none"}, ValueError, "QUORUM is 'none', but must be \"one\", \"majority\", \"all\" or an int"),
             ({name: True}, TypeError, "QUORUM must be int.*, not bool"),
             ({name: 1.0}, TypeError, "QUORUM must be int.*, not float"),
         )
@@ -153,7 +153,7 @@ def test_a_timestamp_above_2_to_63_is_an_overflow_error(timestamp: int, cache: C
     check_refused(cache, state, WITH_A_TIMESTAMP, timestamp, OverflowError, message)
 
 
-@pytest.mark.parametrize("timestamp", [True, 1.0, "1", Fraction(1), Like()], ids=lambda given: type(given).__name__)
+@pytest.mark.parametrize("timestamp", [True, "1", Fraction(1), Like()], ids=lambda given: type(given).__name__)
 def test_a_timestamp_of_another_type_is_a_type_error(timestamp: Any, cache: Cache, state: State) -> None:
     kind = type(timestamp).__name__
     message = rf"^timestamp must be int or None, not {kind}; nothing was done\. "
@@ -161,6 +161,11 @@ def test_a_timestamp_of_another_type_is_a_type_error(timestamp: Any, cache: Cach
     clear = {"clear": others.pop("clear")}
     check_refused(cache, state, others, timestamp, TypeError, message + "For an expiry time, pass ttl=$")
     check_refused(cache, state, clear, timestamp, TypeError, message + r"clear\(\) takes no pattern")
+
+
+def test_a_float_timestamp_is_a_type_error_that_shows_the_conversion(cache: Cache, state: State) -> None:
+    message = r"^timestamp must be int or None, not float; nothing was done\. Pass cache\.now"
+    check_refused(cache, state, WITH_A_TIMESTAMP, 1.0, TypeError, message)
 
 
 @pytest.mark.parametrize("quorum", [0, 3, 256, 2**70, -1])

@@ -68,7 +68,7 @@ def test_threads_pack_and_unpack_side_by_side(make_cache: MakeCache) -> None:
 
 @pytest.mark.parametrize(
     ("compression", "error"),
-    [("lz77", ValueError), ("", ValueError), ("LZ4", ValueError), (1, TypeError), (True, TypeError)],
+    [("lz77", ValueError), ("on", ValueError), ("lz 4", ValueError), (1, TypeError), (True, TypeError)],
 )
 def test_another_compression_is_refused_by_name(
     compression: Any, error: type[Exception], make_cache: MakeCache

@@ -127,7 +127,7 @@ def test_a_ttl_that_is_out_of_range_is_refused(cache: Cache, make_cache: MakeCac
         make_cache(default_ttl=ttl)
 
 
-@pytest.mark.parametrize("ttl", [True, "60", b"1", [1], 1 + 0j])
+@pytest.mark.parametrize("ttl", [True, "60s", b"1", [1], 1 + 0j])
 def test_a_ttl_that_is_no_number_is_refused(cache: Cache, make_cache: MakeCache, ttl: Any) -> None:
     match = "^ttl must be float, int, timedelta or None, not .+; nothing was done$"
     with pytest.raises(TypeError, match=match):

@@ -96,9 +96,9 @@ def test_copy_of_a_call_overrides_that_of_the_cache(make_cache, of_cache, of_cal
 
 def test_copy_must_be_a_bool(cache, make_cache):
     for call in (
-        lambda: make_cache(copy="no"),
+        lambda: make_cache(copy="maybe"),
         lambda: cache.get("key", copy=0),
-        lambda: cache.memoize(copy="no"),
+        lambda: cache.memoize(copy="maybe"),
         lambda: cache.get_or_compute("key", int, ttl=1, copy="no"),
     ):
         with pytest.raises(TypeError, match="copy must be"):

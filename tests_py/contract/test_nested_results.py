@@ -153,7 +153,7 @@ def test_inherit_false_keeps_only_the_own_key_and_tags(cache):
     cache.clear_tag("late")
     assert "page" not in cache
     with pytest.raises(TypeError, match="inherit must be a bool"):
-        cache.memoize(ttl=60, inherit="no")
+        cache.memoize(ttl=60, inherit=0)
 
 
 @pytest.mark.parametrize("was_cached", [False, True])

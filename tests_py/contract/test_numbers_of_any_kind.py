@@ -151,14 +151,20 @@ NO_NUMBERS: list[Any] = [
 @pytest.mark.parametrize("given", NO_NUMBERS, ids=range(len(NO_NUMBERS)))
 def test_what_only_looks_like_a_number_is_none(given: Any, cache: Cache, make_cache: MakeCache, state: State) -> None:
     before = state(cache)
-    with pytest.raises(
-        TypeError, match=r"^timestamp must be int or None, not .*; nothing was done\. For an expiry time, pass ttl=$"
-    ):
+    is_time = isinstance(given, datetime.date | numpy.datetime64)
+    advice = r"Pass cache\.now" if is_time else "For an expiry time, pass ttl=$"
+    with pytest.raises(TypeError, match=rf"^timestamp must be int or None, not .*; nothing was done\. {advice}"):
         cache.put("key", 1, given)
     with pytest.raises(TypeError, match=r"^ttl must be float, int, timedelta or None, not .*; nothing was done$"):
         cache.put("key", 1, ttl=given)
-    with pytest.raises(TypeError, match=r"^replicas must be int, not .*; nothing was done$"):
-        make_cache(replicas=given)
+
+    if isinstance(given, str) and given.isdigit():
+        # Unlike the argument of a call, a setting may be text.
+        with pytest.raises(ValueError, match=r"^replicas is 5, but must be from 1 to "):
+            make_cache(replicas=given)
+    else:
+        with pytest.raises(TypeError, match=r"^replicas must be int, not .*; nothing was done$"):
+            make_cache(replicas=given)
     assert state(cache) == before
 
 

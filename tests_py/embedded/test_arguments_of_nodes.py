@@ -31,7 +31,7 @@ BAD_CACHES: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"nodes": 2**70}, ValueError, f"nodes is {2**70}, but must be from 1 to 100"),
     ({"nodes": True}, TypeError, "nodes must be int, not bool"),
     ({"nodes": 3.0}, TypeError, "nodes must be int, not float"),
-    ({"nodes": "3"}, TypeError, "nodes must be int, not str"),
+    ({"nodes": "three"}, TypeError, "nodes must be int, not str 'three'"),
     ({"nodes": Like()}, TypeError, "nodes must be int, not Like"),
     ({"nodes": 7, "replicas": 8}, ValueError, "replicas is 8, but must be from 1 to 7"),
     ({"node_capacity": 0}, ValueError, f"node_capacity is 0 bytes, but must be {CAPACITIES}"),
@@ -43,7 +43,7 @@ BAD_CACHES: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"node_capacity": 2**70}, ValueError, f"node_capacity is {2**70}.*, but must be .*{CAPACITIES}"),
     *(
         ({"node_capacity": text}, ValueError, f"node_capacity is {text!r}, but must be .*{SIZE}")
-        for text in ("", "MiB", "1 mibs", "m", "-1MiB", "1e6", "1..5MiB", "0x10KiB", "1MiB1", "nan", "1_000KiB")
+        for text in ("off", "MiB", "1 mibs", "m", "-1MiB", "1e6", "1..5MiB", "0x10KiB", "1MiB1", "nan", "1_000KiB")
     ),
     ({"node_capacity": 1e6}, TypeError, "node_capacity must be int or str, not float"),
     ({"node_capacity": True}, TypeError, "node_capacity must be int or str, not bool"),
@@ -54,7 +54,7 @@ BAD_CACHES: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"gossip_interval": -1}, ValueError, f"gossip_interval is -1.*, but must be {INTERVALS}"),
     ({"gossip_interval": float("nan")}, ValueError, f"gossip_interval is nan.*, but must be {INTERVALS}"),
     ({"gossip_interval": float("inf")}, ValueError, f"gossip_interval is inf.*, but must be {INTERVALS}"),
-    ({"gossip_interval": "1s"}, TypeError, "gossip_interval must be .*, not str"),
+    ({"gossip_interval": "1s"}, TypeError, "gossip_interval must be .*, not str '1s'"),
     ({"gossip_interval": True}, TypeError, "gossip_interval must be .*, not bool"),
 ]  # fmt: skip
 
@@ -208,8 +208,9 @@ TTL_HINT = r"nothing was done\. For an expiry time, pass ttl=$"
         *((given, OverflowError, f"^timestamp is {int(given)}, but {RANGE}") for given in (2**63, 2**200)),
         *(
             (given, TypeError, f"^timestamp must be int or None, not {type(given).__name__}; {TTL_HINT}")
-            for given in (True, 1.0, "1", Like())
+            for given in (True, "1", Like())
         ),
+        (1.0, TypeError, r"^timestamp must be int or None, not float; nothing was done\. Pass cache\.now"),
     ],
     ids=lambda given: ascii(given)[:20],
 )

@@ -286,7 +286,7 @@ def test_a_loaded_cache_has_the_saved_settings_unless_overridden(
     [
         ({"nodes": 0}, ValueError, "nodes is 0, but must be from 1 to 100; nothing was done"),
         ({"nodes": 1000}, ValueError, "nodes is 1000, but must be from 1 to 100"),
-        ({"nodes": "3"}, TypeError, "nodes must be int, not str"),
+        ({"nodes": "three"}, TypeError, "nodes must be int, not str 'three'"),
         ({"replicas": 9}, ValueError, "replicas is 9, but must be from 1 to 4"),
         ({"nodes": 2, "replicas": 3}, ValueError, "replicas is 3, but must be from 1 to 2"),
         ({"write_quorum": 3}, ValueError, "write_quorum is 3, but must be from 1 to 2"),

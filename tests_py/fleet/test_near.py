@@ -230,7 +230,7 @@ def test_the_near_cache_answers_for_a_while_when_the_only_server_dies(connect: C
         ({"near": 1.5}, TypeError),
         ({"staleness": 0.01}, ValueError),
         ({"staleness": None, "near_ttl": -1}, ValueError),
-        ({"staleness": "2"}, TypeError),
+        ({"staleness": "2s"}, TypeError),
     ],
     ids=str,
 )

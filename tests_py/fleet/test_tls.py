@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import subprocess
+from urllib.parse import quote
 
 import pytest
 
@@ -106,6 +107,35 @@ def test_a_client_certificate_is_sent_from_two_files_or_one(serve, tmp_path):
     assert works(f"{url}&ssl_certfile={client}&ssl_keyfile={tmp_path}/client.key")
     (tmp_path / "both.pem").write_text(client.read_text() + (tmp_path / "client.key").read_text())
     assert works(f"{url}&ssl_certfile={tmp_path}/both.pem")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+def test_pem_files_work_as_windows_saves_them(encoding, serve, tmp_path):
+    certificate = self_signed(tmp_path, "server", f"{NAMED} {CA}")
+    port = serve(certificate, "--tls-ca-cert-file", str(certificate))
+
+    saved = tmp_path / "saved"
+    saved.mkdir()
+    for name in ("server.pem", "server.key"):
+        (saved / name).write_text((tmp_path / name).read_text(), encoding=encoding, newline="\r\n")
+
+    url = f"rediss://localhost:{port}?ssl_certfile={saved}/server.pem&ssl_keyfile={saved}/server.key"
+    assert works(f"{url}&ssl_ca_certs={saved}/server.pem%0D%0A")
+    assert works(f"{url}&ssl_ca_path={saved}")
+
+
+def test_a_misplaced_or_malformed_private_key_is_not_shown(serve, tmp_path):
+    certificate = self_signed(tmp_path, "server", f"{NAMED} {CA}")
+    url = f"rediss://localhost:{serve(certificate)}?cacert={certificate}&cert={certificate}"
+    key = certificate.with_suffix(".key").read_text()
+
+    with pytest.raises(ValueError, match="path of a PEM file, not its content") as raised:
+        works(f"{url}&key={quote(key)}")
+    assert "PRIVATE" not in str(raised.value)
+
+    (tmp_path / "one-line.key").write_text(key.replace("\n", r"\n"))
+    with pytest.raises(NoLiveNodeError, match=r"one-line\.key: invalid PEM; check its line breaks"):
+        works(f"{url}&key={tmp_path}/one-line.key")
 
 
 def test_a_connection_closed_during_the_handshake_is_retried(serve, tmp_path):

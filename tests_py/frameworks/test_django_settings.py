@@ -179,7 +179,7 @@ def test_invalid_settings_are_refused_when_the_backend_is_created(location, opti
 @pytest.mark.parametrize(
     ("location", "options", "message"),
     [
-        *((address, {}, "private cache") for address in ("cache:6379", "redis:/cache", "LOCAL:shop", "/run/a.sock")),
+        *((address, {}, "private cache") for address in ("cache:6379", "redis:/cache", "locale:shop", "/run/a.sock")),
         ("${REDIS_URL}", {}, "private cache"),
         *((host, {}, "private cache") for host in ("localhost", "cache.example", "app:sesame@cache")),
         ("client", {"CLIENT_CLASS": "shop.Client"}, "CLIENT_CLASS is ignored"),

@@ -267,10 +267,10 @@ def test_option_turns_the_guard_off(api, url):
 
 def test_option_must_be_a_bool():
     with pytest.raises(ImproperlyConfigured, match="guard_sets must be True or False"):
-        Backend("", {"OPTIONS": {"GUARD_SETS": "no"}})
+        Backend("", {"OPTIONS": {"GUARD_SETS": "maybe"}})
     for make in (cachelib.Cache, Cache):
         with pytest.raises(TypeError, match="guard_sets"):
-            make(guard_sets="no")
+            make(guard_sets="maybe")
 
 
 @on_one_server("django")

@@ -134,7 +134,7 @@ def test_publishing_can_be_turned_off(server, connect, report):
     assert [finding["kind"] for finding in report(server.url)["findings"]] == ["no_summaries"]
 
 
-@pytest.mark.parametrize("interval", [0, -1, 121, "10", float("nan")])
+@pytest.mark.parametrize("interval", [0, -1, 121, "10s", float("nan")])
 def test_invalid_interval_is_refused(server, interval):
     with pytest.raises((ValueError, TypeError), match="report_interval"):
         Cache.connect(server.url, report_interval=interval)

@@ -197,7 +197,7 @@ def test_what_cannot_be_served_is_an_error(cache: Cache, server: Server) -> None
     for wrong in (
         {"host": 1},
         {"host": b"localhost"},
-        {"port": "80"},
+        {"port": "http"},
         {"port": True},
         {"port": 1.0},
         {"allow_remote": 1},

@@ -151,4 +151,4 @@ def test_report_says_what_was_decided_and_why(start, connect, capsys):
 
 def test_option_must_be_a_bool(start, connect):
     with pytest.raises(TypeError, match="near_adaptive"):
-        connect(start().url, near_adaptive="no")
+        connect(start().url, near_adaptive="maybe")

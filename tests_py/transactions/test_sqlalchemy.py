@@ -44,7 +44,8 @@ def test_result_of_an_unflushed_change_is_not_stored(db, cache):
 
 
 @pytest.mark.parametrize(
-    ("lag", "error"), [(-1, ValueError), (601, ValueError), (math.nan, ValueError), ("1", TypeError), (True, TypeError)]
+    ("lag", "error"),
+    [(-1, ValueError), (601, ValueError), (math.nan, ValueError), (b"1", TypeError), (True, TypeError)],
 )
 def test_invalid_lag_is_refused(lag, error):
     with Cache(nodes=1) as cache, pytest.raises(error, match=r"lag .* nothing is tracked"):

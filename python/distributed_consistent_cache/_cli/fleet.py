@@ -15,12 +15,14 @@ import argparse
 import json
 import logging
 import os
+import re
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError, ServerStatus, _core
-from .._text import all_shown, duration, size, tables, tell_error, wrapped
+from .._options import is_local_url, local_name, trim
+from .._text import all_shown, duration, quoted, size, tables, tell_error, wrapped
 from .progress import Progress
 
 # The result of an action, and the function that formats it as text. Its `well` field decides the exit code.
@@ -52,14 +54,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         if action == "add":
             subparser.add_argument("url", metavar="URL", help="the new server; it uses the same login as the others")
         if action == "remove":
-            subparser.add_argument("server", metavar="ID", type=int, help="the server's id in `status`")
+            subparser.add_argument("server", metavar="ID", type=_server_id, help="the server's id in `status`")
         subparser.add_argument(
             "--server",
             action="append",
             dest="servers",
             metavar="URL",
-            help="a server of the cache, as for Cache.connect; may be repeated (default: the list of URLs "
-            f"in ${SERVERS_VARIABLE}, which keeps passwords out of the process list)",
+            help="a server of the cache, as for Cache.connect, or local://NAME; may be repeated (default: the list "
+            f"of URLs in ${SERVERS_VARIABLE}, which keeps passwords out of the process list)",
         )
         subparser.add_argument("--prefix", help=f"the cache's key prefix (default: ${PREFIX_VARIABLE}, or dcc:)")
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
@@ -69,6 +71,37 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "and `repair` reach only the primaries. Exit code: 0 if healthy, 3 if a server is not live or replicas "
         "differ, 1 if no server answers or there is no such cache, 2 for wrong usage, 130 if interrupted."
     )
+
+
+def _server_id(text: str) -> int:
+    try:
+        return int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            "must be the server's number in `dccache fleet status`, not a URL or a name"
+        ) from None
+
+
+def server_url(location: str) -> str:
+    """Return the URL of the socket for `local://NAME`, and a server's URL as it is.
+
+    Raises ValueError for a location that names no server, and CacheError if the local cache is not running.
+    """
+    location = trim(location)
+    if re.fullmatch(r"[\w.-]+", location):
+        raise ValueError("invalid URL: this is only a name. Write local://NAME or redis://HOST")
+    if location.lower().startswith("memory:"):
+        raise ValueError("invalid URL: memory:// has no server. Call Cache.serve, and use `dccache status --url URL`")
+    if not is_local_url(location) or sys.platform == "win32":
+        return location
+
+    from .._local import folder_of, supervisor
+
+    name = local_name(location)
+    path = folder_of(name) / supervisor.SOCKET
+    if not path.exists():
+        raise CacheError(f"no local cache named {quoted(name)} is running: see `dccache local list`")
+    return f"unix://{path}"
 
 
 def start_server_command(arguments: argparse.Namespace) -> list[str]:
@@ -88,6 +121,8 @@ def run(arguments: argparse.Namespace) -> int:
     given = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
     prefix = "dcc:" if given is None else given
     try:
+        urls = [server_url(url) for url in urls]
+
         # For every action: this fails if a fleet does not exist, where `connect` would create it.
         with _core.look_at_servers(urls, prefix=prefix) as cache:
             if arguments.action in LOOKS:

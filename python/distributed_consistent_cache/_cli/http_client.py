@@ -19,6 +19,8 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from .._core import urls_use_network
+from .._options import is_local_url, trim
 from .._text import all_shown, shown
 
 URL_VARIABLE: Final = "DCCACHE_URL"
@@ -40,7 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--url",
         type=_url,
-        default=os.environ.get(URL_VARIABLE),
+        default=os.environ.get(URL_VARIABLE) or None,
         metavar="URL",
         help=f"the URL from Cache.serve, such as http://127.0.0.1:8080 (default: ${URL_VARIABLE})",
     )
@@ -49,6 +51,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _url(text: str) -> str:
+    text = trim(text)
+    if urls_use_network(text) or is_local_url(text) or text.startswith("unix:"):
+        raise argparse.ArgumentTypeError(
+            "a cache's location is not a URL like http://127.0.0.1:8080, which Cache.serve returns. "
+            "For servers, use `dccache report --server URL` or `dccache fleet status --server URL`"
+        )
+
     wrong = argparse.ArgumentTypeError(f"{shown(text)!r} is not a URL like http://127.0.0.1:8080")
     try:
         parts = urllib.parse.urlsplit(text)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from .. import Cache, CacheError
+from .._options import local_name
 from .._text import all_shown, duration, size, tables, tell_error
 
 if sys.platform != "win32":
@@ -48,7 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ):
         subparser = actions.add_parser(action, help=what, description=what)
         if action != "list":
-            subparser.add_argument("name", metavar="NAME", help="as for Cache.local")
+            subparser.add_argument("location", metavar="NAME", help="a name as for Cache.local, or local://NAME")
         if action == "start":
             subparser.add_argument(
                 "--memory", metavar="SIZE", help="memory limit, such as 1GiB (default: unchanged, or 256MiB)"
@@ -69,6 +70,8 @@ def run(arguments: argparse.Namespace) -> int:
             raise CacheError(
                 "Cache.local is not available on Windows: run a server, and use Cache.connect and `dccache fleet`"
             )
+        if arguments.action != "list":
+            arguments.name = local_name(arguments.location)
         result, text, code = ACTIONS[arguments.action](arguments)
     except ValueError as error:
         parser.error(str(error))
@@ -135,7 +138,7 @@ def _status(arguments: argparse.Namespace) -> Said:
 
 def _start(arguments: argparse.Namespace) -> Said:
     memory = {} if arguments.memory is None else {"memory": arguments.memory}
-    with Cache.local(arguments.name, **memory):
+    with Cache.local(arguments.location, **memory):
         _local.update_settings(_local.folder_of(arguments.name), stays=True)
         return _status(arguments)
 

@@ -5,15 +5,13 @@ import functools
 import json
 import os
 import shlex
-import sys
 import time
 from typing import Final
-from urllib.parse import unquote
 
 from .. import CacheError, _core
 from .._report.command import add_output_arguments, show
-from .._text import quoted, shown, tell_error
-from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, start_server_command
+from .._text import shown, tell_error
+from .fleet import EXIT_FAILED, PREFIX_VARIABLE, SERVERS_VARIABLE, server_url, start_server_command
 
 HELP: Final = "explain the hit rate of a cache on servers, across all its processes"
 
@@ -50,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     urls = start_server_command(arguments)
     prefix = arguments.prefix if arguments.prefix is not None else os.environ.get(PREFIX_VARIABLE)
     try:
-        urls = [_resolve_local(url) for url in urls]
+        urls = [server_url(url) for url in urls]
         listed = {"caches": _find_caches(urls)} if prefix is None else {}
         if listed and len(listed["caches"]) != 1:
             return _list(arguments, listed["caches"])
@@ -62,19 +60,6 @@ def run(arguments: argparse.Namespace) -> int:
         tell_error(error, as_json=arguments.json)
         return EXIT_FAILED
     return 0
-
-
-def _resolve_local(url: str) -> str:
-    """Return the URL of the socket for `local://NAME`, and any other URL as it is."""
-    if not url.startswith("local:") or sys.platform == "win32":
-        return url
-    from .._local import folder_of, supervisor
-
-    name = unquote(url.removeprefix("local://").partition("?")[0].rstrip("/")) if "://" in url else url[len("local:") :]
-    path = folder_of(name) / supervisor.SOCKET
-    if not path.exists():
-        raise CacheError(f"no local cache named {quoted(name)} is running: see `dccache local list`")
-    return f"unix://{path}"
 
 
 def _find_caches(urls: list[str]) -> list[str]:

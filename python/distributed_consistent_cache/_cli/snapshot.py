@@ -9,6 +9,7 @@ import json
 import sys
 import time
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any, Final
 
 from .. import SnapshotError, _core, _text
@@ -27,12 +28,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("verify", "read the whole file and check its integrity"),
     ):
         subparser = actions.add_parser(action, help=what, description=what)
-        subparser.add_argument("path", metavar="PATH", help="a file that Cache.save wrote")
+        subparser.add_argument("path", metavar="PATH", type=_path, help="a file that Cache.save wrote")
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
     parser.epilog = (
         "Nothing is restored, and no value is unpickled. Exit code: 0 if the file is a snapshot (and intact, for "
         "verify), 1 if it is not or cannot be read, 2 for wrong usage, 130 if interrupted."
     )
+
+
+def _path(text: str) -> str:
+    if "://" in text and not Path(text).exists():
+        raise argparse.ArgumentTypeError("must be a file that Cache.save wrote, not a URL")
+    return text
 
 
 def run(arguments: argparse.Namespace) -> int:

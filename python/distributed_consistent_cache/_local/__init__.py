@@ -28,7 +28,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache, CacheError
+from .._from_url import from_url
 from .._green import sleep, unpatched
+from .._options import is_local_url, local_name
 from .._text import shown
 from .._threads import start_thread
 from . import supervisor
@@ -80,6 +82,11 @@ def _digest(text: str) -> str:
 def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[Any]:
     """Implement `Cache.local`: start the server if needed, and connect to it."""
     _check_options(options)
+    if is_local_url(name):
+        # Its query may have options.
+        return from_url(name, memory=bytes_max, **options)
+
+    name = local_name(name)
     try:
         user = User(name)
         update_settings(user.folder, name=name, **({} if bytes_max is None else {"bytes_max": bytes_max}))

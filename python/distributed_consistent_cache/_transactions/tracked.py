@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from .._compute.sync_driver import SyncDriver, run_sync
-from .._core import Cache, _seconds
+from .._core import Cache, _parse_setting, _seconds
 from ..aio import AsyncCache
 from . import view, writes
 from .hooks import HOOKS, Hook
@@ -52,6 +52,7 @@ def track(cache: Cache[Any] | AsyncCache[Any], lags: Lags, lag: Any) -> None:
 
 def parse_lag(lag: Any) -> int:
     """Return a `lag` argument in microseconds. Raises TypeError or ValueError."""
+    lag = _parse_setting("lag", lag, default=0)
     seconds = lag.total_seconds() if hasattr(lag, "total_seconds") else lag
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise TypeError(f"lag must be a number of seconds, not {type(lag).__name__}; nothing is tracked")

@@ -19,6 +19,7 @@ from .. import AsyncCache, Cache, _core
 from .._compute.singleflight import counting
 from .._core import CacheError, SerializationError, ValueTooLargeError
 from .._green import holding
+from .._options import check_encoding, is_local_url, local_name, trim
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -28,7 +29,7 @@ _LOG: Final = logging.getLogger("distributed_consistent_cache")
 _INTERVAL_SECONDS: Final = 10.0
 LOCAL: Final = "local:"
 # Options that show that the user has decided how far to trust values from the network.
-_READS_SAFELY: Final = {"signing_key", "serializer", "decode", "unsigned"}
+_READS_SAFELY: Final = {"signing_key", "serializer", "decode"}
 # When a new value is too large, the old one must not stay. These operations remove it.
 _REMOVE_OPERATIONS: Final = {"put": "remove", "put_many": "remove_many"}
 # A location without a scheme that was probably meant to be shared: host:port, a path, a host name or a $VARIABLE.
@@ -46,7 +47,8 @@ def as_ttl(timeout: float | timedelta | None) -> float:
 
 
 def check_guard_sets(given: object) -> bool:
-    """Return a backend's option `guard_sets`. Raises TypeError unless it is a bool."""
+    """Return a backend's option `guard_sets`. Raises TypeError unless it is a bool, or spells one."""
+    given = _core._parse_setting("guard_sets", given, default=True)
     if not isinstance(given, bool):
         raise TypeError(f"guard_sets must be True or False, not {type(given).__name__}")
     return given
@@ -56,16 +58,17 @@ def kind_of(location: str | Iterable[str]) -> Kind:
     """Return where the entries of a location are stored."""
     if not isinstance(location, str):
         return "servers"
-    scheme, is_url, _ = location.strip().lower().partition("://")
+    scheme, is_url, _ = trim(location).lower().partition("://")
     if not is_url:
-        return "host" if location.startswith(LOCAL) else "process"
+        return "host" if is_local_url(location) else "process"
     return "process" if scheme == "memory" else "host" if scheme == "local" else "servers"
 
 
 def wants_key(location: str | Iterable[str], options: Mapping[str, Any]) -> bool:
     """Return whether values come from a network, and the options do not yet say how to read them safely."""
     urls = location if isinstance(location, str) else " ".join(location)
-    return _core.urls_use_network(urls) and not _READS_SAFELY & options.keys()
+    has_decided = options.get("unsigned") or _READS_SAFELY & options.keys()
+    return _core.urls_use_network(urls) and not has_decided
 
 
 def signing_keys(secrets: Iterable[str | bytes]) -> list[bytes]:
@@ -147,8 +150,10 @@ class Shared:
             return Cache.connect(location, **options)
         if "://" in location:
             return Cache.from_url(location, **options)
-        if location.startswith(LOCAL):
-            return Cache.local(location.removeprefix(LOCAL), **options)
+        if is_local_url(location):
+            return Cache.local(local_name(location), **options)
+
+        check_encoding(location)
         if _LOOKS_LIKE_ADDRESS.search(location):
             # The location is not shown, because it may hold a password.
             _LOG.warning(

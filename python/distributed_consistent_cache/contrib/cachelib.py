@@ -12,7 +12,8 @@ from cachelib import BaseCache
 from .. import _recent
 from .._compute.guarded_sets import GuardedCalls
 from .._compute.sync_driver import SyncDriver, run_sync
-from .._core import CacheError
+from .._core import CacheError, _parse_setting
+from .._options import parse_options
 from .._text import quoted
 from ._shared import Shared, as_ttl, check_guard_sets
 
@@ -49,11 +50,15 @@ class Cache(BaseCache):
         guard_sets: bool = True,
         **options: Any,
     ) -> None:
-        super().__init__(default_timeout, ignore_delete_many_errors)
+        default_timeout = _parse_setting("default_timeout", default_timeout, default=300)
+        ignores_errors = _parse_setting("ignore_delete_many_errors", ignore_delete_many_errors, default=True)
+        super().__init__(default_timeout, ignores_errors)
+
+        options = parse_options(options)
+        self._guards_sets = check_guard_sets(options.pop("guard_sets", guard_sets))
         self._shared = Shared.of(location, options)
         self._namespace = key_prefix or None
         self._names = (key_prefix,) if key_prefix else ()
-        self._guards_sets = check_guard_sets(guard_sets)
         self.failures = self._shared.failures
 
     @property

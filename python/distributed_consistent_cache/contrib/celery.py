@@ -25,6 +25,7 @@ from kombu.utils.functional import retry_over_time
 from .. import _core
 from .._compute.sync_driver import SyncDriver, run_sync
 from .._core import QuorumError
+from .._options import parse_options, trim
 from ._chord import Chord
 from ._misses import UNREACHABLE, confirm_misses
 from ._redis_settings import credentials_of, is_sentinel_url, mentions_tls, security_query, sentinel_query, with_query
@@ -63,7 +64,7 @@ def _on_retry(error: Exception, pauses: Iterator[float], _: int) -> float:
 def _with_redis_settings(url: str, conf: Any) -> str:
     """Add the TLS and login settings of Celery's Redis backend to a URL."""
     settings = {"username": conf.get("redis_username"), "password": conf.get("redis_password")}
-    if tls := conf.get("redis_backend_use_ssl"):
+    if tls := _core._parse_setting("redis_backend_use_ssl", conf.get("redis_backend_use_ssl"), default=None):
         settings |= {**(tls if isinstance(tls, Mapping) else {}), "ssl": True}
     query = security_query(settings, "redis_backend_use_ssl")
     if is_sentinel_url(url):
@@ -96,10 +97,11 @@ class Backend(KeyValueStoreBackend):
         # With several servers, one that dies may lose the latest count. Celery then polls the results instead.
         self.implements_incr = len(_core.split_urls(url)) == 1
         super().__init__(app, url=url, **kwargs)
-        scheme, _, name = url.partition("://")
-        location = {"local": LOCAL + name, "memory": ""}.get(scheme, url)
+        scheme, _, name = trim(url).partition("://")
+        # `Cache.from_url` reads the options in a query.
+        location = url if "?" in name else {"local": LOCAL + name, "memory": ""}.get(scheme, url)
         # Celery encodes results itself. They arrive as str and bytes, so reading them needs no unpickling.
-        options = {"decode": "plain", **app.conf.cache_backend_options}
+        options = {"decode": "plain", **parse_options(app.conf.cache_backend_options)}
         if location:
             # Most results are read once and are worth waiting for. A separate prefix protects them from a clear of the
             # app's own cache.

@@ -16,6 +16,7 @@ from dogpile.cache.api import NO_VALUE, CacheBackend, CachedValue, CacheMutex
 from .. import _green
 from .._compute.policy import system_random
 from .._core import CacheError
+from .._options import parse_options
 from ._shared import TTL_MAX_SECONDS, Shared, as_ttl
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class Backend(CacheBackend):
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
-        options = dict(arguments)
+        options = parse_options(arguments)
         self._lock_timeout = options.pop("lock_timeout", 10)
         self._shared = Shared.of(options.pop("location", ""), options)
         self.failures = self._shared.failures

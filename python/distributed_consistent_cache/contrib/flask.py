@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from flask import request_tearing_down
 
 from .. import _recent
+from .._options import parse_options
 from ._shared import signing_keys, wants_key
 from .cachelib import Cache
 
@@ -20,13 +21,16 @@ if TYPE_CHECKING:
     from flask import Flask
 
 
-def cache(app: Flask, config: dict[str, Any], args: list[Any], options: dict[str, Any]) -> Cache:
+def cache(app: Flask, config: dict[str, Any], args: list[Any] | str, options: dict[str, Any]) -> Cache:
     """Create the backend. Name this function in CACHE_TYPE.
 
     CACHE_ARGS: the location; see `Cache`. CACHE_OPTIONS: its other arguments. Values on a network are signed with a key
     derived from the app's SECRET_KEY, unless the options say otherwise.
     """
-    options = {"key_prefix": config["CACHE_KEY_PREFIX"], **options, "ignore_delete_many_errors": True}
+    if isinstance(args, str):
+        args = [args]
+
+    options = {"key_prefix": config["CACHE_KEY_PREFIX"], **parse_options(options), "ignore_delete_many_errors": True}
     location = args[0] if args else options.get("location", "")
     if app.secret_key and wants_key(location, options):
         # Flask lists the oldest key first.

@@ -11,6 +11,7 @@ from requests_cache.backends.base import BaseCache, BaseStorage
 from requests_cache.serializers import dict_serializer
 
 from .._core import CacheError
+from .._options import parse_options
 from ._shared import Shared
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ class Cache(BaseCache):
     def __init__(self, location: str | Iterable[str] = "", cache_name: str = "http_cache", **options: Any) -> None:
         super().__init__(cache_name)
         # Responses are plain data, so never run a pickle, regardless of who wrote it.
-        self._shared = shared = Shared.of(location, {"decode": "plain", **options})
+        self._shared = shared = Shared.of(location, {"decode": "plain", **parse_options(options)})
         self.failures = shared.failures
         self.responses = Storage(shared, f"{cache_name}:responses")
         self.redirects = Storage(shared, f"{cache_name}:redirects")

@@ -17,6 +17,7 @@ use crate::py::engine::Engine;
 use crate::py::errors::raise;
 use crate::py::handle::Cache;
 use crate::py::pickle::format::Format;
+use crate::py::settings::parse_settings;
 use crate::py::timestamps::{self};
 use crate::system::shortage;
 use crate::values::ValueCodec;
@@ -60,6 +61,11 @@ impl Cache {
                  Cache.from_url(url), and for a list of URLs Cache.connect(urls)",
             ));
         }
+
+        parse_settings!(optional: nodes, replicas, node_capacity, write_quorum, read_quorum);
+        parse_settings!(optional: serializer, decode, default_ttl, copy, guard_sets);
+        parse_settings!(nullable: gossip_interval, compression);
+
         let nodes = nodes.map_or(Ok(3), |nodes| convert::count("nodes", nodes, "from 1 to 100"))?;
         let replicas =
             replicas.map(|replicas| convert::count("replicas", replicas, &format!("from 1 to {nodes}"))).transpose()?;
@@ -198,6 +204,11 @@ impl Cache {
         report_keys: Option<&Bound<'_, PyAny>>,
         guard_sets: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
+        parse_settings!(optional: replicas, staleness, near_ttl, near_adaptive, timeout, write_quorum, read_quorum);
+        parse_settings!(optional: remember_removes, default_ttl, serializer, decode, unsigned, on_data_loss);
+        parse_settings!(optional: copy, report_keys, guard_sets);
+        parse_settings!(nullable: near, connect_timeout, compression, report_interval);
+
         let arguments = Arguments {
             replicas,
             prefix,
@@ -235,7 +246,8 @@ impl Cache {
     /// crash, and stops 10 seconds after its last client exits or dies. A
     /// forked child counts as a client.
     ///
-    /// name: any str; the same name opens the same cache.
+    /// name: the same name opens the same cache. "local://shop" means "shop",
+    /// and the URL of another kind of cache raises ValueError.
     ///
     /// memory: the server's limit in bytes, or text such as "1GiB", at least 8
     /// MiB. It also applies to a running server. None keeps a running server's
@@ -252,6 +264,7 @@ impl Cache {
         memory: Option<&Bound<'py, PyAny>>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
+        parse_settings!(optional: memory);
         connect_locally(name, memory, options)
     }
 }

@@ -14,6 +14,7 @@ use crate::py::green::wait_for;
 use crate::py::handle::Cache;
 use crate::py::monitor::{self, ServerHandle};
 use crate::py::runtime::interrupts::interruptible;
+use crate::py::settings::parse_settings;
 use crate::py::views::advice::Advice;
 use crate::py::views::explanation::Explanation;
 use crate::py::views::reports::{Gauges, ValueStats};
@@ -131,6 +132,9 @@ impl Cache {
         port: Option<&Bound<'_, PyAny>>,
         allow_remote: Given<'_>,
     ) -> PyResult<ServerHandle> {
+        parse_settings!(optional: port);
+        parse_settings!(nullable: allow_remote);
+
         let allow_remote = allow_remote.0.map_or(Ok(false), |given| convert::truth("allow_remote", &given))?;
         ServerHandle::start(py, (&self.engine()?.observed(), &self.codec), host, port, allow_remote)
     }

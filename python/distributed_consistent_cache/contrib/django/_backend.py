@@ -40,7 +40,7 @@ from ._outages import Failure, get_after_miss, is_strict, is_strict_entry, run_s
 from ._patterns import compile_pattern, escape
 from ._scans import delete_matching, scan
 from ._sessions import wrap_session_engine
-from ._settings import TrackedShared, guards_sets, shared_cache
+from ._settings import TrackedShared, guards_sets, shared_cache, with_parsed_timeout
 from ._transactions import watch_connections
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class Cache(BaseCache):
     """
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
-        super().__init__(params)
+        super().__init__(with_parsed_timeout(params))
         self._shared = shared_cache(location, params.get("OPTIONS", {}))
         self._is_strict = is_strict_entry(location, params)
         wrap_session_engine()

@@ -19,11 +19,11 @@ from django.core.cache import caches
 from django.core.cache.backends.base import BaseCache, default_key_func
 
 from ..._core import CacheError
+from ..._options import lower_case
 from ._backend import Cache
 from ._mirror import NewStore, OldStore, copy_key
 from ._patterns import escape
-from ._redis_options import lower_case
-from ._settings import SettingsError, TrackedShared
+from ._settings import SettingsError, TrackedShared, with_parsed_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -55,7 +55,7 @@ class Migration(BaseCache):
     """
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
-        super().__init__(params)
+        super().__init__(with_parsed_timeout(params))
         self._alias = params.get("FROM", "")
         self._new, self._old = Cache(location, params), _old_backend(self._alias)
         self._prefix = str(lower_case(params.get("OPTIONS", {})).get("prefix", "dcc:"))

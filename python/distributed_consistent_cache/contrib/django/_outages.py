@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from django.conf import settings
 
 from ..._core import CacheError, NoLiveNodeError
+from ..._options import parse_options
 from .._misses import UNREACHABLE, confirm_misses
 from . import _guarded as guarded
 from . import _operations as operations
@@ -45,9 +46,10 @@ _CREATES_SESSION: Final = (operations.has_key, operations.add, guarded.has_key, 
 
 def is_strict_entry(location: object, params: Mapping[str, Any]) -> bool:
     """Return whether an entry of CACHES raises for keys that are neither sessions nor pages."""
-    for name, value in params.get("OPTIONS", {}).items():
-        if name.lower() == "ignore_exceptions":
-            return not value
+    options = parse_options(params.get("OPTIONS", {}))
+    if "ignore_exceptions" in options:
+        return not options["ignore_exceptions"]
+
     if not settings.configured or settings.SESSION_ENGINE != SESSION_ENGINE:
         return False
     # Django does not tell a backend its alias. Of two equal entries, neither counts as that of the sessions.

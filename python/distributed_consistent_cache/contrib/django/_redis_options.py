@@ -14,6 +14,7 @@ from django.conf import settings
 from django.core.cache.backends.redis import RedisSerializer
 from django.utils.module_loading import import_string
 
+from ..._options import lower_case, parse_options
 from .._redis_classes import is_sentinel_connection, is_standard, path_of, security_word
 from .._redis_settings import (
     credentials_of,
@@ -138,7 +139,7 @@ def _flattened(options: Mapping[str, Any]) -> dict[str, Any]:
     """Merge the dicts of redis-py's arguments into the options. A later one cannot unset a login or turn TLS off."""
     flat = dict(options)
     for group in ("connection_pool_class_kwargs", "redis_client_kwargs", "connection_pool_kwargs"):
-        for name, value in lower_case(flat.pop(group, None) or {}).items():
+        for name, value in parse_options(flat.pop(group, None) or {}).items():
             # `timeout` is the wait for a pooled connection. django-redis itself ignores the first group.
             if name == "timeout" or (group == "connection_pool_class_kwargs" and not is_security_setting(name)):
                 continue
@@ -149,14 +150,6 @@ def _flattened(options: Mapping[str, Any]) -> dict[str, Any]:
     if settings.configured and not flat.get("connection_factory"):
         flat["connection_factory"] = getattr(settings, "DJANGO_REDIS_CONNECTION_FACTORY", None)
     return flat
-
-
-def lower_case(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options with their names in lower case. Raises ValueError if two then have the same name."""
-    lowered = {str(name).lower(): value for name, value in options.items()}
-    if len(lowered) < len(options):
-        raise ValueError("OPTIONS has the same option in two letter cases: remove one")
-    return lowered
 
 
 class RedisStyleSerializer:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import difflib
 import inspect
 import logging
+import math
 import threading
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -18,9 +19,10 @@ from django.core.management.base import SystemCheckError
 
 from ... import Cache, _core
 from ..._from_url import _LOCAL_QUERY, _parse_query
+from ..._options import local_name, parse_options, trim
 from ..._transactions.tracked import parse_lag
 from .._shared import Kind, Shared, check_guard_sets, kind_of, signing_keys, wants_key
-from ._redis_options import RedisStyleSerializer, Translation, lower_case
+from ._redis_options import RedisStyleSerializer, Translation
 from ._transactions import track_cache
 
 if TYPE_CHECKING:
@@ -75,7 +77,19 @@ def shared_cache(location: str | Iterable[str], options: Mapping[str, Any]) -> S
 
 def guards_sets(options: Mapping[str, Any]) -> bool:
     """Return the option `guard_sets` of an entry that `shared_cache` has accepted."""
-    return all(value for name, value in options.items() if name.lower() == "guard_sets")
+    return all(check_guard_sets(value) for name, value in options.items() if name.lower() == "guard_sets")
+
+
+def with_parsed_timeout(params: dict[str, Any]) -> dict[str, Any]:
+    """Parse the TIMEOUT of an entry. Django itself silently takes text such as "None" or "1h" for 300 seconds."""
+    if not isinstance(params.get("TIMEOUT"), str):
+        return params
+
+    try:
+        seconds = _core._parse_setting("timeout", params["TIMEOUT"], default=300)
+    except TypeError as error:
+        raise SettingsError(f"the TIMEOUT of an entry of CACHES is invalid: {error}") from error
+    return params | {"TIMEOUT": None if seconds == math.inf else seconds}
 
 
 def _secrets() -> tuple[str | bytes, ...]:
@@ -97,7 +111,7 @@ def _name_of(location: str | list[str], options: Mapping[str, Any]) -> str:
 def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> Shared:
     kind = kind_of(location)
     urls = _core.split_urls(location if isinstance(location, str) else " ".join(location)) if kind == "servers" else []
-    given = lower_case(given)
+    given = parse_options(given)
     # It is an option of the backend, so entries that differ only in it share their cache.
     check_guard_sets(given.pop("guard_sets", True))
     tracking = given.pop("track_transactions", False)
@@ -136,10 +150,10 @@ def _refuse_unknown(options: Iterable[str]) -> None:
 
 
 def _options_in_local_url(location: str) -> dict[str, Any]:
-    _, is_url, rest = location.strip().partition("://")
-    name, _, query = rest.partition("?")
-    if is_url and not name.rstrip("/"):
-        raise ValueError('local:// needs a name, as in "local://shop"')
+    # This raises if the name is missing.
+    local_name(location)
+
+    query = trim(location).partition("://")[2].partition("?")[2]
     return _parse_query(query, _LOCAL_QUERY)
 
 

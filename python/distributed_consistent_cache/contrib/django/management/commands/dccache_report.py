@@ -6,7 +6,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from ....._core import CacheError
+from ....._core import CacheError, mask_urls
 from ....._report.command import add_output_arguments, show
 from ....._text import shown
 from ... import Cache
@@ -24,7 +24,7 @@ class Command(BaseCommand):
 
     def handle(self, *_: Any, **options: Any) -> None:
         """Run the command."""
-        name = f"CACHES[{options['alias']!r}]"
+        name = f"CACHES[{mask_urls(options['alias'])!r}]"
         if options["alias"] not in settings.CACHES:
             raise CommandError(f"{name} does not exist. Choose from: {', '.join(settings.CACHES)}")
         backend = caches[options["alias"]]
