@@ -33,7 +33,7 @@ NOTICES = ROOT / "THIRD-PARTY.txt"
 OUT = ROOT / "target/release-check"
 DIST, AGAIN, UNPACKED, WITHOUT_GIL = (OUT / name for name in ("dist", "again", "unpacked", "without-gil"))
 
-# What a user notices first, on every CPython. `make test` and `make test-full` run all tests on one.
+# What a user notices first, on every CPython. The test targets of `make` run all tests on one.
 PROMISES = [
     "tests_py/contract/test_newest_wins.py",
     "tests_py/contract/test_values.py",

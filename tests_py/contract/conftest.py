@@ -88,6 +88,8 @@ class Remote(Engine):
     def __init__(self) -> None:
         super().__init__()
         self.prefixes: dict[int, str] = {}
+        # Starts the servers. On a machine without one, the test is skipped here and needs no clean-up.
+        self.primaries()
 
     @abstractmethod
     def connect(self, **arguments: Any) -> Cache[Any]:

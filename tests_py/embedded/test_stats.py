@@ -162,6 +162,7 @@ class TestWhyItWasAMiss:
         assert sum(reasons(cache).values()) == 1
 
 
+@pytest.mark.timing
 def test_counters_add_up_under_64_threads_with_failures(run_threads: RunThreads) -> None:
     cache = Cache(5, 3, "64KiB", gossip_interval=0.01)
     rounds = 300

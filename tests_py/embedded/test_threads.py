@@ -77,6 +77,7 @@ def full(key: str, timestamp: int) -> dict[str, Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_thousand_threads_leave_the_newest_version_of_every_key(run_threads: RunThreads) -> None:
     cache = Cache(nodes=5, replicas=3, node_capacity="4MiB", gossip_interval=0.01)
     keys = [f"key-{number}" for number in range(150)]
@@ -133,6 +134,7 @@ def test_a_thousand_threads_leave_the_newest_version_of_every_key(run_threads: R
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("read_quorum", ["one", "majority"])
+@pytest.mark.timing
 def test_a_get_after_a_put_is_never_older_while_nodes_come_and_go(
     change: Change, read_quorum: str, run_threads: RunThreads
 ) -> None:
@@ -154,6 +156,7 @@ def test_a_get_after_a_put_is_never_older_while_nodes_come_and_go(
 
 
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.timing
 def test_no_node_grows_beyond_its_capacity_and_nothing_is_lost_while_nodes_come_and_go(change: Change) -> None:
     # Small nodes and the usual gossip: what is remembered of writes that some have missed has little room.
     cache = Cache(nodes=4, replicas=3, node_capacity="64KiB")
@@ -202,6 +205,7 @@ def test_writers_and_readers_get_on_while_nodes_come_and_go_without_a_pause(
 
 
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.timing
 def test_no_caller_sees_all_nodes_down_while_some_are_live(change: Change, run_threads: RunThreads) -> None:
     cache = Cache(nodes=4, replicas=3, gossip_interval=None)
     ended = time.monotonic() + 1.0

@@ -1,0 +1,1 @@
+"""The scripts behind `make`, and the reports of a test run."""
