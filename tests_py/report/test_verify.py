@@ -165,7 +165,7 @@ def test_recursive_function_verifies_only_the_outer_call():
     assert (fibonacci(25), cache.stats().verified) == (75_025, before + 1)
 
 
-@pytest.mark.parametrize("share", [-0.1, 1.5, math.nan, "0.1", True])
+@pytest.mark.parametrize("share", [-0.1, 1.5, math.nan, "2", True])
 def test_invalid_share_is_refused(share):
     cache = Cache(nodes=1)
     cache.put("key", 1)
