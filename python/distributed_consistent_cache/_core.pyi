@@ -78,6 +78,7 @@ __all__ = [
     "_Miss",
     "_NoHit",
     "_Scope",
+    "_SerializedOnce",
     "__version__",
     "_break_down",
     "_deliver_pending",
@@ -381,12 +382,26 @@ class _Lead:
         """Ends the computation, and gives the value to the fill, which the
         caller then ends.
         """
+    def take_serialized(self) -> _SerializedOnce | Exception | None:
+        """After `stage` has returned False: the serialized value, the exception
+        of its serialization, or None if that was not tried.
+        """
     def finish(self, is_stored: bool) -> bool:
         """Takes the fill's result. Returns True if the value is stored and no
         other call waits for it.
         """
     def leave(self) -> None:
         """Abandons the fill, and lets the next caller lead."""
+
+@final
+class _SerializedOnce:
+    """Stands for a value in a write. The first write serializes the value,
+    and later ones use the same bytes.
+    """
+    def __new__(cls, value: Any) -> Self: ...
+    @property
+    def value(self) -> Any:
+        """The value that it stands for."""
 
 @final
 class _Fill:
@@ -1190,6 +1205,8 @@ class Cache(Generic[_Value]):
         """
     def _call_memoized_in_python(self) -> None:
         """Makes every memoized call of this cache go through Python from now on."""
+    def _serialize(self, value: _SerializedOnce) -> None:
+        """Serializes a value now, for a later write. Raises as `put` does."""
     def _cancel_fills(self, prefix: str) -> None:
         """Cancels the running fills of the keys that start with `prefix`. For
         nodes in this process only.

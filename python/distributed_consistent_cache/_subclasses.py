@@ -1,5 +1,6 @@
 """Tells whether a program's subclass of `Cache` has a method of its own, which a shortcut must not bypass."""
 
+import functools
 from typing import Final
 
 _PACKAGE: Final = __name__.partition(".")[0]
@@ -7,4 +8,14 @@ _PACKAGE: Final = __name__.partition(".")[0]
 
 def overrides(cache: object, method: str) -> bool:
     """Return whether a class from outside this package defines the method."""
-    return any(method in vars(base) and not base.__module__.startswith(_PACKAGE) for base in type(cache).__mro__)
+    return _class_overrides(type(cache), method)
+
+
+@functools.lru_cache(maxsize=16)
+def overrides_writes(*classes: type) -> bool:
+    """Return whether one of these classes has a method from outside this package that is given values."""
+    return any(_class_overrides(kind, method) for kind in classes for method in ("put", "put_many", "compare_and_put"))
+
+
+def _class_overrides(kind: type, method: str) -> bool:
+    return any(method in vars(base) and not base.__module__.startswith(_PACKAGE) for base in kind.__mro__)

@@ -20,6 +20,7 @@ use super::engine::Engine;
 use super::errors::raise;
 use super::handle::Cache;
 use super::pickle::objects::LARGE_BYTES;
+use super::pickle::serialized_once::SerializedOnce;
 use super::timestamps::seconds_left;
 use crate::embedded::cluster::fills::NodeFill;
 use crate::embedded::runtime::embedded::Embedded;
@@ -218,6 +219,11 @@ impl Cache {
         let end = async move { servers.client.end_fills(&codec, fills).await };
         Caller { is_long: bytes >= LARGE_BYTES, ..Caller::writing(slf, executor) }
             .run(end, |cache, all| results_of(cache.py(), all))
+    }
+
+    /// Serializes a value now, for a later write. Raises as `put` does.
+    fn _serialize(&self, value: &Bound<'_, SerializedOnce>) -> PyResult<()> {
+        self.handle()?.format.encode(value).map(drop)
     }
 
     /// Cancels the running fills of the keys that start with `prefix`. For

@@ -66,6 +66,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<memo::BoundMemo>()?;
     module.add_class::<memo::Memo>()?;
     module.add_class::<miss::Lead>()?;
+    module.add_class::<pickle::serialized_once::SerializedOnce>()?;
     module.add_class::<miss::StandIn>()?;
     module.add_class::<namespace::Scope>()?;
     module.add_class::<read_through::NoHit>()?;

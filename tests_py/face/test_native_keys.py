@@ -73,14 +73,22 @@ VALUES = st.recursive(ATOMS, lambda inner: st.lists(inner, max_size=3) | st.list
 NAMES = st.sampled_from(["a", "b", "c", "d", "z", "self", "rest", "é", "two words", "1st", ""])
 
 
+def key_or_error(build_key, args, kwargs):
+    try:
+        return build_key(tuple(args), kwargs)
+    except TypeError as error:
+        return repr(error)
+
+
+# On Python 3.14, Hypothesis cannot find the owner of its generator after the `gc.freeze()` in conftest.py.
+@pytest.mark.filterwarnings("ignore:It looks like `register_random` was passed")
 @settings(max_examples=250, deadline=None)
 @given(st.lists(VALUES, max_size=4), st.dictionaries(NAMES, VALUES, max_size=3))
 def test_native_key_equals_the_python_key(args, kwargs):
     for memoized in MEMOIZED:
-        native = memoized._native_text(tuple(args), kwargs)
+        native = key_or_error(memoized._native_text, args, kwargs)
         if native is not None:
-            # It also raises if the native builder has accepted a call that is invalid.
-            assert native == memoized._key_builder.text(tuple(args), kwargs)
+            assert native == key_or_error(memoized._key_builder.text, args, kwargs)
 
 
 def test_each_character_has_the_same_key_text_as_in_python():

@@ -11,6 +11,7 @@ from operator import index
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._core import CacheError
+from .._serialized import serialized_once
 from .._text import quoted
 from .._transactions import view, writes
 from .._transactions.state import is_tracking
@@ -61,7 +62,7 @@ def _is_any_quorum(quorum: Any) -> bool:
 
 async def add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
     """See `Cache.add`."""
-    if is_added := await _add(driver, key, value, ttl, quorum):
+    if is_added := await _add(driver, key, serialized_once(driver, value), ttl, quorum):
         await writes.note_added(driver, key)
     return is_added
 
@@ -78,6 +79,7 @@ async def _add(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> b
 
 async def replace(driver: Driver, key: str, value: Any, ttl: Any, quorum: Any) -> bool:
     """See `Cache.replace`."""
+    value = serialized_once(driver, value)
 
     async def attempt() -> bool | None:
         _, timestamp = await driver.get(key)

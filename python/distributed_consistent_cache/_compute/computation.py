@@ -344,9 +344,9 @@ class Computation:
 
     async def _run_factory(self, keys: list[str], fills: Fills) -> Mapping[str, Any]:
         """Call the factory and serialize its values, which may run the queries of lazy ones."""
-        with self._frame.computing(set(keys)), fills.reads:
-            with fills.dependencies.recording(self._driver.cache, len(keys)):
-                values = await self._compute(keys)
+        recording = fills.dependencies.recording(self._driver.cache, len(keys))
+        with self._frame.computing(set(keys)), fills.reads, recording:
+            values = await self._compute(keys)
             await fills.stage(values)
         return values
 
@@ -414,6 +414,7 @@ class Computation:
         async with Fills(self._driver, self._policy) as fills:
             fills.adopt(one.key, lead.fill)
             fills.adopt_stamps(one.key, lead.stamps)
+            fills.adopt_serialized(one.key, lead.take_serialized())
             if (scope := lead.miss.scope()) is not None:
                 self._frame, fills.dependencies = scope
             one.waiter.frame = self._frame

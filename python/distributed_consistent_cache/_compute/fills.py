@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from .._core import CacheError
+from .._core import CacheError, _SerializedOnce
 from .._text import quoted
 from .._threads import log_raised
 from .._transactions.state import Reads, suspended
@@ -59,6 +60,8 @@ class Fills:
         # The TTLs of the values that are to be stored, and those of them that passed `stage`.
         self._ttls: dict[str, float | None] = {}
         self._staged: set[str] = set()
+        # The values on their way through `stage`. An exception is that of a `_Lead`, and is yet to be handled.
+        self._serialized: dict[str, _SerializedOnce | Exception] = {}
         # The keys whose fills may hold a value that `store` has not approved. Ending such a fill would write it.
         self._withheld: set[str] = set()
         # The factory and `stage` must run in the `with` block of this.
@@ -92,6 +95,11 @@ class Fills:
         """Stand in for `read_markers`, with the stamps of a `_Lead`."""
         self._stamps[key] = {marker: timestamp for marker, _, timestamp in stamps}
         self._cleared.update(marker for marker, is_cleared, _ in stamps if is_cleared)
+
+    def adopt_serialized(self, key: str, outcome: _SerializedOnce | Exception | None) -> None:
+        """Take the outcome of a `_Lead`'s serialization, so that `stage` does not repeat it."""
+        if outcome is not None:
+            self._serialized[key] = outcome
 
     async def end(self, keep: Container[str] = ()) -> dict[str, bool | Exception]:
         """End all fills except those to `keep`. Returns whether each stored a value, or its error."""
@@ -221,27 +229,56 @@ class Fills:
 
     async def stage(self, values: Mapping[str, Any]) -> None:
         """Serialize the values for `store`. Nothing is written unless that follows."""
-        if not self.reads.is_dirty():
-            await self.settle()
-            await self._driver.serialize(lambda: self._stage(values))
+        if self.reads.is_dirty():
+            return
 
-    def _stage(self, values: Mapping[str, Any]) -> None:
-        self._ttls = {key: ttl for key, value in values.items() if (ttl := self._policy.storage_ttl(value)) != 0}
-        for key in self._ttls.keys() & self._stamps.keys():
-            fill, used = self._open[key], None
-            # If serializing has read older data than the factory did, it is repeated with that timestamp.
-            while (as_of := self._as_of(fill.timestamp)) != used and not self._is_outdated(key, as_of):
-                self._withheld.add(key)
-                try:
-                    fill.set(self._driver.cache, values[key], as_of, self._ttls[key], list(self._stamps[key].items()))
-                except (CacheError, MemoryError) as error:
-                    self._log(key, error)
-                    if used is None:
-                        self._withheld.remove(key)
-                    break
-                used = as_of
-            if used == as_of:
-                self._staged.add(key)
+        # This comes first, because it may use cached results, or read older data than the factory did.
+        pending = deque(values.items())
+        await self._driver.serialize(lambda: self._serialize_pending(pending))
+        await self.settle()
+
+        for key in self._ttls.keys() & self._stamps.keys() & self._serialized.keys():
+            self._stage(key)
+
+    def _serialize_pending(self, pending: deque[tuple[str, Any]]) -> None:
+        """Find the TTL of each value, and serialize it. If the driver calls this again, it resumes where it raised."""
+        while pending:
+            key, value = pending[0]
+            if key not in self._ttls and (ttl := self._policy.storage_ttl(value)) != 0:
+                self._ttls[key] = ttl
+
+            if key in self._ttls and key in self._stamps:
+                self._serialize(key, value)
+            pending.popleft()
+
+    def _serialize(self, key: str, value: Any) -> None:
+        outcome = self._serialized.pop(key, _SerializedOnce(value))
+        try:
+            if isinstance(outcome, Exception):
+                raise outcome
+            self._driver.cache._serialize(outcome)
+            self._serialized[key] = outcome
+        except (CacheError, MemoryError) as error:
+            self._log(key, error)
+        finally:
+            # This frame is in the exception's traceback, and must not keep the exception.
+            del outcome
+
+    def _stage(self, key: str) -> None:
+        fill = self._open[key]
+        as_of = self._as_of(fill.timestamp)
+        if self._is_outdated(key, as_of):
+            return
+
+        stamps = list(self._stamps[key].items())
+        self._withheld.add(key)
+        try:
+            fill.set(self._driver.cache, self._serialized.pop(key), as_of, self._ttls[key], stamps)
+        except (CacheError, MemoryError) as error:
+            self._log(key, error)
+            self._withheld.remove(key)
+        else:
+            self._staged.add(key)
 
     async def store(self) -> tuple[set[str], list[str]]:
         """Store the staged values and end all fills. The caller must have checked that `reads` is not dirty.

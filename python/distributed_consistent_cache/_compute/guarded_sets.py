@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from .. import _recent
 from .._core import NoLiveNodeError, _seconds
+from .._serialized import original, serialized_once
 from .._subclasses import overrides
 from .._transactions import view, writes
 from .._transactions.state import has_written, open_for
@@ -42,6 +43,7 @@ class GuardedCalls:
         self._driver, self._cache, self._names = driver, driver.cache, names
 
     async def set(self, key: Any, value: Any, ttl: Any = None) -> bool:
+        value = serialized_once(self._driver, value)
         path = await self._path_for_values(Purpose.INVALIDATE, ttl)
         verdicts = await self.decide({key: value} if isinstance(key, str) else {}, ttl, path)
         verdict = next(iter(verdicts.values()), "unguarded")
@@ -52,6 +54,7 @@ class GuardedCalls:
     async def set_many(self, items: Mapping[str, Any], ttl: Any) -> list[str]:
         path = await self._path_for_values(Purpose.INVALIDATE, ttl)
         missed = _recent.misses_among(self._cache, self._names, items)
+        items = {**items, **{key: serialized_once(self._driver, items[key]) for key in missed}}
 
         async def put_plainly(keys: list[str]) -> list[str]:
             plain = {_full(path, key): items[key] for key in keys}
@@ -66,6 +69,7 @@ class GuardedCalls:
         return rejected + [key for key, verdict in verdicts.items() if verdict == "lost"]
 
     async def add(self, key: Any, value: Any, ttl: Any = None, write_quorum: Any = None) -> bool:
+        value = serialized_once(self._driver, value)
         path, items = await self._path_for_values(Purpose.WRITE, ttl), {key: value} if isinstance(key, str) else {}
         # The native call has no argument for a quorum.
         verdicts = await self.decide(items, ttl, path, is_add=True, may_store=write_quorum is None)
@@ -95,7 +99,7 @@ class GuardedCalls:
     def note_add(self, key: str, value: Any, *, is_added: bool) -> None:
         """Record the result of the caller's `add`."""
         follows_miss = bool(_recent.misses_among(self._cache, self._names, [key]))
-        if is_added and (not follows_miss or isinstance(value, _TOKEN_TYPES)):
+        if is_added and (not follows_miss or isinstance(original(value), _TOKEN_TYPES)):
             _recent.note_lock(self._cache, self._names, key, is_shared=not follows_miss)
         _recent.forget_misses(self._cache, self._names, [key])
 

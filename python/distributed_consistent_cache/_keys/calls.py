@@ -89,13 +89,15 @@ class KeyPlan(NamedTuple):
     # How many of the parameters can be passed by position, and how many must.
     positional: int
     positional_only: int
-    takes_args: bool
+    # The name of `*args`, if the function has it.
+    args_name: str | None
     takes_kwargs: bool
     ignore: list[str]
     is_method: bool
     # For values that are not plain, and for long arguments.
     text_of: Callable[[Any], str]
     text_of_self: Callable[[Any], str]
+    text_after_error: Callable[[str, Any, TypeError], str]
     bounded: Callable[[str], str]
     identities: dict[int, Any]
 
@@ -159,12 +161,13 @@ class KeyBuilder:
             parameters=[self._plan_parameter(one) for one in named],
             positional=sum(one.kind is not one.KEYWORD_ONLY for one in named),
             positional_only=sum(one.kind is one.POSITIONAL_ONLY for one in named),
-            takes_args=any(one.kind is one.VAR_POSITIONAL for one in every),
+            args_name=next((one.name for one in every if one.kind is one.VAR_POSITIONAL), None),
             takes_kwargs=any(one.kind is one.VAR_KEYWORD for one in every),
             ignore=list(self._ignore),
             is_method=self._is_method,
             text_of=text_of,
             text_of_self=text_of_self,
+            text_after_error=self._text_after_error,
             bounded=bounded,
             identities=identities,
         )
@@ -243,13 +246,7 @@ class KeyBuilder:
                 self._check_key_function(key if isinstance(key, str) else text)
             return text
         if not kwargs and len(args) <= len(self._names) and (suffix := self._default_suffixes[len(args)]) is not None:
-            try:
-                if self._is_method and args:
-                    return ", ".join([text_of_self(args[0]), *map(text_of, args[1:])]) + suffix
-                return ", ".join(map(text_of, args)) + suffix
-            except TypeError:
-                # The code below names the parameter, or finds that the argument is a sentinel default.
-                pass
+            return ", ".join(map(self._argument, self._names, args)) + suffix
         try:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError:
@@ -271,20 +268,28 @@ class KeyBuilder:
                     for key in sorted(value.keys() - self._ignore)
                 )
             else:
-                text = self._argument(name, value, parameter.default)
+                text = self._argument(name, value, bound.signature)
                 texts.append(f"{name}={text}" if parameter.kind is parameter.KEYWORD_ONLY else text)
         return ", ".join(texts)
 
-    def _argument(self, name: str, value: Any, default: Any = inspect.Parameter.empty) -> str:
+    def _argument(self, name: str, value: Any, signature: inspect.Signature | None = None) -> str:
         try:
             return text_of_self(value) if self._is_method and name == "self" else text_of(value)
         except TypeError as error:
-            if value is default:
-                return _SENTINEL_TEXT
-            if not isinstance(error, UnkeyableError):
-                raise
-            raise TypeError(
-                f"cannot build a cache key from {error}, in the argument {name!r} of {self._function.__qualname__}; "
-                "the function was not called. Give the class a __cache_key__ method, pass key= to memoize, "
-                f"or leave the argument out with ignore=[{name!r}]"
-            ) from None
+            return self._text_after_error(name, value, error, signature)
+
+    def _text_after_error(
+        self, name: str, value: Any, error: TypeError, signature: inspect.Signature | None = None
+    ) -> str:
+        """Handle an argument without a key text: return the text of a sentinel default, or else raise TypeError."""
+        parameter = (signature or self._signature).parameters.get(name)
+        if parameter is not None and value is parameter.default:
+            return _SENTINEL_TEXT
+
+        if not isinstance(error, UnkeyableError):
+            raise error
+        raise TypeError(
+            f"cannot build a cache key from {error}, in the argument {name!r} of {self._function.__qualname__}; "
+            "the function was not called. Give the class a __cache_key__ method, pass key= to memoize, "
+            f"or leave the argument out with ignore=[{name!r}]"
+        ) from None

@@ -18,6 +18,7 @@ from operator import index
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from .._core import CacheError, _seconds
+from .._serialized import original
 from . import history, own_calls, view
 from .changes import Applied
 from .history import Event, Guard
@@ -86,6 +87,7 @@ async def _is_deleted(driver: Driver, key: str, since: int) -> bool:
 
 def _freeze(cache: Cache[Any], key: str, value: Any) -> Callable[[], Any]:
     """Return a function that returns the value as it is now. Raises as `put` does if it cannot be serialized."""
+    value = original(value)
     try:
         return functools.partial(pickle.loads, pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
     except Exception:  # noqa: BLE001 - the cache may have another serializer, and has the better message

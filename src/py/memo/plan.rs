@@ -1,7 +1,7 @@
 //! Builds the key of a memoized call: binds its arguments to the parameters, and writes them in signature order.
 //!
 //! Invariant: a key equals that of `KeyBuilder.text` in `_keys/calls.py`, byte for byte. Every call that is invalid or
-//! unusual is left to that method.
+//! unusual is left to that method, before any user code such as `__cache_key__` has run.
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::text::{CHARS_MAX, escape_braces, write_plain};
 use crate::py::key_text::KeyText;
 use crate::py::runtime::once::intern;
-use crate::py::runtime::unwinding::call;
+use crate::py::runtime::unwinding::{Run, call};
 
 /// The arguments of a call.
 #[derive(Clone, Copy)]
@@ -51,12 +51,13 @@ pub(super) struct Plan {
     parameters: Vec<Parameter>,
     positional: usize,
     positional_only: usize,
-    takes_args: bool,
+    args_name: Option<Py<PyString>>,
     takes_kwargs: bool,
     ignore: Vec<String>,
     is_method: bool,
     text_of: Py<PyAny>,
     text_of_self: Py<PyAny>,
+    text_after_error: Py<PyAny>,
     bounded: Py<PyAny>,
     identities: Py<PyDict>,
 }
@@ -104,13 +105,19 @@ impl Plan {
         let Arguments { instance, args, kwargs } = arguments;
         let (bound, start) = (usize::from(instance.is_some()), text.len());
         let given = bound + args.len();
-        if given > self.positional && !self.takes_args {
+        if given > self.positional && self.args_name.is_none() {
             return Err(Stop::Unusual);
         }
         let mut keywords = Keywords::new();
         if let Some(kwargs) = kwargs {
             self.bind(kwargs, given.min(self.positional), &mut keywords)?;
         }
+        for (at, parameter) in self.parameters.iter().enumerate().skip(given.min(self.positional)) {
+            if parameter.default.is_none() && !keywords.iter().any(|keyword| keyword.0 == at) {
+                return Err(Stop::Unusual);
+            }
+        }
+
         let positional = |at: usize| match instance {
             Some(instance) if at == 0 => Ok(instance.as_borrowed()),
             _ => args.get_borrowed_item(at - bound),
@@ -125,10 +132,12 @@ impl Plan {
         for at in 0..self.positional {
             write_parameter(at, text)?;
         }
-        for at in self.positional..given {
-            separate(text, start);
-            text.push(b"*");
-            self.write_value(&*positional(at)?, text)?;
+        if let Some(name) = &self.args_name {
+            for at in self.positional..given {
+                separate(text, start);
+                text.push(b"*");
+                self.write_value(name, &*positional(at)?, text)?;
+            }
         }
         for at in self.positional..self.parameters.len() {
             write_parameter(at, text)?;
@@ -147,7 +156,9 @@ impl Plan {
             });
             match at {
                 Some(at) if at >= filled.max(self.positional_only) => keywords.push((at, name, value)),
-                None if self.takes_kwargs => keywords.push((EXTRA, name, value)),
+                None if self.takes_kwargs && name.to_str().is_ok_and(is_ascii_identifier) => {
+                    keywords.push((EXTRA, name, value));
+                }
                 _ => return Err(Stop::Unusual),
             }
         }
@@ -164,15 +175,15 @@ impl Plan {
     ) -> Result<(), Stop> {
         let parameter = &self.parameters[at];
         if parameter.is_ignored {
-            return if value.is_some() || parameter.default.is_some() { Ok(()) } else { Err(Stop::Unusual) };
+            return Ok(());
         }
         separate(text, start);
         if !parameter.label.is_empty() {
             text.push(parameter.label.as_bytes());
         }
         match value {
-            Some(instance) if at == 0 && self.is_method => self.write_self(instance, text),
-            Some(value) => self.write_value(value, text),
+            Some(instance) if at == 0 && self.is_method => self.write_self(&parameter.name, instance, text),
+            Some(value) => self.write_value(&parameter.name, value, text),
             None => parameter.default.as_ref().map(|default| text.push(default.as_bytes())).ok_or(Stop::Unusual),
         }
     }
@@ -180,37 +191,57 @@ impl Plan {
     /// Writes the arguments for `**kwargs`, sorted by name.
     fn write_extra(&self, keywords: &Keywords<'_>, text: &mut KeyText, start: usize) -> Result<(), Stop> {
         let mut extra: SmallVec<[_; 4]> = SmallVec::new();
-        for (_, name, value) in keywords.iter().filter(|keyword| keyword.0 == EXTRA) {
-            let name = name.to_str().ok().filter(|name| is_ascii_identifier(name)).ok_or(Stop::Unusual)?;
+        for (_, name_object, value) in keywords.iter().filter(|keyword| keyword.0 == EXTRA) {
+            let name = name_object.to_str()?;
             if !self.ignore.iter().any(|ignored| ignored == name) {
-                extra.push((name, value));
+                extra.push((name, name_object, value));
             }
         }
-        extra.sort_unstable_by_key(|&(name, _)| name);
-        for (name, value) in extra {
+        extra.sort_unstable_by_key(|&(name, ..)| name);
+        for (name, name_object, value) in extra {
             separate(text, start);
             text.push(name.as_bytes());
             text.push(b"=");
-            self.write_value(value, text)?;
+            self.write_value(name_object.as_unbound(), value, text)?;
         }
         Ok(())
     }
 
     #[inline(always)]
-    fn write_value(&self, value: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
+    fn write_value(&self, name: &Py<PyString>, value: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
         let start = text.len();
         if write_plain(value, text).is_some() {
             return Ok(());
         }
         text.truncate(start);
-        write_result(&self.text_of, value, text)
+        self.write_result(&self.text_of, name, value, text)
     }
 
-    fn write_self(&self, instance: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
+    fn write_self(&self, name: &Py<PyString>, instance: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
         match self.identity_of(instance)? {
             Some(identity) => write_object(&identity, text),
-            None => write_result(&self.text_of_self, instance, text),
+            None => self.write_result(&self.text_of_self, name, instance, text),
         }
+    }
+
+    /// Appends the text that a Python function returns for the argument with this name.
+    #[inline(never)]
+    fn write_result(
+        &self,
+        function: &Py<PyAny>,
+        name: &Py<PyString>,
+        value: &Bound<'_, PyAny>,
+        text: &mut KeyText,
+    ) -> Result<(), Stop> {
+        let py = value.py();
+        let result = match call(function.bind(py), &[value.as_ptr()]) {
+            // The value may be a sentinel default. If not, the error needs the parameter's name.
+            Err(error) if error.is_instance_of::<PyTypeError>(py) => {
+                self.text_after_error.bind(py).run((name, value, error.into_value(py)))
+            }
+            result => result,
+        };
+        write_object(&result?, text)
     }
 
     /// The name of an instance whose results are cached per object, if it has one already. See `text_of_self`.
@@ -227,11 +258,11 @@ impl Plan {
     fn shorten(&self, py: Python<'_>, text: &mut KeyText, start: usize) -> Result<(), Stop> {
         let arguments = PyString::from_bytes(py, &text.bytes()[start..])?;
         text.truncate(start);
-        write_result(&self.bounded, &arguments, text)
+        write_object(&call(self.bounded.bind(py), &[arguments.as_ptr()])?, text)
     }
 
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
-        [&self.text_of, &self.text_of_self, &self.bounded, self.identities.as_any()]
+        [&self.text_of, &self.text_of_self, &self.text_after_error, &self.bounded, self.identities.as_any()]
             .into_iter()
             .try_for_each(|object| visit.call(object))
     }
@@ -258,16 +289,6 @@ fn has_attribute(object: &Bound<'_, PyAny>, name: &Bound<'_, PyString>) -> bool 
 fn is_ascii_identifier(name: &str) -> bool {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     is_word && name.bytes().next().is_some_and(|first| !first.is_ascii_digit()) && name != "self"
-}
-
-/// Appends the text that a Python function returns for a value.
-#[inline(never)]
-fn write_result(function: &Py<PyAny>, value: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {
-    match call(function.bind(value.py()), &[value.as_ptr()]) {
-        // The value may be a sentinel default. If not, the error needs the parameter's name.
-        Err(error) if error.is_instance_of::<PyTypeError>(value.py()) => Err(Stop::Unusual),
-        result => write_object(&result?, text),
-    }
 }
 
 fn write_object(string: &Bound<'_, PyAny>, text: &mut KeyText) -> Result<(), Stop> {

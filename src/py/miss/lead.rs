@@ -15,6 +15,7 @@ use crate::py::convert;
 use crate::py::dependencies::note_recording_getter;
 use crate::py::fill::{Fill, serialized};
 use crate::py::handle::Cache;
+use crate::py::pickle::serialized_once::SerializedOnce;
 use crate::py::runtime::once::intern;
 use crate::py::runtime::unwinding::{Run, call};
 use crate::store::fill::Computed;
@@ -55,6 +56,8 @@ pub(in crate::py) struct Lead {
     /// The queues by key, while it leads one.
     queues: Option<Py<PyDict>>,
     entered: Option<Entered>,
+    /// See `take_serialized`.
+    serialized: Option<Py<PyAny>>,
 }
 
 /// The context variables of the innermost frame and of its dependencies.
@@ -96,12 +99,16 @@ impl Lead {
         Ok(self.queues.is_some())
     }
 
-    fn serialize(&self, value: &Bound<'_, PyAny>, fill: &Fill) -> PyResult<Computed> {
+    /// The TTL to store a value with. It is an error if the policy does not store the value.
+    fn ttl_of(&self, value: &Bound<'_, PyAny>) -> PyResult<Ttl> {
         let ttl = self.recipe.bind(value.py()).getattr(intern!(value.py(), "ttl"))?;
         let ttl = if ttl.is_callable() { call(&ttl, &[value.as_ptr()])? } else { ttl };
+        convert::ttl(Some(&ttl).filter(|ttl| !ttl.is_none()))
+    }
+
+    fn serialize(&self, value: &Bound<'_, PyAny>, fill: &Fill, ttl: Ttl) -> PyResult<Computed> {
         let timestamp = |us| Timestamp::new(us).unwrap_or_default();
         let tags = tags::write(self.stamps.iter().map(|(marker, _, us)| (marker.as_bytes(), timestamp(*us))));
-        let ttl = convert::ttl(Some(&ttl).filter(|ttl| !ttl.is_none()))?;
         serialized(self.cache.get(), value, timestamp(fill.timestamp), ttl, tags)
     }
 
@@ -147,7 +154,18 @@ impl Lead {
     ) -> PyResult<Self> {
         let source = || (recipe.clone().unbind(), cache.clone().unbind(), key.clone().unbind());
         let (miss, (recipe, cache, key)) = (Py::new(cache.py(), StandIn::new(source(), waiter))?, source());
-        Ok(Self { cache, recipe, key, miss, fill: None, stamps: Vec::new(), started: 0, queues: None, entered: None })
+        Ok(Self {
+            cache,
+            recipe,
+            key,
+            miss,
+            fill: None,
+            stamps: Vec::new(),
+            started: 0,
+            queues: None,
+            entered: None,
+            serialized: None,
+        })
     }
 
     /// Makes the caller the leader of the key, if its call is a usual one
@@ -205,21 +223,40 @@ impl Lead {
         let py = value.py();
         let Some(fill) = self.fill.as_ref().map(|fill| fill.clone_ref(py)) else { return Ok(false) };
         let is_plain = !self.miss.get().has_scope() && !is_awaitable(value);
-        let computed = is_plain.then(|| self.serialize(value, fill.get()));
+        let ttl = match is_plain.then(|| self.ttl_of(value)) {
+            Some(Ok(ttl)) => ttl,
+            Some(Err(error)) if !error.is_instance_of::<PyException>(py) => return Err(error),
+            _ => return self.exit(py).map(|()| false),
+        };
+
+        let computed = self.serialize(value, fill.get(), ttl);
         self.exit(py)?;
         let computed = match computed {
-            Some(Ok(computed)) => computed,
-            Some(Err(error)) if !error.is_instance_of::<PyException>(py) => return Err(error),
-            // Python code serializes it again, and handles the error.
-            _ => return Ok(false),
+            Ok(computed) => computed,
+            Err(error) if !error.is_instance_of::<PyException>(py) => return Err(error),
+            Err(error) => {
+                self.serialized = Some(error.into_value(py).into_any());
+                return Ok(false);
+            }
         };
+
         // Serializing may make nested calls too, and the factory may have begun to track transactions.
         let is_undisturbed = !self.miss.get().has_scope() && self.cache.bind(py).is_exact_instance_of::<Cache>();
         let is_staged = is_undisturbed && self.extend_markers(py, fill.get()).unwrap_or(false);
         if is_staged {
             fill.get().hold(computed);
+        } else {
+            let (bytes, form) = computed.value;
+            let serialized = SerializedOnce::with_bytes(value.clone().unbind(), bytes, form);
+            self.serialized = Some(Py::new(py, serialized)?.into_any());
         }
         Ok(is_staged)
+    }
+
+    /// After `stage` has returned False: the serialized value, the exception
+    /// of its serialization, or None if that was not tried.
+    const fn take_serialized(&mut self) -> Option<Py<PyAny>> {
+        self.serialized.take()
     }
 
     /// Takes the fill's result. Returns True if the value is stored and no
@@ -253,6 +290,8 @@ impl Lead {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.serialized)?;
+
         // A token refers to its context, which may refer to the task that holds this object.
         self.entered.iter().flat_map(|entered| &entered.tokens).try_for_each(|(_, token)| visit.call(token))
     }

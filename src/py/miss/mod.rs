@@ -12,6 +12,8 @@
 //!
 //! Invariant: a value is staged here only if no such object was made before its serialization ended. So it depends on nothing but its
 //! own tags. A cache that tracks transactions has another class, and never gets here.
+//!
+//! Invariant: no user code runs twice. `Computation` is given the outcomes of the factory and of the serialization.
 
 mod blocking;
 mod lead;

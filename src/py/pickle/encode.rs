@@ -8,6 +8,8 @@
 //!
 //! Invariant: the stored bytes are an ordinary protocol 5 pickle, unless the first byte is a tag that names another format.
 
+use std::sync::Arc;
+
 use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
@@ -18,8 +20,9 @@ use super::objects::{
 };
 use super::opcodes::{number_opcodes, text_head};
 use super::records;
+use super::serialized_once::{SerializedOnce, SharedBytes};
 use crate::model::error::{Error, Need};
-use crate::model::value::Value;
+use crate::model::value::{Form, Value};
 use crate::py::errors::{raise, serialization};
 use crate::py::given::type_name;
 use crate::system::shortage;
@@ -41,6 +44,8 @@ pub(crate) enum Encoded<'py> {
     Small(records::Body),
     /// The pickler's output.
     Pickle(Bound<'py, PyBytes>),
+    /// The bytes of a [`SerializedOnce`].
+    Shared(Arc<Vec<u8>>, Form),
 }
 
 impl Encoded<'_> {
@@ -78,8 +83,37 @@ impl Encoded<'_> {
             Self::Long { bytes, framed: false } => Value::new(bytes),
             Self::Small(body) => Value::unframed(body),
             Self::Pickle(bytes) => Value::new(bytes.as_bytes()),
+            Self::Shared(bytes, form) => Ok(Value::stored(bytes, *form)),
         }
     }
+
+    fn into_shared(self) -> PyResult<SharedBytes> {
+        let value = self.value()?;
+        let form = value.form();
+        let len = value.bytes().len();
+
+        let bytes = match self {
+            Self::Pickle(bytes) => return Ok(SharedBytes::Pickle(bytes.unbind())),
+            Self::Long { bytes, .. } if bytes.len() == len => bytes,
+            other => shortage::joined(Need::Value, &[other.value()?.bytes()]).map_err(raise)?,
+        };
+        Ok(SharedBytes::Native(Arc::new(bytes), form))
+    }
+}
+
+/// Returns the bytes that `once` holds, after getting them from `encode` if it has none.
+#[inline(never)]
+pub(super) fn encode_once<'py>(
+    once: &Bound<'py, SerializedOnce>,
+    encode: impl FnOnce(&Bound<'py, PyAny>) -> PyResult<Encoded<'py>>,
+) -> PyResult<Encoded<'py>> {
+    let py = once.py();
+    let SerializedOnce { value, bytes } = once.get();
+
+    Ok(match bytes.get_or_try_init(|| encode(value.bind(py))?.into_shared())? {
+        SharedBytes::Pickle(bytes) => Encoded::Pickle(bytes.bind(py).clone()),
+        SharedBytes::Native(bytes, form) => Encoded::Shared(Arc::clone(bytes), *form),
+    })
 }
 
 /// Turns a value into bytes.
@@ -111,6 +145,9 @@ pub(crate) fn encode<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
 // Not inlined: that makes the paths that do not call it faster.
 #[inline(never)]
 fn encode_object<'py>(value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
+    if let Ok(once) = value.cast_exact::<SerializedOnce>() {
+        return encode_once(once, encode);
+    }
     if let Some(body) = records::encode(value) {
         return Ok(Encoded::Small(body));
     }

@@ -14,8 +14,9 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::buffers;
 use super::decode::{FetchedValue, Unpacker, decode_plain};
-use super::encode::{Encoded, encode};
+use super::encode::{Encoded, encode, encode_once};
 use super::objects::{MEMOIZE, STOP, TAG_MAX, byte_array, bytes_object};
+use super::serialized_once::SerializedOnce;
 use crate::model::key::Key;
 use crate::model::known::Read;
 use crate::model::shown::Quoted;
@@ -203,6 +204,10 @@ fn unreadable(py: Python<'_>, key: Key<'_>, error: PyErr) -> PyErr {
 impl Own {
     #[inline(never)]
     fn encode<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<Encoded<'py>> {
+        if let Ok(once) = value.cast_exact::<SerializedOnce>() {
+            return encode_once(once, |value| self.encode(value));
+        }
+
         let failed = |error| {
             let what = format!("a value of type {} cannot be written by the serializer", type_name(value));
             serialization(value.py(), &what, error)

@@ -22,3 +22,4 @@ mod plain_slots;
 pub(crate) mod plain_types;
 pub(crate) mod plain_work;
 pub(crate) mod records;
+pub(crate) mod serialized_once;

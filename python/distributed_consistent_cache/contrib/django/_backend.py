@@ -27,7 +27,7 @@ from ..._compute.refresh import may_hold
 from ..._compute.runner import run_async
 from ..._compute.sync_driver import SyncDriver, run_sync
 from ..._compute.usual_miss import recipe_of
-from ..._core import CacheError, SerializationError, ValueTooLargeError, _NoHit
+from ..._core import CacheError, SerializationError, ValueTooLargeError, _NoHit, _SerializedOnce
 from ..._keys.key_function import expect_made_keys, record, recording
 from ..._transactions.state import has_written
 from ..._transactions.view import own_put
@@ -188,7 +188,10 @@ class Cache(BaseCache):
             began = time.monotonic()
             try:
                 result = await write.awaited(tasks._drivers.current().call, tasks.cache, self._guards_sets, *args)
-            except (ValueTooLargeError, SynchronousOnlyOperation):
+            except SynchronousOnlyOperation:
+                # Pickling a queryset queries the database.
+                return await sync_to_async(self._write, thread_sensitive=True)(write, key, *args)
+            except ValueTooLargeError:
                 pass
             except CacheError as error:
                 first = Failure(began, error)
@@ -300,7 +303,7 @@ class Cache(BaseCache):
         if xx:
             return self._run(self._replace(key, value, timeout, version, nx), key)
         full_key = self.make_and_validate_key(key, version=version)
-        return self._write(direct.ADD if nx else direct.PUT, key, full_key, value, self._ttl(timeout))
+        return self._write(direct.ADD if nx else direct.PUT, key, full_key, _SerializedOnce(value), self._ttl(timeout))
 
     async def aset(
         self,
@@ -316,20 +319,28 @@ class Cache(BaseCache):
         if xx:
             return await self._run_async(self._replace(key, value, timeout, version, nx), key)
         full_key = self.make_and_validate_key(key, version=version)
-        return await self._write_async(direct.ADD if nx else direct.PUT, key, full_key, value, self._ttl(timeout))
+        return await self._write_async(
+            direct.ADD if nx else direct.PUT, key, full_key, _SerializedOnce(value), self._ttl(timeout)
+        )
 
     def _replace(self, key: str, value: Any, timeout: Any, version: int | None, nx: bool) -> Call:
         if nx:
             raise ValueError("nx and xx exclude each other; nothing was stored")
         full_key = self.make_and_validate_key(key, version=version)
-        return Call(self._operations.replace, (full_key, value, self._ttl(timeout)))
+        return Call(self._operations.replace, (full_key, _SerializedOnce(value), self._ttl(timeout)))
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
-        return self._write(direct.ADD, key, self.make_and_validate_key(key, version=version), value, self._ttl(timeout))
+        return self._write(
+            direct.ADD,
+            key,
+            self.make_and_validate_key(key, version=version),
+            _SerializedOnce(value),
+            self._ttl(timeout),
+        )
 
     async def aadd(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         full_key = self.make_and_validate_key(key, version=version)
-        return await self._write_async(direct.ADD, key, full_key, value, self._ttl(timeout))
+        return await self._write_async(direct.ADD, key, full_key, _SerializedOnce(value), self._ttl(timeout))
 
     @_sync_method
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Call:
@@ -430,13 +441,13 @@ class Cache(BaseCache):
         self._forget_miss(full_key)
         if not callable(default) and _is_constant(default):
             return await self._run_async(Call(operations.get_or_add, (full_key, default, ttl), default), key)
-        found = await self._read_async(full_key)
-        cache = self._shared.async_cache
-        is_bypassed = ttl > 0 and cache is not None and has_written(cache.cache) and not own_put(cache.cache, full_key)
-        # A computation around this call does not learn of a plain read.
-        is_nested = ttl > 0 and cache is not None and inheriting(cache.cache) and not own_put(cache.cache, full_key)
-        if found is not _MISSED and not (is_bypassed or is_nested):
+        if self._needs_read_through(full_key, ttl):
+            # The cache is open, so this does not block.
+            self._shared.open_async_cache()
+        elif (found := await self._read_async(full_key)) is not _MISSED:
             return found
+
+        cache = self._shared.async_cache
         factory = default if callable(default) else lambda: default
         if ttl <= 0 or cache is None:
             value = factory()
@@ -445,6 +456,13 @@ class Cache(BaseCache):
         if type(found) is not _NoHit:
             return found
         return await run_async(_compute(cache._driver(), full_key, factory, found, ttl))
+
+    def _needs_read_through(self, full_key: str, ttl: float) -> bool:
+        """Return whether a plain read will not do: a transaction has written, or a computation must learn of it."""
+        cache = self._shared.open_cache
+        if ttl <= 0 or cache is None:
+            return False
+        return (has_written(cache) or inheriting(cache) is not None) and not own_put(cache, full_key)
 
     # ---- the extensions of django-redis
 

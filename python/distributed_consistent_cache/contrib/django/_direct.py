@@ -11,6 +11,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ... import _recent
+from ..._core import SerializationError
 from . import _guarded as guarded
 from . import _operations as operations
 from ._operations import Call
@@ -70,18 +71,39 @@ def _after_miss(cache: Cache[Any], key: str, value: Any, ttl: float, verdicts: l
 def _add(cache: Cache[Any], guards: bool, key: str, value: Any, ttl: float) -> Any:
     if ttl <= 0 or (guards and _recent.miss_of(cache, key) is not None):
         return UNTRIED
-    return _added(cache, guards, key, cache._read_and_apply([key], "add", value, ttl, True))
+
+    met = cache._read_and_apply([key], "add", value, ttl, True)
+    if (timestamp := _unreadable_timestamp(met)) is not None:
+        return cache.compare_and_put(key, value, timestamp, ttl=ttl) and _note_added(cache, guards, key)
+    return _added(cache, guards, key, met)
 
 
 async def _add_async(request: Request, cache: Cache[Any], guards: bool, key: str, value: Any, ttl: float) -> Any:
     if ttl <= 0 or (guards and _recent.miss_of(cache, key) is not None):
         return UNTRIED
-    return _added(cache, guards, key, await request(cache._read_and_apply, [key], "add", value, ttl, True))
+
+    met = await request(cache._read_and_apply, [key], "add", value, ttl, True)
+    if (timestamp := _unreadable_timestamp(met)) is not None:
+        is_added = await request(cache._run_compare_and_put, key, value, timestamp, ttl, None)
+        return is_added and _note_added(cache, guards, key)
+    return _added(cache, guards, key, met)
+
+
+def _unreadable_timestamp(met: list[Met] | None) -> int | None:
+    """Return the timestamp of the value that an add has met, if that is unreadable and so counts as absent."""
+    if met is None:
+        return None
+    _, value, timestamp = met[0]
+    return timestamp if isinstance(value, SerializationError) else None
 
 
 def _added(cache: Cache[Any], guards: bool, key: str, met: list[Met] | None) -> Any:
     if met is None or not met[0][0]:
         return False if met is not None and operations.is_present(met[0]) else UNTRIED
+    return _note_added(cache, guards, key)
+
+
+def _note_added(cache: Cache[Any], guards: bool, key: str) -> bool:
     if guards:
         _recent.note_lock(cache, (), key, is_shared=True)
     return True

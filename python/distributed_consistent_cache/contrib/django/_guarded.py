@@ -11,6 +11,7 @@ from ... import _recent
 from ..._compute import single_trip
 from ..._compute.guarded_sets import GuardedCalls
 from ..._core import ValueTooLargeError
+from ..._serialized import original
 from . import _operations as operations
 from ._operations import MISS, AnyCache, driver_of
 
@@ -54,6 +55,7 @@ async def end_lost_put(cache: AnyCache, key: str, value: Any, ttl: float) -> boo
 
 async def _end_miss(cache: AnyCache, key: str, value: Any, ttl: float, *, has_lost: bool) -> None:
     """Forget a miss. If a counter was not created, keep its number for the `incr` that may follow."""
+    value = original(value)
     if has_lost and type(value) is int and not await operations.has_key(cache, key):
         _recent.note_misses(cache.cache, (), [key], _recent.LostCounter(value, ttl))
     else:

@@ -1,7 +1,7 @@
 """The cache operations behind the backend's methods, with Django's and django-redis's semantics.
 
 Each is written once, as a coroutine. It runs on an `AsyncCache`, or without suspending on a `Blocking` cache. Keys are
-full keys, and a TTL of 0 or less means that the value expires at once.
+full keys, and a TTL of 0 or less means that the value expires at once. A value may be a `_SerializedOnce`.
 
 Invariant: a value that cannot be verified or unpickled counts as absent.
 """
@@ -17,7 +17,7 @@ from ..._compute import single_trip
 from ..._compute.async_driver import AsyncDriver
 from ..._compute.cas import _retry_on_conflict
 from ..._compute.sync_driver import SyncDriver
-from ..._core import SerializationError, ValueTooLargeError
+from ..._core import SerializationError, ValueTooLargeError, _SerializedOnce
 from ..._transactions import view, writes
 from ..._transactions.state import suspended
 
@@ -141,7 +141,7 @@ async def get_or_add(cache: AnyCache, key: str, value: Any, ttl: float) -> Any:
     """Return a key's value, after adding this one if it had none."""
     if (entry := await read(cache, key, None)).is_present:
         return entry.value
-    if await add(cache, key, value, ttl):
+    if await add(cache, key, _SerializedOnce(value), ttl):
         return value
     entry = await read(cache, key)
     return entry.value if entry.is_present else value

@@ -1,0 +1,87 @@
+"""The direct calls of the Django backend pickle and unpickle a value once, also where they hand over."""
+
+import asyncio
+import os
+import uuid
+
+import django
+import pytest
+from django.conf import settings
+from django.db import OperationalError
+from django.utils.asyncio import async_unsafe
+
+import servers
+from aio.styles import style_fixture  # noqa: F401 - a fixture
+from distributed_consistent_cache.contrib.django import Cache
+from waits.test_fast_paths import RUNS, Lazy, counted, fail
+
+
+@pytest.fixture(params=["process", "server"])
+def backend(request):
+    if not settings.configured:
+        settings.configure(SECRET_KEY="of tests")
+        django.setup()
+
+    name = uuid.uuid4().hex
+    if request.param == "process":
+        backend = Cache(name, {"OPTIONS": {"node_capacity": "1MiB"}})
+    else:
+        backend = Cache(servers.three()[0].url, {"OPTIONS": {"prefix": f"{name}:", "timeout": 20}})
+
+    # Awaited writes are direct from the second call on.
+    asyncio.run(backend.aget("other"))
+    RUNS.clear()
+    with backend.cache:
+        yield backend
+    backend.close()
+
+
+@pytest.fixture
+def call(backend, style):
+    return lambda method, *args: style.run(getattr(backend, f"a{method}" if style.is_async else method)(*args))
+
+
+def load_missing_class():
+    raise counted("unpickle", ImportError())
+
+
+class Unreadable:
+    def __reduce__(self):
+        return load_missing_class, ()
+
+
+@pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
+@pytest.mark.parametrize("follows_miss", [False, True])
+@pytest.mark.parametrize("length", [1, 100_000, 1_200_000])
+def test_value_of_any_size_is_pickled_once(call, method, follows_miss, length):
+    if follows_miss:
+        call("get", "key")
+
+    call(method, "key", Lazy(lambda: os.urandom(length)))
+
+    assert RUNS["pickle"] == 1
+
+
+@pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
+def test_failing_query_is_sent_once_and_its_error_is_raised(call, method):
+    rows = Lazy(async_unsafe(lambda: fail(counted("query", OperationalError("timeout")))))
+
+    with pytest.raises(OperationalError, match="timeout"):
+        call(method, "key", (lambda: rows) if method == "get_or_set" else rows)
+
+    assert RUNS["query"] == 1
+
+
+def test_add_over_an_unreadable_value_handles_each_value_once(backend, call):
+    backend.set("key", Unreadable())
+
+    assert call("add", "key", Lazy()) is True
+    assert dict(RUNS) == {"pickle": 1, "unpickle": 1}
+    assert backend.get("key") == "rows"
+
+
+def test_nested_awaited_hit_is_unpickled_once(backend):
+    backend.get_or_set("inner", Lazy)
+
+    assert asyncio.run(backend.aget_or_set("outer", lambda: backend.aget_or_set("inner", Lazy))) == "rows"
+    assert RUNS["unpickle"] == 1
