@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
 def serialized_once(driver: Driver, value: Any) -> Any:
     """Return what to pass to each write of one call. The methods of a program's subclass get the value itself."""
-    receiver = getattr(driver, "async_cache", driver.cache)
-    if type(value) is _SerializedOnce or overrides_writes(type(receiver), type(driver.cache)):
+    classes: list[type] = [type(driver.cache), type(getattr(driver, "async_cache", driver.cache))]
+    if type(value) is _SerializedOnce or overrides_writes(*classes):
         return value
     return _SerializedOnce(value)
 
