@@ -198,7 +198,10 @@ class Request:
         """Return whether the client already has a stored page (4.3.2). If-None-Match overrides If-Modified-Since."""
         if "if-none-match" in self.headers:
             return self.has_etag_of(page)
-        since = parse_date(self.headers.get("if-modified-since", ""), now)
+        if "if-modified-since" not in self.headers:
+            return False
+
+        since = parse_date(self.headers["if-modified-since"], now)
         return page.status == 200 and since is not None and page.modified_at <= since
 
     def draft(
