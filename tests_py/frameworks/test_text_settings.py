@@ -13,6 +13,7 @@ from distributed_consistent_cache import Cache, SerializationError
 from distributed_consistent_cache.contrib import cachelib, celery, dogpile, requests_cache
 from distributed_consistent_cache.contrib.django import Cache as DjangoBackend
 from distributed_consistent_cache.contrib.django._settings import TrackedShared
+from distributed_consistent_cache.contrib.starlette import CacheMiddleware
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -44,10 +45,19 @@ def test_django_timeout_takes_text(text, seconds):
     assert DjangoBackend("", {"TIMEOUT": text}).default_timeout == seconds
 
 
-@pytest.mark.parametrize("entry", [{"TIMEOUT": "1h"}, {"OPTIONS": {"IGNORE_EXCEPTIONS": "1h"}}])
-def test_django_refuses_text_without_a_meaning(entry):
+def test_django_warns_once_of_a_timeout_that_it_replaces_with_its_default(caplog):
+    assert [DjangoBackend("", {"TIMEOUT": "1h"}).default_timeout for _ in range(2)] == [300, 300]
+    assert caplog.text.count("TIMEOUT='1h' in CACHES is not a number") == 1
+
+
+def test_django_refuses_text_without_a_meaning():
     with pytest.raises(ImproperlyConfigured, match="'1h'"):
-        DjangoBackend("", entry)
+        DjangoBackend("", {"OPTIONS": {"IGNORE_EXCEPTIONS": "1h"}})
+
+
+def test_the_middleware_takes_text():
+    middleware = CacheMiddleware(None, Cache(), inherit="False", body_max="5")
+    assert (middleware._inherit, middleware._body_max) == (False, 5)
 
 
 def test_django_signs_values_when_unsigned_is_false(tcp_url):

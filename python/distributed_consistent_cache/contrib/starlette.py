@@ -20,7 +20,7 @@ from .._compute.fills import Fills
 from .._compute.get_or_compute import resolve
 from .._compute.policy import Policy
 from .._compute.runner import Raised, run_async
-from .._core import Cache, CacheError
+from .._core import Cache, CacheError, _parse_setting
 from ..aio import AsyncCache
 from ._http import Page, Request, by_name, not_modified_headers
 from ._http_credentials import parse_header_names
@@ -41,6 +41,7 @@ _BYPASS_EXTENSIONS: Final = {"http.response.pathsend", "http.response.zerocopyse
 # Requests are not coalesced for this long after an uncacheable response. The second constant bounds the number of keys
 # that are tracked.
 _UNCACHEABLE_SECONDS: Final = 60.0
+_BODY_BYTES_MAX: Final = 1_048_576
 _UNCACHEABLE_KEYS_MAX: Final = 10_000
 
 # The middleware stores a page itself, with the page's own TTL and tags.
@@ -64,12 +65,14 @@ class CacheMiddleware:
         app: App,
         cache: Cache[Any] | AsyncCache[Any],
         *,
-        body_max: int = 1_048_576,
+        body_max: int = _BODY_BYTES_MAX,
         inherit: bool = True,
         credential_headers: str | Iterable[str] = (),
     ) -> None:
         self.app, self.cache = app, cache if isinstance(cache, AsyncCache) else AsyncCache(cache)
-        self._body_max, self._inherit, self._driver = body_max, inherit, AsyncDriver(self.cache)
+        self._driver = AsyncDriver(self.cache)
+        self._body_max = _parse_setting("body_max", body_max, default=_BODY_BYTES_MAX)
+        self._inherit = _parse_setting("inherit", inherit, default=True)
         self._credential_headers = parse_header_names(credential_headers)
         # Used only to count and log failures; it creates no cache.
         self._shared = Shared("", {})

@@ -7,6 +7,7 @@ check would not run: Django lists the checks before it first imports a backend.
 from __future__ import annotations
 
 import difflib
+import functools
 import inspect
 import logging
 import math
@@ -20,6 +21,7 @@ from django.core.management.base import SystemCheckError
 from ... import Cache, _core
 from ..._from_url import _LOCAL_QUERY, _parse_query
 from ..._options import local_name, parse_options, trim
+from ..._text import quoted
 from ..._transactions.tracked import parse_lag
 from .._shared import Kind, Shared, check_guard_sets, kind_of, signing_keys, wants_key
 from ._redis_options import RedisStyleSerializer, Translation
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 _LOG: Final = logging.getLogger("distributed_consistent_cache")
+_DJANGO_TIMEOUT_SECONDS: Final = 300
 _SERVER_OPTIONS: Final = inspect.signature(Cache.connect).parameters.keys() - {"urls"}
 _OPTIONS: Final[dict[Kind, set[str]]] = {
     "process": set(inspect.signature(Cache).parameters),
@@ -85,11 +88,24 @@ def with_parsed_timeout(params: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(params.get("TIMEOUT"), str):
         return params
 
+    return params | {"TIMEOUT": _parse_timeout(params["TIMEOUT"])}
+
+
+# Django creates many backends for one entry, and one warning is enough.
+@functools.cache
+def _parse_timeout(text: str) -> float | None:
     try:
-        seconds = _core._parse_setting("timeout", params["TIMEOUT"], default=300)
-    except TypeError as error:
-        raise SettingsError(f"the TIMEOUT of an entry of CACHES is invalid: {error}") from error
-    return params | {"TIMEOUT": None if seconds == math.inf else seconds}
+        seconds = _core._parse_setting("timeout", text, default=_DJANGO_TIMEOUT_SECONDS)
+    except TypeError:
+        # The site runs with this setting on every other backend, so it must start.
+        _LOG.warning(
+            "TIMEOUT=%s in CACHES is not a number, so entries expire after %d seconds. Write seconds without a unit",
+            quoted(_core.mask_urls(text)),
+            _DJANGO_TIMEOUT_SECONDS,
+        )
+        return _DJANGO_TIMEOUT_SECONDS
+
+    return None if seconds == math.inf else seconds
 
 
 def _secrets() -> tuple[str | bytes, ...]:
