@@ -20,7 +20,7 @@ pub struct System;
 #[inline]
 #[cfg_attr(not(target_os = "linux"), expect(clippy::absurd_extreme_comparisons, reason = "nothing is mapped there"))]
 const fn is_long(layout: Layout) -> bool {
-    layout.size() >= mapping::LONG_BYTES && layout.align() <= mapping::PAGE_BYTES
+    layout.size() >= mapping::LONG_BYTES && layout.align() <= mapping::ALIGN_BYTES
 }
 
 /// Unmaps the cached mappings.
@@ -91,8 +91,8 @@ mod mapping {
 
     /// Allocations from this size up are mapped. The C library does the same until the first one is freed.
     pub(super) const LONG_BYTES: usize = 128 * 1024;
-    /// The alignment of every mapping.
-    pub(super) const PAGE_BYTES: usize = 4096;
+    /// Every mapping has at least this alignment, whatever the page size.
+    pub(super) const ALIGN_BYTES: usize = 4096;
     /// Room for the overhead around a value whose length is a power of two.
     const SPARE_BYTES: usize = 64 * 1024;
     const SHORTEST: usize = (512 << 10) + SPARE_BYTES;
@@ -195,7 +195,7 @@ mod mapping {
 #[cfg(not(target_os = "linux"))]
 mod mapping {
     pub(super) const LONG_BYTES: usize = usize::MAX;
-    pub(super) const PAGE_BYTES: usize = 0;
+    pub(super) const ALIGN_BYTES: usize = 0;
 
     pub(super) fn take(_: usize) -> *mut u8 {
         std::ptr::null_mut()

@@ -72,12 +72,12 @@ def test_texts_of_objects_say_what_they_are() -> None:
 @pytest.mark.slow
 def test_a_dropped_cache_gives_its_memory_back(run_program: RunProgram) -> None:
     program = """
-        import gc, sys
+        import gc, os, sys
         from distributed_consistent_cache import Cache
 
         def megabytes():
             with open("/proc/self/statm") as statm:
-                return int(statm.read().split()[1]) * 4096 / 2**20
+                return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
 
         def fill(how):
             cache = Cache(3, 2, "64MiB", gossip_interval=0.01, compression=None)

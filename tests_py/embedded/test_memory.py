@@ -30,7 +30,7 @@ cache = Cache(nodes={nodes}, replicas={replicas}, node_capacity="4GB", gossip_in
 cache.put("kept", 1)
 {prepare}
 pages = int(open("/proc/self/statm").read().split()[0])
-resource.setrlimit(resource.RLIMIT_AS, (pages * 4096 + ({room} << 20), resource.RLIM_INFINITY))
+resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + ({room} << 20), resource.RLIM_INFINITY))
 ended = "done"
 try:
     {call}
@@ -174,7 +174,7 @@ import os, sys, threading, time
 from random import Random
 from distributed_consistent_cache import Cache
 
-def resident(): return int(open("/proc/self/statm").read().split()[1]) * 4096 / 2**20
+def resident(): return int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 sizes, reads, nodes = {sizes}, {reads}, {nodes}
 blob = os.urandom(1 << 20)
@@ -229,7 +229,7 @@ LONG_VALUES = """
 import os, threading
 from distributed_consistent_cache import Cache
 
-def resident(): return int(open("/proc/self/statm").read().split()[1]) * 4096 / 2**20
+def resident(): return int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 half = os.urandom(3_500_000)
 value = {value}
@@ -270,8 +270,9 @@ def test_what_calls_with_long_values_needed_is_not_kept(value, compression, end)
 
 
 GIVEN_BACK = """
+import os
 from distributed_consistent_cache import Cache
-def resident(): return int(open("/proc/self/statm").read().split()[1]) * 4096 / 2**20
+def resident(): return int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
 cache = Cache(nodes=3, replicas=2, node_capacity="256MiB", gossip_interval=None, compression=None)
 cache.put("first", 1)
 base = resident()

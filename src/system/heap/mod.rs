@@ -28,16 +28,12 @@ pub const HEADER_BYTES: usize = 8;
 const BLOCK_BYTES_MIN: usize = 32;
 /// A pool starts with 8 bytes of padding, and ends with the header of a sentinel block that is never free.
 const POOL_EXTRA_BYTES: usize = 16;
-/// Smaller pools come from the process allocator, because a mapping takes whole pages.
-const MAPPED_FROM_BYTES: usize = 32 * 1024;
-/// The unit in which the operating system takes memory back.
-const PAGE_BYTES: usize = 4096;
 /// How many blocks are tried in a list whose blocks may be too short.
 const LOOKED_AT: usize = 4;
 
 const FREE: u64 = 1;
 const FREE_BEFORE: u64 = 2;
-/// The block's pages were released.
+/// The whole pages within the block were released.
 const PURGED: u64 = 4;
 const POOL_SHIFT: u32 = 3;
 const POOL_BITS: u32 = 18;
@@ -83,9 +79,10 @@ unsafe impl<const MOVES: bool> Send for Heap<MOVES> {}
 
 impl<const MOVES: bool> Heap<MOVES> {
     /// An empty heap for an owner of `bytes_max` bytes. A pool is 1/64 of that, clamped to 32 KiB..1 MiB and to at most
-    /// an eighth. Pools are larger if there would otherwise be too many.
+    /// an eighth. Pools are larger if there would otherwise be too many, or to fill a page of 64 KiB.
     pub fn new(bytes_max: usize) -> Self {
-        let pool_bytes = (bytes_max / 64).clamp(MAPPED_FROM_BYTES, 1 << 20).min(bytes_max / 8).max(PAGE_BYTES);
+        let pool_bytes = (bytes_max / 64).min(1 << 20).max(pages::mapped_from_bytes());
+        let pool_bytes = pool_bytes.min(bytes_max / 8).max(pages::PAGE_BYTES_MIN);
         let pool_bytes = pool_bytes.max(bytes_max >> (POOL_BITS - 1)).next_power_of_two();
         Self::in_pools_of(pool_bytes)
     }

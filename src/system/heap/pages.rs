@@ -7,13 +7,34 @@
 
 use std::alloc::{Layout, alloc, dealloc};
 
-#[cfg(unix)]
-use super::MAPPED_FROM_BYTES;
+/// The smallest page size of any platform.
+pub(super) const PAGE_BYTES_MIN: usize = 4096;
+
+/// The unit in which the operating system gives and takes memory. On ARM it may be 4, 16 or 64 KiB, depending on the kernel.
+pub(super) fn page_bytes() -> usize {
+    #[cfg(unix)]
+    {
+        // Safety: it only reads a setting, which POSIX requires to exist.
+        #[expect(unsafe_code, reason = "the page size is a C API")]
+        unsafe {
+            libc::sysconf(libc::_SC_PAGESIZE) as usize
+        }
+    }
+    #[cfg(not(unix))]
+    {
+        PAGE_BYTES_MIN
+    }
+}
+
+/// Smaller pools come from the process allocator, because a mapping takes whole pages.
+pub(super) fn mapped_from_bytes() -> usize {
+    page_bytes().max(32 * 1024)
+}
 
 /// Allocates `bytes` bytes, or returns `None`.
 pub(super) fn map(bytes: usize) -> Option<*mut u8> {
     #[cfg(unix)]
-    if bytes >= MAPPED_FROM_BYTES {
+    if bytes >= mapped_from_bytes() {
         let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANON);
         // Safety: it requests fresh memory at any address.
         #[expect(unsafe_code, reason = "raw memory management")]
@@ -30,7 +51,7 @@ pub(super) fn map(bytes: usize) -> Option<*mut u8> {
 /// Releases a whole allocation of `map`.
 pub(super) fn unmap(start: *mut u8, bytes: usize) {
     #[cfg(unix)]
-    if bytes >= MAPPED_FROM_BYTES {
+    if bytes >= mapped_from_bytes() {
         // Safety: it was mapped with this length, and is no longer used.
         #[expect(unsafe_code, reason = "raw memory management")]
         unsafe {
@@ -47,15 +68,25 @@ pub(super) fn unmap(start: *mut u8, bytes: usize) {
     }
 }
 
-/// Returns whole pages to the operating system. False if that fails or is not supported.
-pub(super) fn purge(start: *mut u8, bytes: usize) -> bool {
+/// Returns the whole pages within a range to the operating system. False if that fails or is not supported.
+///
+/// # Safety
+/// The range lies in an allocation of `map`, and its contents are not needed.
+#[expect(unsafe_code, reason = "raw memory management")]
+pub(super) unsafe fn purge(start: *mut u8, bytes: usize) -> bool {
     #[cfg(unix)]
     {
-        // Safety: the pages are in our own mapping, and their contents are not needed.
-        #[expect(unsafe_code, reason = "raw memory management")]
-        unsafe {
-            libc::madvise(start.cast(), bytes, libc::MADV_DONTNEED) == 0
+        // Round inwards. The kernel rounds a length up, which would erase the bytes after the range.
+        let page_bytes = page_bytes();
+        let first = start.addr().next_multiple_of(page_bytes);
+        let end = (start.addr() + bytes) / page_bytes * page_bytes;
+        if first >= end {
+            // This counts as done. Otherwise the heap would search for such ranges again at every free.
+            return true;
         }
+
+        // Safety: the pages lie within the caller's range.
+        unsafe { libc::madvise(start.with_addr(first).cast(), end - first, libc::MADV_DONTNEED) == 0 }
     }
     #[cfg(not(unix))]
     {

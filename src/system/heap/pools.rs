@@ -9,16 +9,20 @@ use std::ptr::NonNull;
 
 use super::lists::Lists;
 use super::{
-    BLOCK_BYTES_MIN, Block, FREE, FREE_BEFORE, HEADER_BYTES, Heap, LENGTH_SHIFT, MAPPED_FROM_BYTES, OWNER_SHIFT,
-    PAGE_BYTES, POOL_BITS, POOL_EXTRA_BYTES, POOL_SHIFT, PURGED, Pool, UNIT, pages,
+    BLOCK_BYTES_MIN, Block, FREE, FREE_BEFORE, HEADER_BYTES, Heap, LENGTH_SHIFT, OWNER_SHIFT, POOL_BITS,
+    POOL_EXTRA_BYTES, POOL_SHIFT, PURGED, Pool, UNIT, pages,
 };
+
+/// A shorter free block is not worth a system call.
+const PURGED_FROM_BYTES: usize = 16 * 1024;
 
 impl<const MOVES: bool> Heap<MOVES> {
     /// Adds a pool with room for at least `len` bytes. Returns false, and changes nothing, if there is no memory.
     #[cold]
     pub fn grow(&mut self, len: usize) -> bool {
         let need = Self::block_bytes(len) + POOL_EXTRA_BYTES;
-        let bytes = if need <= self.pool_bytes { self.pool_bytes } else { need.next_multiple_of(PAGE_BYTES) };
+        let bytes =
+            if need <= self.pool_bytes { self.pool_bytes } else { need.next_multiple_of(pages::PAGE_BYTES_MIN) };
         if self.lists.is_none() {
             let Some(lists) = Lists::new() else { return false };
             self.lists = Some(lists);
@@ -129,7 +133,7 @@ impl<const MOVES: bool> Heap<MOVES> {
     pub(super) fn purge_pool(&mut self, number: usize) {
         let Some(pool) = self.pools[number].as_ref() else { return };
         let (start, bytes) = (pool.start, pool.bytes);
-        if bytes < MAPPED_FROM_BYTES && pool.free_bytes + POOL_EXTRA_BYTES < bytes {
+        if bytes < pages::mapped_from_bytes() && pool.free_bytes + POOL_EXTRA_BYTES < bytes {
             return;
         }
         // Safety: headers lead from the first block to the end. A free block's interior is never read.
@@ -143,10 +147,10 @@ impl<const MOVES: bool> Heap<MOVES> {
                     self.unlist(block);
                     return self.unmap(number);
                 }
-                if *block & (FREE | PURGED) == FREE && length >= 4 * PAGE_BYTES {
-                    let first = (block as usize + BLOCK_BYTES_MIN).next_multiple_of(PAGE_BYTES);
-                    let last = (block as usize + length - HEADER_BYTES) / PAGE_BYTES * PAGE_BYTES;
-                    if first < last && pages::purge(first as *mut u8, last - first) {
+                if *block & (FREE | PURGED) == FREE && length >= PURGED_FROM_BYTES {
+                    // The header, the links and the trailing length stay.
+                    let interior = block.cast::<u8>().add(BLOCK_BYTES_MIN);
+                    if pages::purge(interior, length - BLOCK_BYTES_MIN - HEADER_BYTES) {
                         self.unlist(block);
                         *block |= PURGED;
                         self.list(block, length);
