@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::model::atomic::UpdateIf;
 use crate::model::version::Timestamp;
 
 static LAST: AtomicU64 = AtomicU64::new(0);
@@ -19,7 +20,7 @@ static LAST: AtomicU64 = AtomicU64::new(0);
 pub fn now() -> Timestamp {
     let wall = wall_us();
     let next = |last: u64| wall.max(last + 1);
-    let last = LAST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last))).unwrap_or_default();
+    let last = LAST.update_if(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last))).unwrap_or_default();
     Timestamp::new(next(last)).unwrap_or(Timestamp::MAX)
 }
 
@@ -156,7 +157,7 @@ impl ManualClock {
         let by_us = u64::try_from(by.as_micros()).unwrap_or(u64::MAX);
         let later = |now_us: u64| Some(now_us.saturating_add(by_us));
         // The closure always returns `Some`, so this cannot fail.
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+        let _ = self.0.update_if(Ordering::Relaxed, Ordering::Relaxed, later);
     }
 
     /// The current time, in milliseconds since 1970.

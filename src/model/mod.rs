@@ -7,6 +7,7 @@
 //!                |-> write
 //! ```
 
+pub(crate) mod atomic;
 pub mod config;
 pub mod dictionary;
 pub mod error;

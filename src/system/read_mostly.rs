@@ -19,6 +19,7 @@ use std::time::Instant;
 
 use hashbrown::HashTable;
 
+use crate::model::atomic::UpdateIf;
 use crate::model::hash::KeyHash;
 use crate::system::lock::{Mutex, MutexGuard, RawLock, raw};
 use crate::system::stripes::{self, FREE_THREADED, Striped};
@@ -216,7 +217,7 @@ impl<T: Replay + Sync> ReadMostly<T> {
             };
             let register = |state| (state != 0).then_some(state | 1 << stripe);
             if self.state.load(Ordering::Acquire) >> stripe & 1 == 1
-                || self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, register).is_ok()
+                || self.state.update_if(Ordering::AcqRel, Ordering::Acquire, register).is_ok()
             {
                 return Some(log);
             }

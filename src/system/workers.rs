@@ -18,6 +18,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
+use crate::model::atomic::UpdateIf;
 use crate::system::fork;
 use crate::system::signals::held_back;
 
@@ -39,10 +40,15 @@ thread_local! {
 
 /// Runs `run` with rayon's parallel iterators on the pool, or on the calling thread if no thread can be spawned.
 pub fn divide<T: Send>(run: impl FnOnce() -> T + Send) -> T {
-    match workers() {
-        Some(workers) => workers.pool.install(run),
-        None => alone(run),
+    let Some(workers) = workers() else { return alone(run) };
+    if workers.pool.current_thread_index().is_some() {
+        return run();
     }
+
+    // `ThreadPool::install` waits on a thread-local, which macOS has destroyed when `exit` runs its handlers.
+    let mut result = None;
+    workers.pool.in_place_scope(|scope| scope.spawn(|_| result = Some(run())));
+    result.expect("the scope waits for its task, and propagates a panic")
 }
 
 /// Runs `run` on a worker in the background, or on the calling thread if no thread can be spawned.
@@ -89,7 +95,7 @@ pub fn each_alone<T: Send>(
     let (next, is_over) = (AtomicU64::new(numbers.start), Arc::new(AtomicBool::new(false)));
     let take = || {
         let is_next = |number| (number < numbers.end && !is_over.load(Ordering::Relaxed)).then(|| number + 1);
-        next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_next).ok()
+        next.update_if(Ordering::Relaxed, Ordering::Relaxed, is_next).ok()
     };
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let (tell, told) = channel();

@@ -15,6 +15,7 @@ use super::Cluster;
 use super::view::{State, View};
 use crate::embedded::protocol::{Reply, Request};
 use crate::embedded::runtime::{Runtime, Wait};
+use crate::model::atomic::UpdateIf;
 use crate::model::dictionary::{Dictionary, DictionaryId, Library};
 use crate::model::ids::NodeId;
 use crate::values::layout;
@@ -60,7 +61,7 @@ pub(super) struct Keeping<'c> {
 impl Drop for Keeping<'_> {
     fn drop(&mut self) {
         // A forked child resets the count to 0.
-        let _ = self.count.fetch_update(Ordering::Release, Ordering::Relaxed, |keeping| keeping.checked_sub(1));
+        let _ = self.count.update_if(Ordering::Release, Ordering::Relaxed, |keeping| keeping.checked_sub(1));
     }
 }
 

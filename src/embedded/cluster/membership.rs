@@ -20,6 +20,7 @@ use super::{Cluster, Now};
 use crate::embedded::node::partition_bytes;
 use crate::embedded::protocol::{Peer, Request};
 use crate::embedded::runtime::{Runtime, Wait};
+use crate::model::atomic::UpdateIf;
 use crate::model::config::check_node_bytes;
 use crate::model::error::{Error, Need};
 use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
@@ -436,7 +437,7 @@ impl<'a> Pulling<'a> {
 impl Drop for Pulling<'_> {
     fn drop(&mut self) {
         // A forked child resets the count to 0.
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |pulling| pulling.checked_sub(1));
+        let _ = self.0.update_if(Ordering::Relaxed, Ordering::Relaxed, |pulling| pulling.checked_sub(1));
     }
 }
 

@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use super::skew::{ClockOffset, Spread, common_offset_us};
+use crate::model::atomic::UpdateIf;
 use crate::model::hybrid_clock::{ManualClock, OF_CLOCK_FROM_US};
 use crate::model::version::Timestamp;
 use crate::remote::protocol::request::AHEAD_MAX_MS;
@@ -99,7 +100,7 @@ impl Clock {
         let time_us = self.time_us(now_us);
         // Drop an earlier timestamp that turns out to be far ahead of server time.
         let next = |last: u64| if last > time_us + AHEAD_MAX_MS * 1000 { time_us } else { time_us.max(last + 1) };
-        let last = self.last_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+        let last = self.last_us.update_if(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         Timestamp::new(next(last.unwrap_or_default())).unwrap_or(Timestamp::MAX)
     }
 
@@ -110,7 +111,7 @@ impl Clock {
         if follows {
             // The next stamp drops an earlier timestamp that is beyond the limit.
             let next = |last: u64| (last < other.get() || last > limit_us).then_some(other.get());
-            let _ = self.last_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+            let _ = self.last_us.update_if(Ordering::Relaxed, Ordering::Relaxed, next);
         }
         follows
     }

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::model::atomic::UpdateIf;
 use crate::model::hybrid_clock::steady_now_us;
 
 const PAUSE: Duration = Duration::from_millis(1);
@@ -36,7 +37,7 @@ impl Echoes {
         let was_idle = steady_now_us().saturating_sub(finished_us.load(Ordering::Relaxed)) > IDLE_US;
         apply();
         let in_burst = |writes| (writes > 1).then_some(1);
-        if was_idle && self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, in_burst).is_ok() {
+        if was_idle && self.0.update_if(Ordering::Relaxed, Ordering::Relaxed, in_burst).is_ok() {
             std::thread::sleep(PAUSE);
         }
         finished_us.store(steady_now_us(), Ordering::Relaxed);

@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use crate::model::atomic::UpdateIf;
 use crate::model::hybrid_clock::steady_now_us;
 use crate::model::write::Condition;
 use crate::remote::protocol::edit::{Change, Claim, Edited};
@@ -298,7 +299,7 @@ impl Plan {
                         PutResult::Before(Some(_)) => Some(SCRIPTED_ADDS),
                         _ => left.checked_sub(1),
                     };
-                    let _ = learned.scripted_adds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left);
+                    let _ = learned.scripted_adds.update_if(Ordering::Relaxed, Ordering::Relaxed, left);
                 }
                 _ => {}
             }
