@@ -147,6 +147,16 @@ fn python_is_called_only_through_wrappers_that_are_safe_at_shutdown() {
 }
 
 #[test]
+fn the_gil_is_released_only_through_the_wrapper_that_provides_enough_stack() {
+    let exempt = ["py/runtime/native", "py/simulation/seeds"];
+
+    for (file, code) in files().iter().filter(|(file, _)| file[0] == "py") {
+        let name = file.join("/");
+        assert!(!code.contains(".detach(") || exempt.contains(&name.as_str()), "{name}: use `without_gil`");
+    }
+}
+
+#[test]
 fn the_module_declares_that_it_needs_no_gil() {
     assert!(code_of(&root().join("py/mod.rs")).contains("#[pymodule(gil_used = false)]"));
 }

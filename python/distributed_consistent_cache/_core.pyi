@@ -81,6 +81,7 @@ __all__ = [
     "_SerializedOnce",
     "__version__",
     "_break_down",
+    "_check_room_for_miss",
     "_deliver_pending",
     "_seconds",
     "check_servers",
@@ -240,6 +241,9 @@ def _seconds(name: str, given: _Seconds) -> float:
 
 def _deliver_pending() -> None:
     """Retries the pending invalidations of all caches, for a few seconds at most."""
+
+def _check_room_for_miss() -> None:
+    """Raises RecursionError if the stack has no room to compute a missing value."""
 
 def _break_down(detached: bool) -> None:
     """Raises InternalError, as a bug in this package would. For tests."""

@@ -16,7 +16,7 @@ from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy
 from ._compute.sync_driver import SyncDriver, run_sync
 from ._compute.usual_miss import Recipe, recipe_of
-from ._core import Cache
+from ._core import Cache, _check_room_for_miss
 from ._from_url import from_url
 from ._hints import hides_unknown, unexpected_keyword
 from ._keys.key_function import check_keys
@@ -119,6 +119,7 @@ def get_or_compute_many(
     >>> cache.get_or_compute_many(["a", "b"], lambda keys: {"a": 1}, ttl=60)
     {'a': 1}
     """
+    _check_room_for_miss()
     policy = Policy.of_batch(ttl, tags, **options)
     values: dict[str, Any] = run_sync(resolve_many(SyncDriver(self), keys, factory, policy))
     return values

@@ -22,7 +22,7 @@ from ._compute.guarded_sets import GuardedCalls
 from ._compute.policy import Policy, require_ttl
 from ._compute.runner import run_async
 from ._compute.sync_driver import SyncDriver, run_sync
-from ._core import Cache, _NoHit, _Scope, _seconds
+from ._core import Cache, _check_room_for_miss, _NoHit, _Scope, _seconds
 from ._memoize import memoizer
 from ._options import parse_values
 from .aio import AsyncCache
@@ -216,10 +216,15 @@ class _SyncNamespace(_NamespaceBase):
     def get_or_compute(self, key: str, factory: Callable[[], Any], **options: Any) -> Any:
         """See `Cache.get_or_compute`."""
         found = self._find_fresh(key, options)
-        return run_sync(self._compute(key, factory, found, options)) if type(found) is _NoHit else found
+        if type(found) is not _NoHit:
+            return found
+
+        _check_room_for_miss()
+        return run_sync(self._compute(key, factory, found, options))
 
     def get_or_compute_many(self, keys: Iterable[str], factory: Callable[[list[str]], Any], **options: Any) -> Any:
         """See `Cache.get_or_compute_many`."""
+        _check_room_for_miss()
         return run_sync(self._get_or_compute_many(keys, factory, options))
 
     def clear(self, timestamp: Any = None) -> int | None:

@@ -35,7 +35,7 @@ use super::{Values, hosts, in_memory, inherited, metrics, report};
 use crate::model::error::Error;
 use crate::observe::Observe;
 use crate::observe::services::Service;
-use crate::system::signals::begin;
+use crate::system::signals::{begin, join};
 use crate::telemetry::stats::Gauges;
 
 /// The limit on concurrent connections. One more evicts the connection that has been idle longest.
@@ -82,11 +82,7 @@ impl Service for Server {
         let running = self.running.lock().take();
         if let Some((end, thread)) = running {
             drop(end);
-            // This thread may have dropped the last reference to the cache, and must not join itself.
-            if thread.thread().id() != std::thread::current().id() {
-                // The panic hook has already reported a panic.
-                let _ = thread.join();
-            }
+            join(thread);
         }
     }
 
@@ -110,7 +106,6 @@ pub fn serve(
     let listening = inherited::Listening::new(listener);
     listening.socket.set_nonblocking(true)?;
     let address = listening.socket.local_addr()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let site = Site {
         engine: Arc::downgrade(engine),
         values,
@@ -119,9 +114,17 @@ pub fn serve(
     };
     let (end, ended) = watch::channel(());
     let has_ended = Arc::new(AtomicBool::new(false));
+    let (report_failure, failure) = std::sync::mpsc::channel();
     let run = {
         let has_ended = Arc::clone(&has_ended);
         move || {
+            // The runtime needs thread-locals, which an exiting caller no longer has.
+            let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => runtime,
+                Err(error) => return drop(report_failure.send(error)),
+            };
+            drop(report_failure);
+
             LocalSet::new().block_on(&runtime, accept(listening, Rc::new(site), ended));
             // Do not wait for gauges that are being computed.
             runtime.shutdown_background();
@@ -129,6 +132,11 @@ pub fn serve(
         }
     };
     let thread = begin("cache-server", run)?;
+    if let Ok(error) = failure.recv() {
+        join(thread);
+        return Err(error);
+    }
+
     let server = Arc::new(Server { address, running: Mutex::new(Some((end, thread))), ended: has_ended });
     engine.attach(Arc::clone(&server) as Arc<dyn Service>);
     Ok(server)

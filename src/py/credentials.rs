@@ -12,6 +12,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use pyo3::prelude::*;
 
 use super::convert;
+use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
 use crate::remote::targets::{CredentialProvider, Credentials};
 use crate::system::signals::held_back;
@@ -147,7 +148,7 @@ impl CredentialSlot {
     fn wait(&self, py: Python<'_>, least: f64, most: f64) -> bool {
         let latest = &*self.0;
         let [least, most] = [least, most].map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
-        py.detach(|| {
+        py.without_gil(|| {
             let (_signals, began) = (held_back(), Instant::now());
             latest.thread.store(Some(Arc::new(std::thread::current())));
             latest.fetches.fetch_add(1, Ordering::AcqRel);

@@ -87,7 +87,7 @@ impl Cache {
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        Caller::reading(slf, executor).answer(async move {
+        Caller::reading(slf, executor).answer(move || async move {
             let all = servers.client.stamps_of(&as_keys(&keys)?).await;
             Ok(Vec::from_iter(all.into_iter().map(|found| described(found?, servers.client.backend.now_ms()))))
         })
@@ -119,7 +119,7 @@ impl Cache {
         let encoded = cache.format.encode(&empty)?;
         let (value, codec) = (encoded.value()?, Arc::clone(&cache.codec));
         let new = NewMarker { value: (value.bytes().to_vec(), value.form()), ttl: convert::ttl(Some(ttl))? };
-        Caller::writing(slf, executor).answer(async move {
+        Caller::writing(slf, executor).answer(move || async move {
             let used: Vec<_> = as_keys(&keys)?.into_iter().zip(seen).collect();
             let all = servers.client.mark_keys(&codec, &used, &new).await?;
             Ok(Vec::from_iter(all.into_iter().map(|marked| marked.map(stamp))))
@@ -139,7 +139,7 @@ impl Cache {
             }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
-        Caller::writing(slf, executor).answer(async move {
+        Caller::writing(slf, executor).answer(move || async move {
             servers.client.backend.ready().await?;
             servers.client.invalidate_dependents(&[Key::new(&key)?]).await;
             Ok(())

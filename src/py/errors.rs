@@ -25,6 +25,7 @@ use pyo3::types::{PyDict, PyTuple, PyType};
 use std::path::Path;
 
 use super::given::text_of;
+use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
 use crate::model::error::{Error, IS_REPLACED};
 use crate::model::shown::{Shown, ShownWhole};
@@ -197,7 +198,7 @@ fn describe(error: &Bound<'_, PyAny>) -> PyResult<String> {
 #[pyo3(name = "_break_down")]
 pub(super) fn break_down(py: Python<'_>, detached: bool) {
     let fail = || panic!("broken on purpose");
-    if detached { py.detach(fail) } else { fail() }
+    if detached { py.without_gil(fail) } else { fail() }
 }
 
 /// An error that is already instantiated. pyo3 creates any other lazily and takes the GIL again for that, which fails during

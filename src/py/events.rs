@@ -15,6 +15,7 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::engine::Engine;
 use super::errors::made;
+use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
 use crate::embedded::cluster::Cluster;
 use crate::embedded::runtime::embedded::Embedded;
@@ -244,7 +245,7 @@ impl Feed {
     /// the queue is empty.
     fn next(&self, py: Python<'_>) -> PyResult<Option<Vec<Event>>> {
         self.listeners.is_calling.store(false, Ordering::Release);
-        let heard = py.detach(|| {
+        let heard = py.without_gil(|| {
             // Signals are blocked only during this wait, so that what a callback starts can receive them.
             let _signals = held_back();
             loop {

@@ -21,6 +21,7 @@ use super::errors::raise;
 use super::handle::Cache;
 use super::pickle::objects::LARGE_BYTES;
 use super::pickle::serialized_once::SerializedOnce;
+use super::runtime::native::WithoutGil;
 use super::timestamps::seconds_left;
 use crate::embedded::cluster::fills::NodeFill;
 use crate::embedded::runtime::embedded::Embedded;
@@ -185,7 +186,7 @@ impl Cache {
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        Caller::writing(slf, executor).answer(async move {
+        Caller::writing(slf, executor).answer(move || async move {
             let fills = servers.client.begin_fills(&as_keys(&keys)?).await?;
             Ok(fills.into_iter().map(|fill| Fill::on_servers(&servers, fill)).collect::<Vec<_>>())
         })
@@ -208,7 +209,7 @@ impl Cache {
                 }
                 _ => Ok(false),
             };
-            return results_of(py, py.detach(|| states.map(store).collect()));
+            return results_of(py, py.without_gil(|| states.map(store).collect()));
         };
         let on_servers = |state| match state {
             Some((Open::Server(_, fill), computed)) => Ok((fill, computed)),
@@ -216,7 +217,7 @@ impl Cache {
         };
         let fills: Vec<(_, Option<Computed>)> = states.map(on_servers).collect::<PyResult<_>>()?;
         let bytes: usize = fills.iter().filter_map(|(_, of)| of.as_ref()).map(|of| of.value.0.len()).sum();
-        let end = async move { servers.client.end_fills(&codec, fills).await };
+        let end = move || async move { servers.client.end_fills(&codec, fills).await };
         Caller { is_long: bytes >= LARGE_BYTES, ..Caller::writing(slf, executor) }
             .run(end, |cache, all| results_of(cache.py(), all))
     }

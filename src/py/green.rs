@@ -9,13 +9,14 @@ use std::rc::Rc;
 use std::task::Waker;
 
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
 
 use super::asyncio::executor::LoopExecutor;
-use super::runtime::once::{Once, intern};
+use super::runtime::native::{WithoutGil, imported_modules};
+use super::runtime::once::intern;
 use super::runtime::unwinding::Run;
 use crate::remote::executor::LocalExecutor;
 use crate::system::block_on::{Scheduler, with_scheduler};
+use crate::system::stack;
 
 /// One call of a greenlet.
 struct GreenCall {
@@ -46,11 +47,12 @@ pub(super) fn outside<T>(run: impl FnOnce() -> T) -> T {
 /// The driver of this thread's hub and its executor, if the caller is a greenlet that may switch to it.
 #[inline]
 fn driver(py: Python<'_>) -> PyResult<Option<(Bound<'_, PyAny>, Bound<'_, LoopExecutor>)>> {
-    static MODULES: Once<Py<PyDict>> = Once::new();
-    let modules =
-        MODULES.get_or_try_init(|| PyResult::Ok(py.import("sys")?.getattr("modules")?.cast_into()?.unbind()))?;
-    let modules = modules.bind(py);
+    let modules = imported_modules(py)?;
     if !modules.contains(intern!(py, "gevent"))? && !modules.contains(intern!(py, "eventlet"))? {
+        return Ok(None);
+    }
+    // A greenlet cannot switch from the spare stack, so a call that needs it blocks its thread.
+    if stack::is_low() || stack::is_on_spare() {
         return Ok(None);
     }
     // It is gone during shutdown.
@@ -83,10 +85,10 @@ pub(super) fn wait_for<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + Send) 
 pub(super) fn wait_and_catch<T: Send>(py: Python<'_>, run: impl FnOnce() -> T + Send) -> (T, Option<PyErr>) {
     let (driver, executor) = match driver(py) {
         Ok(Some(found)) => found,
-        other => return (py.detach(run), other.err()),
+        other => return (py.without_gil(run), other.err()),
     };
     let (id, waker) = executor.get().0.new_waker();
     let call = Rc::new(GreenCall { driver: driver.unbind(), id, waker, thrown: Cell::new(None) });
-    let result = with_scheduler(Some(Rc::clone(&call) as _), || executor.get().0.during(run));
+    let result = with_scheduler(Some(Rc::clone(&call) as _), || executor.get().0.during(|| stack::in_own_frame(run)));
     (result, call.thrown.take())
 }

@@ -17,6 +17,7 @@ use super::hot::HotValues;
 use super::pickle::decode::{FetchedValue, Unpacker, hit};
 use super::pickle::format::Format;
 use super::runtime::interpreter;
+use super::runtime::native::WithoutGil;
 use super::runtime::once::intern;
 use super::runtime::process::{self, Background};
 use super::runtime::refcounts::ForeignCalls;
@@ -315,7 +316,7 @@ impl Drop for Cache {
             }
             drop((engine, background));
         };
-        Python::attach(|py| py.detach(end));
+        Python::attach(|py| py.without_gil(end));
     }
 }
 

@@ -8,6 +8,7 @@ use super::errors::raise;
 use super::green::wait_for;
 use super::handle::Cache;
 use super::runtime::interrupts::{interruptible, with_signals};
+use super::runtime::native::WithoutGil;
 use super::timestamps;
 use crate::model::error::Error;
 use crate::model::key::Key;
@@ -104,7 +105,7 @@ impl KeyIterator {
                 if std::mem::take(&mut place.since_turn) >= KEYS_A_TURN { None } else { Some(place.next) }
             };
             let Some(from) = from else {
-                py.detach(|| {});
+                py.without_gil(|| {});
                 py.check_signals()?;
                 continue;
             };

@@ -15,6 +15,7 @@ use pyo3::types::{PyRange, PyRangeMethods, PyString};
 use super::convert;
 use super::errors::{closed, raise};
 use super::runtime::interrupts::interruptible;
+use super::runtime::native::WithoutGil;
 use super::runtime::process;
 use crate::model::shown::Quoted;
 use crate::monitor::{Values, metrics, serve};
@@ -25,7 +26,7 @@ use crate::values::ValueCodec;
 /// OpenMetrics text.
 pub(super) fn text<'py>(py: Python<'py>, engine: &dyn Observe, codec: &ValueCodec) -> PyResult<Bound<'py, PyString>> {
     let gauges = interruptible(py, |go_on| engine.recent_gauges(go_on))?.map_err(raise)?;
-    let text = py.detach(|| metrics::openmetrics(engine, gauges, codec.stats()));
+    let text = py.without_gil(|| metrics::openmetrics(engine, gauges, codec.stats()));
     // Where there is no memory for it, this says so.
     PyString::from_bytes(py, text.as_bytes())
 }
@@ -56,7 +57,7 @@ impl ServerHandle {
         let ports = port.map_or(Ok(0..=0), ports_of)?;
         engine.check_open().map_err(raise)?;
         // A name may have to be asked for on the network.
-        let addresses = py.detach(|| addresses(&host)).map_err(|error| os_error(&error, &host, &ports))?;
+        let addresses = py.without_gil(|| addresses(&host)).map_err(|error| os_error(&error, &host, &ports))?;
         if let Some(remote) = addresses.iter().find(|address| !address.ip().is_loopback())
             && !allow_remote
         {
@@ -69,7 +70,7 @@ impl ServerHandle {
         }
         let codec = Arc::clone(codec);
         let values: Values = Arc::new(move || codec.stats());
-        let server = py.detach(|| {
+        let server = py.without_gil(|| {
             let mut taken = None;
             for port in ports.clone() {
                 let at: Vec<_> = addresses.iter().map(|address| SocketAddr::new(address.ip(), port)).collect();
@@ -194,7 +195,7 @@ impl ServerHandle {
     fn close(&self, py: Python<'_>) {
         // A forked child has nothing to end: the thread is in the other process.
         if let Ok(server) = self.server() {
-            py.detach(|| server.end());
+            py.without_gil(|| server.end());
         }
     }
 

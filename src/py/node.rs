@@ -9,6 +9,7 @@ use super::convert;
 use super::errors::raise;
 use super::handle::{Cache, miss};
 use super::pickle::decode::{FetchedValue, hit};
+use super::runtime::native::WithoutGil;
 use crate::model::ids::NodeId;
 
 /// A client of one node of a cache. Its reads return that node's current state.
@@ -64,7 +65,7 @@ impl NodeHandle {
         let (cluster, key) = (cache.cluster()?, convert::key(key)?);
         let mut taken = FetchedValue::Nothing;
         let found = py
-            .detach(|| cluster.read_at(self.id, key, &mut |read, lent| taken = FetchedValue::keep(read, lent)))
+            .without_gil(|| cluster.read_at(self.id, key, &mut |read, lent| taken = FetchedValue::keep(read, lent)))
             .map_err(raise)?;
         match found {
             Some(timestamp) => hit(py, cache.format.decode(py, cache.handle()?.unpacker(), taken, key)?, timestamp),

@@ -2,6 +2,8 @@
 //!   save, restore, load, verify:  a step without the GIL -> signals, progress -> the next step
 //! ```
 //! Snapshots, as Python sees them. Ctrl-C is heard between two steps, which take milliseconds.
+//!
+//! The state of each operation is boxed, because it is too large for a small stack.
 
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use pyo3::types::{PyDict, PyType};
 use super::bulk::stopped::saying;
 use super::engine::Engine;
 use super::errors::{is_cache_error, raise};
+use super::runtime::native::WithoutGil;
 use super::runtime::unwinding::Run;
 use super::{convert, timestamps};
 use crate::model::config::Quorum;
@@ -26,11 +29,11 @@ pub(super) fn save(py: Python<'_>, engine: &Engine, path: &Bound<'_, PyAny>) -> 
     let path = convert::path(path)?;
     match engine {
         Engine::Nodes(cluster) => {
-            let mut saving = py.detach(|| cluster.begin_save(path)).map_err(raise)?;
+            let mut saving = py.without_gil(|| cluster.begin_save(path).map(Box::new)).map_err(raise)?;
             to_the_end(py, || saving.step())
         }
         Engine::Servers(servers) => {
-            let mut saving = py.detach(|| servers.begin_save(path)).map_err(raise)?;
+            let mut saving = py.without_gil(|| servers.begin_save(path).map(Box::new)).map_err(raise)?;
             to_the_end(py, || saving.step())
         }
     }
@@ -41,7 +44,7 @@ fn to_the_end(
     mut step: impl FnMut() -> Result<Option<stats::SaveReport>, Error> + Send,
 ) -> PyResult<SaveReport> {
     loop {
-        if let Some(report) = py.detach(&mut step).map_err(raise)? {
+        if let Some(report) = py.without_gil(&mut step).map_err(raise)? {
             return Ok(report.into());
         }
         py.check_signals()?;
@@ -57,14 +60,20 @@ pub(super) fn restore(
 ) -> PyResult<(RestoreReport, PyResult<()>)> {
     let path = convert::path(path)?;
     match engine {
-        Engine::Nodes(cluster) => restored(py, py.detach(|| cluster.begin_restore(path)).map_err(raise)?),
-        Engine::Servers(servers) => restored(py, py.detach(|| servers.begin_restore(path, codec)).map_err(raise)?),
+        Engine::Nodes(cluster) => {
+            let mut restoring = py.without_gil(|| cluster.begin_restore(path).map(Box::new)).map_err(raise)?;
+            restored(py, &mut restoring)
+        }
+        Engine::Servers(servers) => {
+            let mut restoring = py.without_gil(|| servers.begin_restore(path, codec).map(Box::new)).map_err(raise)?;
+            restored(py, &mut restoring)
+        }
     }
 }
 
-fn restored<T: Target + Send>(py: Python<'_>, mut restoring: Restoring<T>) -> PyResult<(RestoreReport, PyResult<()>)> {
+fn restored<T: Target + Send>(py: Python<'_>, restoring: &mut Restoring<T>) -> PyResult<(RestoreReport, PyResult<()>)> {
     loop {
-        if let Some(report) = py.detach(|| restoring.step()).map_err(raise)? {
+        if let Some(report) = py.without_gil(|| restoring.step()).map_err(raise)? {
             let told = restoring.ahead().map_or(Ok(()), |ahead| timestamps::tell_ahead(py, ahead));
             return Ok((report.into(), told));
         }
@@ -139,7 +148,7 @@ fn quorum<'py>(py: Python<'py>, quorum: Quorum, owners: u8) -> PyResult<Bound<'p
 
 fn info_of(py: Python<'_>, path: &Bound<'_, PyAny>) -> PyResult<Info> {
     let path = convert::path(path)?;
-    py.detach(|| verify::info(path)).map_err(raise)
+    py.without_gil(|| verify::info(path)).map_err(raise)
 }
 
 /// Returns a snapshot's metadata. It reads only the header and the footer.
@@ -166,10 +175,10 @@ pub(super) fn verify_snapshot(
         return Err(convert::wrong_type("progress", "a callable or None", progress));
     }
     let path = convert::path(path)?;
-    let mut verifying = py.detach(|| Verifying::begin(path)).map_err(raise)?;
+    let mut verifying = py.without_gil(|| Verifying::begin(path).map(Box::new)).map_err(raise)?;
     loop {
         let before = verifying.blocks_done();
-        let info = py.detach(|| verifying.step()).map_err(raise)?;
+        let info = py.without_gil(|| verifying.step()).map_err(raise)?;
         py.check_signals()?;
         if let Some(progress) = progress {
             progress.run((verifying.blocks_done() - before,))?;

@@ -5,6 +5,7 @@
 //! the transport does not block, and the scheduler runs other work until the future is woken.
 
 use std::cell::RefCell;
+use std::mem::ManuallyDrop;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -19,7 +20,11 @@ pub trait Scheduler {
 }
 
 thread_local! {
-    static SCHEDULER: RefCell<Option<Rc<dyn Scheduler>>> = const { RefCell::new(None) };
+    /// The scheduler of the running call.
+    ///
+    /// It has no destructor, so it still works inside C's `exit`. It is `None` between calls, so nothing leaks.
+    static SCHEDULER: ManuallyDrop<RefCell<Option<Rc<dyn Scheduler>>>> =
+        const { ManuallyDrop::new(RefCell::new(None)) };
 }
 
 /// Runs `run` under this scheduler, or under none.
@@ -27,16 +32,16 @@ pub fn with_scheduler<T>(scheduler: Option<Rc<dyn Scheduler>>, run: impl FnOnce(
     struct Before(Option<Rc<dyn Scheduler>>);
     impl Drop for Before {
         fn drop(&mut self) {
-            SCHEDULER.set(self.0.take());
+            SCHEDULER.with(|current| current.replace(self.0.take()));
         }
     }
-    let _before = Before(SCHEDULER.replace(scheduler));
+    let _before = Before(SCHEDULER.with(|current| current.replace(scheduler)));
     run()
 }
 
 /// Whether the running call is under a scheduler.
 pub fn has_scheduler() -> bool {
-    SCHEDULER.try_with(|scheduler| scheduler.borrow().is_some()).unwrap_or(false)
+    SCHEDULER.with(|scheduler| scheduler.borrow().is_some())
 }
 
 /// Polls `future` until it is ready. It is inlined so that a future of several kilobytes is not copied.
@@ -65,7 +70,7 @@ pub fn block_on_while<T>(future: impl Future<Output = T>, mut should_continue: i
 }
 
 fn current() -> Option<Rc<dyn Scheduler>> {
-    SCHEDULER.try_with(|scheduler| scheduler.borrow().clone()).ok().flatten()
+    SCHEDULER.with(|scheduler| scheduler.borrow().clone())
 }
 
 #[inline]

@@ -8,16 +8,33 @@
 //!
 //! Invariant: a thread started by [`begin`], or while [`held_back`] is in force, never runs a handler of the program.
 
+use std::cell::Cell;
 use std::io;
-use std::thread::{Builder, JoinHandle};
+use std::thread::{Builder, JoinHandle, ThreadId};
 
 #[cfg(unix)]
 pub use of_unix::held_back;
 
+thread_local! {
+    /// The id of a thread that [`begin`] started. On a caller's thread, `std::thread::current` may panic during its exit.
+    static OWN_ID: Cell<Option<ThreadId>> = const { Cell::new(None) };
+}
+
 /// Spawns a thread with signals blocked. Used for every cache thread outside a pool.
 pub fn begin(name: impl Into<String>, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     let _signals = held_back();
-    Builder::new().name(name.into()).spawn(run)
+    Builder::new().name(name.into()).spawn(|| {
+        OWN_ID.set(Some(std::thread::current().id()));
+        run();
+    })
+}
+
+/// Waits for a thread that [`begin`] started, unless it is the caller: it may drop the last reference to its cache.
+pub fn join(thread: JoinHandle<()>) {
+    if OWN_ID.get() != Some(thread.thread().id()) {
+        // The panic hook has already reported a panic.
+        let _ = thread.join();
+    }
 }
 
 /// This platform has no signals.

@@ -6,6 +6,7 @@
 //! Invariant: a decoder never writes past its output buffer, and that buffer is no larger than the input can produce.
 
 use crate::system::lock::{Mutex, RawLock, raw};
+use crate::system::stack;
 use zstd::zstd_safe::{CCtx, CDict, DCtx, DDict, SafeResult};
 
 use crate::values::layout::{BROKEN, Codec};
@@ -164,10 +165,10 @@ impl Pool {
         each(raw(&self.idle));
     }
 
-    /// Runs a closure with exclusive use of a context.
+    /// Runs a closure with exclusive use of a context, and with enough stack for the codecs' tables.
     pub(super) fn with<T>(&self, run: impl FnOnce(&mut Contexts) -> T) -> T {
         let mut contexts = self.idle.lock().pop().unwrap_or_default();
-        let result = run(&mut contexts);
+        let result = stack::with_room(|| run(&mut contexts));
         if contexts.scratch.capacity() > SCRATCH_KEPT_BYTES {
             contexts.scratch = Vec::new();
         }

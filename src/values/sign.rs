@@ -12,6 +12,7 @@
 
 use crate::model::config::SigningKey;
 use crate::model::version::{Kind, Timestamp, Version};
+use crate::system::stack;
 use crate::values::layout::{COUNTER, SIGNATURE_BYTES, SIGNED};
 
 /// The domain separator, which distinguishes these keys from others derived from the same secret.
@@ -67,6 +68,11 @@ impl Signer {
 }
 
 fn sign(key: &[u8; 32], signed: &Signed<'_>) -> [u8; SIGNATURE_BYTES] {
+    // BLAKE3 has a large state, and recurses over a long body.
+    stack::with_room(|| keyed_hash(key, signed))
+}
+
+fn keyed_hash(key: &[u8; 32], signed: &Signed<'_>) -> [u8; SIGNATURE_BYTES] {
     let mut hasher = blake3::Hasher::new_keyed(key);
     hasher.update(&(signed.key.len() as u32).to_le_bytes());
     hasher.update(signed.key);

@@ -19,7 +19,7 @@ use super::connection_error::ConnectionError;
 use super::endpoint::Endpoint;
 use super::handshake::auth;
 use super::opening::Opened;
-use super::pending::{Each, Pending, waker_of_thread};
+use super::pending::{Each, Pending};
 use super::reading::{Own, Reading};
 use super::settings::{OnPush, STEP_BYTES, ServerInfo, extra_timeouts};
 use super::socket::in_time;
@@ -27,6 +27,7 @@ use super::stream::Stream;
 use super::suspension;
 use crate::resp::Commands;
 use crate::system::lock::{Condvar, Mutex};
+use crate::system::parker::Parker;
 
 /// Requests up to this length are queued for the current writer. Longer ones wait for their turn, to avoid a copy.
 const ALONG_BYTES_MAX: usize = 32 * 1024;
@@ -296,7 +297,8 @@ impl Connection {
                 return self.read(reading, pending, sent, deadline, each);
             }
             // Under the lock, so that the current reader sees this waiter before it returns.
-            if !pending.begin_to_wait(waker_of_thread) {
+            let parker = Arc::new(Parker::default());
+            if !pending.begin_to_wait(|| Arc::clone(&parker).into()) {
                 break;
             }
             drop(traffic);
@@ -307,7 +309,7 @@ impl Connection {
                 return Err(why);
             }
             let slept = Instant::now();
-            std::thread::park_timeout(left);
+            parker.park_timeout(left);
             // Deregister even after a timeout: a running thread must not be handed the writer's turn.
             drop(pending.sleeper());
             if !was_late && slept.elapsed() > left + LATE {

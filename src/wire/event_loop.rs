@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
+use std::mem::ManuallyDrop;
 #[cfg(unix)]
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
@@ -41,7 +42,9 @@ const EVENTS_MAX: usize = 64;
 
 thread_local! {
     /// The loop whose task is running on this thread.
-    static PRESENT: RefCell<Option<Arc<EventLoop>>> = const { RefCell::new(None) };
+    ///
+    /// It has no destructor, so it still works inside C's `exit`. It is `None` between calls, so nothing leaks.
+    static PRESENT: ManuallyDrop<RefCell<Option<Arc<EventLoop>>>> = const { ManuallyDrop::new(RefCell::new(None)) };
 }
 
 /// The connections of one event loop.
@@ -152,16 +155,16 @@ impl EventLoop {
         struct Before(Option<Arc<EventLoop>>);
         impl Drop for Before {
             fn drop(&mut self) {
-                PRESENT.set(self.0.take());
+                PRESENT.with(|current| current.replace(self.0.take()));
             }
         }
-        let _before = Before(PRESENT.replace(present));
+        let _before = Before(PRESENT.with(|current| current.replace(present)));
         run()
     }
 
     /// The loop of the task that is running on this thread, if any.
     pub fn present() -> Option<Arc<Self>> {
-        PRESENT.with_borrow(Clone::clone)
+        PRESENT.with(|current| current.borrow().clone())
     }
 
     /// Queues commands for a server. Once connected, the server may stay silent for `patience` while a reply is due.

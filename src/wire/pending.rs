@@ -4,9 +4,7 @@
 //!   a waiter:    complete? if not, sleep         one atomic check, so that no wake-up is lost
 //! ```
 
-use std::sync::Arc;
-use std::task::{Wake, Waker};
-use std::thread::Thread;
+use std::task::Waker;
 
 use crate::resp::{Reply, Scanner};
 use crate::system::lock::Mutex;
@@ -29,20 +27,6 @@ struct Kept {
     bytes: Vec<u8>,
     is_whole: bool,
     waiting: Option<Waker>,
-}
-
-/// Wakes a thread.
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-/// A waker for the calling thread, which is about to park.
-pub(super) fn waker_of_thread() -> Waker {
-    Waker::from(Arc::new(Unpark(std::thread::current())))
 }
 
 impl Pending {

@@ -13,6 +13,8 @@ import types
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
+from .._core import _check_room_for_miss
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator
 
@@ -101,6 +103,7 @@ def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
         if type(call) is Invocation:
             arguments.append(None)
             try:
+                _check_room_for_miss()
                 call.value = value = call.function(*call.args, **call.kwargs)
                 if isawaitable(value):
                     is_native = isinstance(value, types.CoroutineType | types.GeneratorType)

@@ -136,9 +136,10 @@ class _Writer:
         return text
 
     def _describe(self, value: Any, kind: Any) -> str:
+        # Recurse only through list comprehensions. `map` and generators use the C stack, which may be small.
         text = self.text
         if kind is tuple or kind is list:
-            inner = ", ".join(map(text, value))
+            inner = ", ".join([text(item) for item in value])
             return f"[{inner}]" if kind is list else f"({inner},)"
         if kind is dict or kind in FROZEN_DICTS:
             inner = "{" + ", ".join(sorted([f"{text(key)}: {text(item)}" for key, item in value.items()])) + "}"
@@ -146,7 +147,7 @@ class _Writer:
         if kind in _STRINGS:
             return repr(value)
         if kind is set or kind is frozenset:
-            return f"{kind.__name__}({', '.join(sorted(map(text, value)))})"
+            return f"{kind.__name__}({', '.join(sorted([text(item) for item in value]))})"
         if kind is defaultdict or kind is Counter:
             return f"{kind.__name__}({text(dict(value))})"
         if kind is OrderedDict or kind is deque:
@@ -175,7 +176,8 @@ class _Writer:
             return f"{class_name(kind)}({', '.join([f'{name}={text(getattr(value, name))}' for name in names])})"
         if issubclass(kind, tuple):
             # Include the field names: the row classes of different queries may share one name.
-            return f"{class_name(kind)}{list(getattr(kind, '_fields', ()))}({', '.join(map(text, value))})"
+            inner = ", ".join([text(item) for item in value])
+            return f"{class_name(kind)}{list(getattr(kind, '_fields', ()))}({inner})"
         return self._describe_other(value, kind)
 
     def _describe_other(self, value: Any, kind: Any) -> str:

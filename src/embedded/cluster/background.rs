@@ -15,7 +15,7 @@ use super::Cluster;
 use crate::embedded::runtime::Runtime;
 use crate::model::ids::NodeId;
 use crate::system::shortage;
-use crate::system::signals::begin;
+use crate::system::signals::{begin, join};
 
 /// The pause between two steps of training.
 const TRAINING_INTERVAL: Duration = Duration::from_millis(100);
@@ -86,11 +86,7 @@ impl<R: Runtime> Cluster<R> {
     /// call fails with [`Error::Closed`](crate::model::error::Error::Closed).
     pub fn close(&self) {
         for thread in self.tell_to_end() {
-            // The last owner may be the background thread itself, which must not wait for itself.
-            if thread.thread().id() != std::thread::current().id() {
-                // A panic in the thread has already been reported.
-                let _ = thread.join();
-            }
+            join(thread);
         }
         self.services.end();
         // Free the memory now, even if references to the cache remain.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pyo3::prelude::*;
 
 use crate::remote::executor::LocalExecutor;
+use crate::system::stack;
 
 /// Runs the server calls of one event loop. Only the loop's thread may use
 /// it.
@@ -35,12 +36,12 @@ impl LoopExecutor {
     /// Advances all calls that are ready. Returns the numbers of the
     /// finished calls, and the most seconds until the next turn.
     fn turn(&self) -> (Vec<u64>, Option<f64>) {
-        let (finished, due) = self.0.turn();
+        let (finished, due) = stack::with_room(|| self.0.turn());
         (finished, due.map(|due| due.as_secs_f64()))
     }
 
     /// Cancels a call. A write still runs to completion.
     fn leave(&self, number: u64) {
-        self.0.leave(number);
+        stack::with_room(|| self.0.leave(number));
     }
 }

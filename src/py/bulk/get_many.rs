@@ -21,6 +21,7 @@ use crate::py::errors::{is_serialization, raise};
 use crate::py::green::wait_for;
 use crate::py::handle::Handle;
 use crate::py::pickle::decode::{FetchedValue, Unpacker, hit};
+use crate::py::runtime::native::WithoutGil;
 use crate::store::{Found, Store};
 use crate::system::block_on::block_on;
 use crate::values::lent::{BorrowedValue, Entry};
@@ -134,7 +135,7 @@ pub(in crate::py) fn get_many<'py>(
         }
         if turn.elapsed() > TURN {
             // Let a waiting thread take the GIL.
-            py.detach(|| {});
+            py.without_gil(|| {});
             turn = Instant::now();
         }
     }
@@ -162,12 +163,12 @@ fn read_nodes(
         |at: usize, read, lent: BorrowedValue<'_>| fetched[at] = cache.format.take(py, cache.codec, read, lent);
     let mut answers = cluster.read_many(keys, quorum, Wait::Never, &mut take);
     if answers.contains(&Answer::Busy) {
-        py.detach(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
+        py.without_gil(|| read_busy(cluster, keys, quorum, &mut answers, &mut fetched));
     }
     let mut answers: Vec<Found> = answers.into_iter().map(Answer::found).collect();
     for (key, (answer, fetched)) in keys.iter().zip(answers.iter_mut().zip(&fetched)) {
         if let (Ok(Some(seen)), Some(value)) = (&*answer, fetched.tagged())
-            && !py.detach(|| cluster.keep_current(*key, *seen, value))
+            && !py.without_gil(|| cluster.keep_current(*key, *seen, value))
         {
             *answer = Ok(None);
         }

@@ -21,6 +21,7 @@ use crate::py::errors::raise;
 use crate::py::green::wait_for;
 use crate::py::handle::Handle;
 use crate::py::pickle::encode::{Encoded, Later};
+use crate::py::runtime::native::WithoutGil;
 use crate::py::runtime::unwinding::Run;
 use crate::py::stamp::{OwnedPut, Stamp};
 use crate::py::{convert, timestamps};
@@ -168,7 +169,7 @@ fn write_to_nodes(
             warned = std::mem::replace(&mut warned, Ok(())).and(warning);
             Ok(())
         };
-        let write_at = |timestamp| py.detach(|| write(put, timestamp, &mut Vec::new()));
+        let write_at = |timestamp| py.without_gil(|| write(put, timestamp, &mut Vec::new()));
         *tried = Some(timestamps::retry_put((py, store), put.key, first, keep_first, write_at));
     }
     Ok((outcomes, warned))
@@ -309,7 +310,7 @@ fn collect<'py>(
 fn check_fits(py: Python<'_>, cache: Handle<'_>, put: &BorrowedItem<'_>) -> Result<u64, Error> {
     let store = cache.store();
     store.check_fits(put.key, put.value_bytes()).or_else(|_| {
-        let fits = py.detach(|| {
+        let fits = py.without_gil(|| {
             let mut buffer = Vec::new();
             let packed = cache.codec.pack(Write::put(put.key, put.stamp.timestamp, put.value(&mut buffer)?))?;
             store.check_fits(put.key, packed.write().value_bytes())

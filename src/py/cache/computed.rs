@@ -8,6 +8,7 @@ use crate::py::generations::Seen;
 use crate::py::handle::Cache;
 use crate::py::miss::{Ended, Missed};
 use crate::py::read_through::{Freshness, NoHit, ReadThrough, is_verified};
+use crate::py::runtime::native::check_room_for_miss;
 use crate::py::runtime::once::intern;
 use crate::py::runtime::unwinding::{Run, call};
 
@@ -84,6 +85,8 @@ impl Cache {
         let read =
             ReadThrough { levels: None, freshness: Freshness::of(ttl, stale, refresh_ahead), options, hits: None };
         let compute = |mut no_hit| {
+            check_room_for_miss()?;
+
             let arguments = [
                 ("ttl", Some(ttl)),
                 ("stale", stale),
@@ -129,6 +132,7 @@ impl Cache {
         no_hit: Bound<'py, PyAny>,
         recipe: &Bound<'py, PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
+        check_room_for_miss()?;
         let (Ended::Value(result) | Ended::Unusual(result)) =
             Missed { cache: slf, key, recipe }.run(no_hit, || call(factory, &[]))?;
         Ok(result)

@@ -20,6 +20,7 @@ use crate::py::pickle::format::Format;
 use crate::py::settings::parse_settings;
 use crate::py::timestamps::{self};
 use crate::system::shortage;
+use crate::system::stack;
 use crate::values::ValueCodec;
 
 /// Whether an argument is a URL or a list of them. Its text stays out of the error, because it may hold a password.
@@ -100,8 +101,10 @@ impl Cache {
         shortage::check(Need::Node).map_err(raise)?;
         let codec = Arc::new(ValueCodec::new(&config));
         let clock = timestamps::given_clock(clock)?;
-        let nodes = clock.as_ref().map_or_else(Embedded::default, Embedded::in_time_of);
-        let cluster = Arc::new(Cluster::new(config, nodes));
+        let cluster = stack::with_room(|| {
+            let nodes = clock.as_ref().map_or_else(Embedded::default, Embedded::in_time_of);
+            Arc::new(Cluster::new(config, nodes))
+        });
         Self::of(py, Engine::Nodes(cluster), format, codec, copies, guards_sets)
     }
 

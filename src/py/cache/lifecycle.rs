@@ -9,6 +9,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use crate::py::engine::Engine;
 use crate::py::errors::raise;
 use crate::py::handle::Cache;
+use crate::py::runtime::native::WithoutGil;
 use crate::py::runtime::process;
 
 #[pymethods]
@@ -22,7 +23,7 @@ impl Cache {
         if let (Some(engine), Some(background)) = (&self.engine, &self.background)
             && !background.is_lost()
         {
-            py.detach(|| engine.store().close());
+            py.without_gil(|| engine.store().close());
             self.drop_hot();
             background.listeners.end();
             background.credentials.get().inspect(|refresher| refresher.stop());

@@ -2,6 +2,7 @@
 
 use crate::py::green::wait_for;
 use crate::py::keys;
+use crate::py::runtime::native::WithoutGil;
 
 use pyo3::prelude::*;
 
@@ -113,7 +114,7 @@ impl Cache {
         cache.drop_hot();
         match (timestamp, engine) {
             (Some(timestamp), _) => keys::clear_older(py, engine.store(), timestamp).map(|count| Some(count as u64)),
-            (None, Engine::Nodes(cluster)) => py.detach(|| cluster.clear_and_count()).map(Some).map_err(raise),
+            (None, Engine::Nodes(cluster)) => py.without_gil(|| cluster.clear_and_count()).map(Some).map_err(raise),
             (None, Engine::Servers(servers)) => wait_for(py, || servers.clear())?.map(|()| None).map_err(raise),
         }
     }

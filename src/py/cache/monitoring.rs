@@ -14,6 +14,7 @@ use crate::py::green::wait_for;
 use crate::py::handle::Cache;
 use crate::py::monitor::{self, ServerHandle};
 use crate::py::runtime::interrupts::interruptible;
+use crate::py::runtime::native::WithoutGil;
 use crate::py::settings::parse_settings;
 use crate::py::views::advice::Advice;
 use crate::py::views::explanation::Explanation;
@@ -63,7 +64,7 @@ impl Cache {
     fn stats(&self, py: Python<'_>) -> PyResult<Stats> {
         let engine = self.engine()?.observed();
         let gauges = counted(py, &*engine)?;
-        Stats::new(py, &py.detach(|| engine.statistics()), &gauges, self.codec.stats())
+        Stats::new(py, &py.without_gil(|| engine.statistics()), &gauges, self.codec.stats())
     }
 
     /// Explains why a key is found or not: what each owner holds, what

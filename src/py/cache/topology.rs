@@ -12,6 +12,7 @@ use crate::py::errors::{noted, raise};
 use crate::py::handle::Cache;
 use crate::py::node::NodeHandle;
 use crate::py::runtime::interrupts::{interruptible, with_signals};
+use crate::py::runtime::native::WithoutGil;
 use crate::py::runtime::unwinding::Run;
 use crate::py::views::reports::{NodeStatus, ServerStatus, SyncReport};
 
@@ -19,7 +20,7 @@ impl Cache {
     /// Runs a long operation on the cluster with the GIL released.
     fn detached<T: Send>(&self, py: Python<'_>, run: impl FnOnce(&Cluster<Embedded>) -> T + Send) -> PyResult<T> {
         let cluster = self.cluster()?;
-        Ok(py.detach(|| run(cluster)))
+        Ok(py.without_gil(|| run(cluster)))
     }
 }
 
@@ -117,7 +118,7 @@ impl Cache {
     /// servers.
     fn _cut_off(&self, py: Python<'_>, is_cut_off: bool) -> PyResult<Option<bool>> {
         let Engine::Servers(servers) = self.engine()? else { return Ok(None) };
-        Ok(Some(py.detach(|| servers.cut_off(is_cut_off))))
+        Ok(Some(py.without_gil(|| servers.cut_off(is_cut_off))))
     }
 
     /// Returns the live nodes that own a key, in read order.
@@ -157,7 +158,7 @@ impl Cache {
     /// effect), CacheError for an in-process cache, and ClosedError.
     fn add_server(&self, py: Python<'_>, url: &str) -> PyResult<NodeId> {
         let servers = self.on_servers()?;
-        py.detach(|| servers.add(url)).map_err(raise)
+        py.without_gil(|| servers.add(url)).map_err(raise)
     }
 
     /// Removes a server, even one that is down. Its keys are rebalanced in
@@ -170,7 +171,7 @@ impl Cache {
     fn remove_server(&self, py: Python<'_>, server: &Bound<'_, PyAny>) -> PyResult<()> {
         let server = convert::whole("server", server, 0..=255, "the id of a server")? as NodeId;
         let servers = self.on_servers()?;
-        py.detach(|| servers.remove(server)).map_err(raise)
+        py.without_gil(|| servers.remove(server)).map_err(raise)
     }
 
     /// Returns a handle that acts like a client connected to one node.

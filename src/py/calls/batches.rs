@@ -41,7 +41,7 @@ pub(super) fn read_next(
     let (batch, ending) = reads.batch(py);
     let keys: Vec<_> = reads.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
-    let read = async move { Ok(split(servers.client.get_many(&as_keys(&keys)?, quorum).await)) };
+    let read = move || async move { Ok(split(servers.client.get_many(&as_keys(&keys)?, quorum).await)) };
     Caller::reading(cache, Some(executor)).run(read, move |cache, found| {
         let (py, batch) = (cache.py(), bound(cache.py(), batch));
         let hashed = reads.hashed(py, &batch)?;
@@ -66,7 +66,7 @@ pub(super) fn write_next(
     let puts = batch.iter().map(|item| item.own(lifetime)).collect::<PyResult<Vec<_>>>();
     let puts = puts.map_err(|error| writes.not_written(py, error))?;
     let batch: Vec<_> = batch.into_iter().map(|item| item.key.unbind()).collect();
-    let write = async move {
+    let write = move || async move {
         let puts = puts.iter().map(OwnedPut::write).collect::<Result<Vec<_>, _>>()?;
         Ok(servers.client.put_many(&codec, &puts, quorum).await)
     };
@@ -91,7 +91,7 @@ pub(super) fn remove_next(
     let ((batch, ending), timestamp) = (removes.batch(py), removes.timestamp);
     let keys: Vec<_> = removes.hashed(py, &batch)?.iter().map(|key| key.bytes().to_vec()).collect();
     let batch: Vec<_> = batch.into_iter().map(Bound::unbind).collect();
-    let remove = async move { Ok(servers.client.remove_many(&as_keys(&keys)?, timestamp, quorum).await) };
+    let remove = move || async move { Ok(servers.client.remove_many(&as_keys(&keys)?, timestamp, quorum).await) };
     Caller::writing(cache, Some(executor)).run(remove, move |cache, results| {
         let (py, batch) = (cache.py(), bound(cache.py(), batch));
         let (outcomes, warned) =

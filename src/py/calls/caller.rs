@@ -18,7 +18,9 @@ use crate::py::engine::Engine;
 use crate::py::errors::raise;
 use crate::py::green::wait_for;
 use crate::py::handle::Cache;
+use crate::py::runtime::native::WithoutGil;
 use crate::system::block_on::block_on;
+use crate::system::stack;
 
 /// The result of a binding, or an `_Answer` if it runs on an event loop.
 pub(in crate::py) type Reply = PyResult<Py<PyAny>>;
@@ -44,26 +46,31 @@ impl<'a, 'py> Caller<'a, 'py> {
     }
 
     /// Runs an operation, and converts its result with the GIL.
-    pub(in crate::py) fn run<T: Send + 'static>(
+    ///
+    /// `operation` creates the future, which may be too large for the caller's stack.
+    pub(in crate::py) fn run<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         self,
-        operation: impl Future<Output = Result<T, Error>> + Send + 'static,
+        operation: impl FnOnce() -> F + Send,
         convert: impl FnOnce(&Bound<'_, Cache>, T) -> Reply + Send + 'static,
     ) -> Reply {
         let Self { cache, executor, is_write, is_long, timed } = self;
         let py = cache.py();
         let Some(executor) = executor else {
-            return convert(cache, wait_for(py, || block_on(operation))?.map_err(raise)?);
+            return convert(cache, wait_for(py, || block_on(operation()))?.map_err(raise)?);
         };
         let cache = cache.clone().unbind();
         let finish = move |py: Python<'_>, result: Result<T, Error>| convert(cache.bind(py), result.map_err(raise)?);
-        let begin = || begin(&executor.0, timed, operation, is_write, finish);
-        (if is_long { py.detach(begin) } else { begin() }).into_py_any(py)
+        let begin = || begin(&executor.0, timed, operation(), is_write, finish);
+        (if is_long { py.without_gil(begin) } else { stack::with_room(begin) }).into_py_any(py)
     }
 
     /// Runs an operation whose result needs no conversion of its own.
-    pub(in crate::py) fn answer<T: for<'p> IntoPyObject<'p> + Send + 'static>(
+    pub(in crate::py) fn answer<
+        T: for<'p> IntoPyObject<'p> + Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    >(
         self,
-        operation: impl Future<Output = Result<T, Error>> + Send + 'static,
+        operation: impl FnOnce() -> F + Send,
     ) -> Reply {
         self.run(operation, |cache, result| result.into_py_any(cache.py()))
     }

@@ -34,7 +34,7 @@ fn deployment(cache: &Bound<'_, Cache>) -> PyResult<Option<Arc<Servers>>> {
 }
 
 fn not_applicable(caller: Caller<'_, '_>) -> Reply {
-    caller.answer(async { Ok(None::<bool>) })
+    caller.answer(|| async { Ok(None::<bool>) })
 }
 
 /// The result of `Cache._last_writes`.
@@ -74,7 +74,7 @@ impl Cache {
             Engine::Nodes(cluster) => return on_nodes(slf.py(), || Store::touch(&**cluster, key, ttl)),
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
-        Caller::writing(slf, executor).answer(async move { servers.client.touch(Key::new(&key)?, ttl).await })
+        Caller::writing(slf, executor).answer(move || async move { servers.client.touch(Key::new(&key)?, ttl).await })
     }
 
     /// Adds to a counter on its server. Returns the sum in a tuple, which
@@ -96,7 +96,7 @@ impl Cache {
         let servers = cache.engine()?.servers().filter(|_| !cache.format.is_own()).cloned();
         let (Some(servers), Ok(by)) = (servers, by.extract::<i64>()) else { return not_applicable(caller) };
         let (codec, creates) = (Arc::clone(&cache.codec), creates.then_some(ttl));
-        Caller { timed: Timed::begin(&servers, Call::Put), ..caller }.answer(async move {
+        Caller { timed: Timed::begin(&servers, Call::Put), ..caller }.answer(move || async move {
             Ok(servers.client.increment(&codec, Key::new(&key)?, by, creates, quorum).await?.map(|sum| (sum,)))
         })
     }
@@ -138,7 +138,8 @@ impl Cache {
             _ => return Err(PyValueError::new_err("verb must be \"add\", \"touch\" or \"remove\"; nothing was done")),
         };
         let codec = Arc::clone(&cache.codec);
-        let all = async move { Ok((servers.client.read_and_apply(&codec, &as_keys(&keys)?, &verb).await?, keys)) };
+        let all =
+            move || async move { Ok((servers.client.read_and_apply(&codec, &as_keys(&keys)?, &verb).await?, keys)) };
         Caller { timed, ..caller }.run(all, move |cache, (all, keys)| {
             let Some(all) = all else { return Ok(cache.py().None()) };
             let (py, mut results) = (cache.py(), Vec::with_capacity(all.len()));
@@ -167,7 +168,7 @@ impl Cache {
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        Caller::reading(slf, executor).answer(async move {
+        Caller::reading(slf, executor).answer(move || async move {
             let (versions, cleared) = servers.client.newest_versions(&as_keys(&keys)?).await?;
             Ok(last_writes(&versions, cleared))
         })
@@ -186,7 +187,7 @@ impl Cache {
         let Some(servers) = deployment(slf)? else { return not_applicable(caller) };
         let (key, markers) = (convert::key(key)?.bytes().to_vec(), keys_of(&markers)?);
         let caller = Caller { timed: Timed::begin(&servers, Call::Get), ..caller };
-        let found = async move {
+        let found = move || async move {
             let found = servers.client.get_or_begin_fill(Key::new(&key)?, &as_keys(&markers)?).await?;
             Ok(found.map(|(record, fill)| (key, record, fill.map(|fill| Fill::on_servers(&servers, fill)))))
         };

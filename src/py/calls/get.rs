@@ -33,7 +33,7 @@ impl Cache {
         let (quorum, servers) = (slf.get().quorum("read_quorum", read_quorum)?, Arc::clone(slf.get().on_servers()?));
         let caller = Caller { timed: Timed::begin(&servers, Call::Get), ..Caller::reading(slf, executor) };
         let bytes = convert::key(key)?.bytes().to_vec();
-        let get = async move { servers.client.get::<FetchedValue>(Key::new(&bytes)?, true, quorum).await };
+        let get = move || async move { servers.client.get::<FetchedValue>(Key::new(&bytes)?, true, quorum).await };
         let (key, default) = (key.clone().unbind(), default.map(|default| default.clone().unbind()));
         caller.run(get, move |cache, found| {
             let (py, cache) = (cache.py(), cache.get());
@@ -72,7 +72,7 @@ impl Cache {
             Engine::Nodes(cluster) => return on_nodes(slf.py(), || Store::contains(&**cluster, key)),
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
-        Caller::reading(slf, executor).answer(async move { servers.client.contains(Key::new(&key)?).await })
+        Caller::reading(slf, executor).answer(move || async move { servers.client.contains(Key::new(&key)?).await })
     }
 
     /// See `ttl`.
@@ -90,6 +90,6 @@ impl Cache {
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
         Caller::reading(slf, executor)
-            .answer(async move { servers.client.ttl(Key::new(&key)?).await.map(seconds_left) })
+            .answer(move || async move { servers.client.ttl(Key::new(&key)?).await.map(seconds_left) })
     }
 }

@@ -74,7 +74,7 @@ impl Cache {
             Engine::Servers(servers) => (Arc::clone(servers), Arc::clone(&slf.get().codec)),
         };
         Caller { timed, is_long, ..Caller::writing(slf, executor) }
-            .answer(async move { put(&servers.client, &codec, &puts).await })
+            .answer(move || async move { put(&servers.client, &codec, &puts).await })
     }
 
     /// Returns for each key whether a set or an add would lose, after a miss
@@ -94,7 +94,8 @@ impl Cache {
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        Caller::reading(slf, executor).answer(async move { check(&servers.client, &keys, &misses, is_add).await })
+        Caller::reading(slf, executor)
+            .answer(move || async move { check(&servers.client, &keys, &misses, is_add).await })
     }
 
     /// Records that keys are about to be deleted, and for each whether that
@@ -113,8 +114,9 @@ impl Cache {
             }
             Engine::Servers(servers) => Arc::clone(servers),
         };
-        Caller::writing(slf, executor)
-            .answer(async move { servers.client.record_deletes(&as_keys(&keys)?, &deletions).await.map(|()| true) })
+        Caller::writing(slf, executor).answer(move || async move {
+            servers.client.record_deletes(&as_keys(&keys)?, &deletions).await.map(|()| true)
+        })
     }
 
     /// The cache's `guard_sets` argument.

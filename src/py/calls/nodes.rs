@@ -22,6 +22,7 @@ use crate::py::errors::raise;
 use crate::py::green::wait_for;
 use crate::py::handle::Handle;
 use crate::py::pickle::objects::LARGE_BYTES;
+use crate::py::runtime::native::WithoutGil;
 use crate::py::{convert, timestamps};
 use crate::store::retry::{Attempt, Written, retry_after_skew};
 use crate::store::{Outcome, RejectReason, Store};
@@ -138,7 +139,7 @@ fn write(py: Python<'_>, by: By<'_>, write: Write<'_>) -> PyResult<Outcome> {
     loop {
         let progress = match wait {
             Wait::Never => cluster.advance(&mut writing, wait),
-            Wait::Blocking => py.detach(|| cluster.advance(&mut writing, wait)),
+            Wait::Blocking => py.without_gil(|| cluster.advance(&mut writing, wait)),
         };
         match progress.map_err(raise)? {
             Progress::Done(outcome) => return Ok(outcome),

@@ -88,7 +88,7 @@ impl<'a, 'py> Put<'a, 'py> {
         let is_long = value.bytes().len() >= LARGE_BYTES || cache.codec.packs_long(value);
         let (servers, codec, put) =
             (Arc::clone(servers), Arc::clone(&slf.get().codec), OwnedPut::new(key, value, stamp));
-        let put = async move { Ok((servers.client.put(&codec, put.write()?, &[], quorum).await?, put.key)) };
+        let put = move || async move { Ok((servers.client.put(&codec, put.write()?, &[], quorum).await?, put.key)) };
         Caller { timed, is_long, ..Caller::writing(slf, executor) }.run(put, move |cache, (written, key)| {
             finish(cache.py(), cache.get().engine()?.store(), Key::new(&key).map_err(raise)?, written)
         })

@@ -48,7 +48,7 @@ impl Cache {
         };
         let caller = Caller { timed: Timed::begin(&servers, Call::Remove), ..Caller::writing(slf, executor) };
         let (key, timestamp) = (convert::key(key)?.bytes().to_vec(), timestamp.map(convert::timestamp).transpose()?);
-        let remove = async move { Ok((servers.client.remove(Key::new(&key)?, timestamp, quorum).await?, key)) };
+        let remove = move || async move { Ok((servers.client.remove(Key::new(&key)?, timestamp, quorum).await?, key)) };
         caller.run(remove, |cache, (written, key)| {
             let (py, store) = (cache.py(), cache.get().engine()?.store());
             timestamps::tell_written(py, store, Key::new(&key).map_err(raise)?, &written)?;
@@ -77,7 +77,8 @@ impl Cache {
             }
             Engine::Servers(servers) => (Arc::clone(servers), key.bytes().to_vec()),
         };
-        let remove = async move { servers.client.remove_if(Key::new(&key)?, only, quorum).await.map(has_removed) };
+        let remove =
+            move || async move { servers.client.remove_if(Key::new(&key)?, only, quorum).await.map(has_removed) };
         Caller::writing(slf, executor).answer(remove)
     }
 

@@ -26,6 +26,7 @@ use crate::model::lifetime::Lifetime;
 use crate::model::marker;
 use crate::model::version::Timestamp;
 use crate::near::Here;
+use crate::py::runtime::native::WithoutGil;
 use crate::store::Store;
 use crate::store::Visit;
 use crate::store::tags::{all_markers_match, stale_value_removal};
@@ -293,7 +294,7 @@ impl<'c, 'py> Reader<'c, 'py> {
         }
         let store = self.engine.store();
         // An unreachable replica keeps the value, but its tags are invalid there too.
-        let _ = self.py.detach(|| store.write(stale_value_removal(key, seen), None));
+        let _ = self.py.without_gil(|| store.write(stale_value_removal(key, seen), None));
         Lookup::Miss
     }
 

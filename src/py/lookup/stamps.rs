@@ -9,6 +9,7 @@ use crate::model::marker;
 use crate::model::version::Timestamp;
 use crate::py::engine::Engine;
 use crate::py::hot::{Stamps, TagMarker};
+use crate::py::runtime::native::WithoutGil;
 
 /// With fewer markers, reading them costs about as much as their fingerprint.
 const MANY: usize = 3;
@@ -66,7 +67,7 @@ impl Reader<'_, '_> {
             (Answer::Busy, Engine::Nodes(_)) => {
                 let store = self.engine.store();
                 self.now.set(0);
-                self.py.detach(|| store.read(marker, true, None, &mut |_, _| {})).ok()?
+                self.py.without_gil(|| store.read(marker, true, None, &mut |_, _| {})).ok()?
             }
             _ => None,
         }

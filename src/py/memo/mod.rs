@@ -27,6 +27,7 @@ use super::read_through::{Freshness, NoHit, ReadThrough};
 use super::runtime::once::intern;
 use super::runtime::refcounts::ForeignCalls;
 use super::runtime::unwinding::Run;
+use crate::py::runtime::native::check_room_for_miss;
 use crate::system::stripes::Striped;
 use plan::{Arguments, Plan};
 
@@ -118,6 +119,8 @@ impl Memo {
         if !found.is_exact_instance_of::<NoHit>() {
             return Ok(found);
         }
+
+        check_room_for_miss()?;
         if let Some((function, recipe)) = memo.recipe.get() {
             let factory = || {
                 memo.misses.fetch_add(1, Ordering::Relaxed);

@@ -16,6 +16,7 @@ use crate::py::dependencies::note_recording_getter;
 use crate::py::fill::{Fill, serialized};
 use crate::py::handle::Cache;
 use crate::py::pickle::serialized_once::SerializedOnce;
+use crate::py::runtime::native::WithoutGil;
 use crate::py::runtime::once::intern;
 use crate::py::runtime::unwinding::{Run, call};
 use crate::store::fill::Computed;
@@ -128,7 +129,7 @@ impl Lead {
             (Ok(Some(Some(left))), Ttl::For(least)) => left >= least,
             (left, _) => matches!(left, Ok(Some(None))),
         };
-        Ok(py.detach(|| keys.iter().all(lasts)))
+        Ok(py.without_gil(|| keys.iter().all(lasts)))
     }
 
     /// Removes the stand-in from the queues, if it is still there.

@@ -12,6 +12,7 @@
 //! when there are out-of-band buffers. A decoded value owns its memory, which is writable if the original was. Bytes that were
 //! not written here are an error.
 
+use crate::py::runtime::native::serializing;
 use crate::system::lock::Mutex;
 use crate::system::stripes::{FREE_THREADED, Padded, STRIPES, Striped};
 use pyo3::buffer::{PyBuffer, PyUntypedBuffer};
@@ -280,7 +281,7 @@ impl Pickler {
     #[inline]
     fn dump<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<(Pickled<'py>, Met)> {
         let py = value.py();
-        call(self.dump.bind(py), &[value.as_ptr()])?;
+        serializing(py, || call(self.dump.bind(py), &[value.as_ptr()]))?;
         call(self.clear_memo.bind(py), &[])?;
         let written = self.written.bind(py);
         let mut pickle = match written.len() {

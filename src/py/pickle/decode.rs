@@ -27,6 +27,7 @@ use crate::model::known::Read;
 use crate::model::value::{Form, Value};
 use crate::model::version::{Timestamp, Version};
 use crate::py::errors::raise;
+use crate::py::runtime::native::{WithoutGil, serializing};
 use crate::py::runtime::once::Once;
 use crate::py::runtime::unwinding::call;
 use crate::system::shortage;
@@ -152,7 +153,7 @@ impl FetchedValue {
         // Signatures take time; to look for a length takes none.
         let open = |&(at, (value, version)): &(usize, _)| (at, codec.open(keys[at], version, value, library));
         let opened: Vec<_> = if codec.signs() {
-            py.detach(|| workers::divide(|| closed.par_iter().with_min_len(4).map(open).collect()))
+            py.without_gil(|| workers::divide(|| closed.par_iter().with_min_len(4).map(open).collect()))
         } else {
             closed.iter().map(open).collect()
         };
@@ -164,7 +165,9 @@ impl FetchedValue {
                 Err(error) => broken.push((at, error)),
             }
         }
-        py.detach(|| workers::divide(|| rooms.par_iter_mut().with_min_len(4).for_each(|(_, room)| room.fill(codec))));
+        py.without_gil(|| {
+            workers::divide(|| rooms.par_iter_mut().with_min_len(4).for_each(|(_, room)| room.fill(codec)))
+        });
         let full: Vec<_> = rooms.into_iter().map(|(at, room)| (at, room.full())).collect();
         full.into_iter().for_each(|(at, full)| all[at] = full);
         broken.into_iter().for_each(|(at, error)| all[at] = Self::Broken(Box::new(error)));
@@ -306,10 +309,10 @@ fn unpack(
     let Unpacker { codec, library } = unpacker;
     let is_long = codec.unpacks_long(value);
     let open = || codec.open(key, version, value, library);
-    let opened = if is_long { py.detach(open) } else { open() }.map_err(raise)?;
+    let opened = if is_long { py.without_gil(open) } else { open() }.map_err(raise)?;
     if is_lent(opened.form(), opened.bytes()) {
         let mut bytes = shortage::vector(Need::Value, opened.bytes()).map_err(raise)?;
-        py.detach(|| {
+        py.without_gil(|| {
             bytes.resize(opened.bytes(), 0);
             codec.unpack_into(&opened, &mut bytes)
         })
@@ -321,7 +324,7 @@ fn unpack(
         let (proto, body) = bytes.split_at_mut(start);
         proto.copy_from_slice(&PROTO_5[..start]);
         let mut unpack = || codec.unpack_into(&opened, body);
-        if is_long { py.detach(unpack) } else { unpack() }.map_err(raise)
+        if is_long { py.without_gil(unpack) } else { unpack() }.map_err(raise)
     })?;
     Ok(FetchedValue::Bytes(bytes.unbind()))
 }
@@ -395,5 +398,5 @@ static LOADS: Once<Py<PyAny>> = Once::new();
 fn unpickle<'py>(pickled: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = pickled.py();
     let loads = LOADS.get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
-    call(loads, &[pickled.as_ptr()])
+    serializing(loads.py(), || call(loads, &[pickled.as_ptr()]))
 }

@@ -25,6 +25,7 @@ use crate::model::error::{Error, Need};
 use crate::model::value::{Form, Value};
 use crate::py::errors::{raise, serialization};
 use crate::py::given::type_name;
+use crate::py::runtime::native::WithoutGil;
 use crate::system::shortage;
 use crate::system::stripes::FREE_THREADED;
 
@@ -191,7 +192,7 @@ fn encode_text<'py>(py: Python<'py>, text: &[u8], short: u8, long: u8) -> Option
     let head = &head.0[..head.1];
     if text.len() >= LARGE_BYTES {
         // The caller keeps the object alive, and neither kind ever changes.
-        return Some(py.detach(|| long_text(head, text)).map(|(bytes, framed)| Encoded::Long { bytes, framed }));
+        return Some(py.without_gil(|| long_text(head, text)).map(|(bytes, framed)| Encoded::Long { bytes, framed }));
     }
     Some(long_text(head, text).map(|(bytes, framed)| Encoded::Long { bytes, framed }))
 }

@@ -24,6 +24,7 @@ use crate::model::value::{Form, Value};
 use crate::py::convert;
 use crate::py::errors::{raise, serialization};
 use crate::py::given::type_name;
+use crate::py::runtime::native::serializing;
 use crate::py::runtime::unwinding::call;
 use crate::values::ValueCodec;
 use crate::values::lent::BorrowedValue;
@@ -212,7 +213,8 @@ impl Own {
             let what = format!("a value of type {} cannot be written by the serializer", type_name(value));
             serialization(value.py(), &what, error)
         };
-        let dumped = call(self.dumps.bind(value.py()), &[value.as_ptr()]).map_err(failed)?;
+        let dumped =
+            serializing(value.py(), || call(self.dumps.bind(value.py()), &[value.as_ptr()])).map_err(failed)?;
         if let Ok(bytes) = dumped.cast::<PyBytes>() {
             return Encoded::tagged(BYTES, bytes.as_bytes()).map_err(raise);
         }
@@ -236,7 +238,7 @@ impl Own {
             // A broken value was reported earlier.
             FetchedValue::Nothing | FetchedValue::Broken(_) => written(py, &[])?,
         };
-        call(self.loads.bind(py), &[written.as_ptr()])
+        serializing(py, || call(self.loads.bind(py), &[written.as_ptr()]))
     }
 }
 

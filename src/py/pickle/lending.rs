@@ -6,6 +6,7 @@
 use super::buffers::{Kind, READ_ONLY, TAG};
 use super::objects::{Copying, byte_array, bytes_object, bytes_of};
 use super::plain;
+use crate::py::runtime::native::serializing;
 use crate::py::runtime::once::Once;
 use crate::py::runtime::unwinding::Run;
 use crate::values::lent::OwnedValue;
@@ -128,5 +129,5 @@ pub(crate) fn loads<'py>(
     let loads = LOADS.get_or_try_init(|| py.import("pickle")?.getattr("loads").map(Bound::unbind))?.bind(py);
     let options = PyDict::new(py);
     options.set_item("buffers", buffers)?;
-    loads.run_with((bytes_of(py, &[pickle], Copying::Detached)?,), Some(&options))
+    serializing(py, || loads.run_with((bytes_of(py, &[pickle], Copying::Detached)?,), Some(&options)))
 }

@@ -4,6 +4,8 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyString};
 
+use crate::py::runtime::native::WithoutGil;
+
 /// Values of this many bytes are copied with the GIL released: a copy of 16 KiB takes about as long as releasing it.
 pub(crate) const LARGE_BYTES: usize = 16 * 1024;
 
@@ -47,7 +49,7 @@ pub(crate) fn bytes_of<'py>(py: Python<'py>, parts: &[&[u8]], copying: Copying) 
             }
         };
         if len >= LARGE_BYTES && copying == Copying::Detached {
-            py.detach(fill)
+            py.without_gil(fill)
         } else {
             fill()
         }
@@ -103,7 +105,7 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
         let object = ffi::PyByteArray_FromStringAndSize(std::ptr::null(), bytes.len() as ffi::Py_ssize_t);
         let object = Bound::from_owned_ptr_or_err(py, object)?;
         let start = ffi::PyByteArray_AsString(object.as_ptr()) as usize;
-        py.detach(|| std::ptr::copy_nonoverlapping(bytes.as_ptr(), start as *mut u8, bytes.len()));
+        py.without_gil(|| std::ptr::copy_nonoverlapping(bytes.as_ptr(), start as *mut u8, bytes.len()));
         Ok(object)
     }
 }

@@ -19,6 +19,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyFrozenSet, PyInt, PySet, P
 use super::plain_slots::Slots;
 use super::plain_types;
 use crate::py::runtime::unwinding::Run;
+use crate::system::stack;
 
 /// What is granted for each byte. Hashing a tuple of a hundred objects that is a key for the second time takes a hundred
 /// visits, and the six bytes that say so are granted 384.
@@ -33,6 +34,9 @@ const TEXT_LETTER_BYTES_MAX: usize = 4;
 
 /// Tuples in tuples are hashed and compared by recursion. Pickle's writer gives up before this depth.
 const HASHED_DEPTH_MAX: usize = 1000;
+
+/// A generous bound on the stack that one level of that recursion takes.
+const STACK_BYTES_PER_LEVEL: usize = 512;
 
 /// A key is compared with each that has its hash, which takes this many visits for a number of `decimal`.
 const VISITS_PER_TWIN: usize = 8;
@@ -367,7 +371,7 @@ impl<'py> Work<'py> {
                     return None;
                 }
                 if frozen.is_some() || object.is_exact_instance_of::<PyTuple>() {
-                    if way.len() == HASHED_DEPTH_MAX {
+                    if way.len() == HASHED_DEPTH_MAX || way.len() * STACK_BYTES_PER_LEVEL > stack::remaining_bytes() {
                         return None;
                     }
                     if again.is_some() {

@@ -1,27 +1,33 @@
 //! Tracks interpreter shutdown, and which threads may acquire the GIL.
 
+use std::cell::Cell;
 use std::ffi::{c_int, c_void};
-use std::sync::OnceLock;
-use std::thread::ThreadId;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use pyo3::ffi;
 
-/// The thread that shuts the interpreter down, once shutdown has begun.
-static ENDED_BY: OnceLock<ThreadId> = OnceLock::new();
+/// Whether shutdown has begun.
+static IS_ENDING: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    /// Whether this thread shuts the interpreter down.
+    static IS_ENDING_THREAD: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Records that this thread has begun the shutdown.
 pub(in crate::py) fn begin_to_end() {
-    let _ = ENDED_BY.set(std::thread::current().id());
+    IS_ENDING_THREAD.set(true);
+    IS_ENDING.store(true, Ordering::SeqCst);
 }
 
 /// Whether shutdown has begun.
 pub(in crate::py) fn is_ending() -> bool {
-    ENDED_BY.get().is_some()
+    IS_ENDING.load(Ordering::SeqCst)
 }
 
 /// Whether another thread has begun the shutdown.
 pub(in crate::py) fn is_too_late() -> bool {
-    ENDED_BY.get().is_some_and(|by| *by != std::thread::current().id())
+    is_ending() && !IS_ENDING_THREAD.get()
 }
 
 /// Whether this is a Python thread, which may acquire the GIL.

@@ -7,10 +7,11 @@ use std::sync::mpsc::{self, TryRecvError};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
+use super::native::WithoutGil;
 use super::unwinding::Run;
 use crate::py::green::{hub_sleep, outside, wait_and_catch};
 use crate::store::ShouldContinue;
-use crate::system::{fork, signals};
+use crate::system::{fork, signals, stack};
 
 /// A greenlet checks this often whether its thread has connected. A connection over loopback takes about as long.
 const CONNECT_POLL_SECONDS: f64 = 0.002;
@@ -30,6 +31,11 @@ pub(in crate::py) fn with_signals<T: Send>(
 
 /// Runs signal handlers and `watch`, and returns whether none has raised.
 fn poll(raised: &mut Option<PyErr>, watch: impl FnOnce(Python<'_>) -> PyResult<()>) -> bool {
+    // Python code must not run here. Signals are handled by the main thread, which has a large stack.
+    if stack::is_on_spare() {
+        return true;
+    }
+
     // During shutdown the GIL is unavailable, and no more signals are handled.
     *raised = Python::try_attach(|py| py.check_signals().and_then(|()| watch(py)).err()).flatten();
     raised.is_none()
@@ -42,7 +48,7 @@ pub(in crate::py) fn watched<T: Send>(
     run: impl FnOnce(ShouldContinue<'_>) -> T + Send,
 ) -> (T, Option<PyErr>) {
     let mut raised = None;
-    let done = py.detach(|| run(&mut || poll(&mut raised, &mut watch)));
+    let done = py.without_gil(|| run(&mut || poll(&mut raised, &mut watch)));
     (done, raised)
 }
 

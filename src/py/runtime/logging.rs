@@ -16,6 +16,7 @@ use super::unwinding::Run;
 use crate::py::simulation::seeds;
 use crate::system::block_on::has_scheduler;
 use crate::system::lock::{Mutex, RawLock, raw};
+use crate::system::stack;
 
 /// The queue's limit. Non-Python threads log little.
 const QUEUE_MAX: usize = 256;
@@ -106,8 +107,8 @@ impl log::Log for Logging {
         if !self.enabled(record.metadata()) {
             return;
         }
-        // A log handler could switch to another greenlet.
-        if interpreter::is_pythons() && !has_scheduler() {
+        // A log handler could switch to another greenlet, and must not run on the spare stack.
+        if interpreter::is_pythons() && !has_scheduler() && !stack::is_on_spare() {
             UNDER_WAY.fetch_add(1, Ordering::SeqCst);
             if !interpreter::is_too_late() {
                 self.0.log(record);

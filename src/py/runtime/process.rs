@@ -14,6 +14,7 @@ use pyo3::exceptions::PyImportError;
 use pyo3::types::PyDict;
 use pyo3::{ffi, prelude::*};
 
+use super::native::WithoutGil;
 use super::unwinding::Run;
 use super::{interpreter, logging};
 use crate::py::credentials::Refresher;
@@ -116,7 +117,7 @@ pub(in crate::py) fn watch(py: Python<'_>) -> PyResult<()> {
 #[pyfunction(name = "_deliver_pending")]
 pub(in crate::py) fn deliver_pending(py: Python<'_>) {
     let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
-    py.detach(|| {
+    py.without_gil(|| {
         let mut began_us = None;
         for one in background.iter().filter(|one| !one.is_lost()) {
             if let Engine::Servers(servers) = &one.engine {
@@ -134,7 +135,7 @@ fn at_exit(py: Python<'_>) {
     deliver_pending(py);
     interpreter::begin_to_end();
     let background: Vec<_> = LIVE_CACHES.lock().iter().filter_map(Weak::upgrade).collect();
-    py.detach(|| {
+    py.without_gil(|| {
         for one in background.iter().filter(|one| !one.is_lost()) {
             if let Engine::Servers(servers) = &one.engine {
                 servers.publish_last();

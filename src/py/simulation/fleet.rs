@@ -17,6 +17,7 @@ use crate::model::value::Value;
 use crate::py::convert;
 use crate::py::errors::raise;
 use crate::py::given::shown;
+use crate::py::runtime::native::WithoutGil;
 use crate::py::runtime::unwinding::Run;
 use crate::simulation;
 use crate::simulation::servers::Call;
@@ -95,7 +96,7 @@ pub(crate) fn run_fleet_scenario(
     };
     let (servers, clients) = (servers as usize, clients as usize);
     let scenario = Scenario { seed, servers, replicas, clients, lost_permille, steps, until_us };
-    py.detach(|| quietly(|| ScenarioReport::or_panic(seed, || scenario.run())))
+    py.without_gil(|| quietly(|| ScenarioReport::or_panic(seed, || scenario.run())))
 }
 
 impl Scenario {

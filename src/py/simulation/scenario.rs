@@ -22,6 +22,7 @@ use crate::model::value::Value;
 use crate::py::convert;
 use crate::py::errors::raise;
 use crate::py::given::shown;
+use crate::py::runtime::native::WithoutGil;
 use crate::py::runtime::unwinding::Run;
 use crate::simulation::{Fault, Operation, World};
 use crate::values::lent::BorrowedValue;
@@ -160,7 +161,7 @@ pub(crate) fn run_scenario(
         return Err(PyValueError::new_err("broken has every node, but one must come back; nothing was done"));
     }
     let scenario = Scenario { seed, config, weather, gossip_us, steps, until_us, broken };
-    py.detach(|| quietly(|| ScenarioReport::or_panic(seed, || scenario.run())))
+    py.without_gil(|| quietly(|| ScenarioReport::or_panic(seed, || scenario.run())))
 }
 
 impl Scenario {

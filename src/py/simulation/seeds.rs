@@ -136,6 +136,7 @@ fn run_seeds(
     };
     // Results come in no order; the report is of the seeds in theirs.
     let (mut waiting, mut next) = (BTreeMap::new(), seeds.start);
+    // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
         let run = |seed, is_over: &_| (seed, quietly(|| run(seed, is_over)));
         workers::each_alone(seeds, run, |result| {
@@ -174,6 +175,7 @@ pub(crate) fn shrink(
 ) -> PyResult<Option<Vec<String>>> {
     let (seed, options) = (self::seed("seed", seed)?, options(nodes, replicas)?);
     let (mut shrunken, mut raised) = (None, None);
+    // This thread only waits and calls Python code, so it stays on its own stack.
     py.detach(|| {
         let run = |seed, is_over: &_| quietly(|| simulation::shrink(seed, options, is_over));
         workers::each_alone(seed..seed + 1, run, |result| {

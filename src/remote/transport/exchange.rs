@@ -28,7 +28,7 @@ use crate::resp::{Commands, Reply};
 use crate::wire::{ConnectionError, EventLoop, STEP_BYTES, Server, ServerError, ServerErrorKind, ServerInfo};
 
 thread_local! {
-    /// This thread's encoding buffer, kept for its capacity.
+    /// This thread's encoding buffer, kept for its capacity. Calls from inside C's `exit` find it destroyed.
     static COMMANDS: Cell<Commands> = Cell::default();
 }
 
@@ -190,7 +190,8 @@ impl Exchange {
             }
         };
         let server = peer.connection(batch.requests.iter().any(Request::is_write));
-        let (mut bytes, mut commands) = (COMMANDS.take(), Carried::with_capacity(self.sent.len()));
+        let mut bytes = COMMANDS.try_with(Cell::take).unwrap_or_default();
+        let mut commands = Carried::with_capacity(self.sent.len());
         let checks_slots = transport.check_slots(&batch.requests, &peer, &mut bytes);
         if checks_slots {
             commands.push(0..0);
@@ -216,7 +217,7 @@ impl Exchange {
         let deadline = if bytes.bytes().len() > STEP_BYTES { Instant::now() + transport.timeout } else { deadline };
         let in_flight = InFlight::send(&server, &bytes, deadline, transport.timeout);
         bytes.clear();
-        COMMANDS.set(bytes);
+        let _ = COMMANDS.try_with(|buffer| buffer.set(bytes));
         Ok(Pipeline { peer, server, in_flight: in_flight.map_err(error_of)?, commands, checks_slots })
     }
 

@@ -1,0 +1,66 @@
+//! Keeps calls within the stack of a thread that has a small one.
+//!
+//! Invariant: Python code runs on the spare stack only through [`serializing`], which checks that this is safe.
+
+use pyo3::exceptions::PyRecursionError;
+use pyo3::prelude::*;
+use pyo3::types::PyDict;
+
+use super::once::{Once, intern};
+use crate::system::stack;
+
+/// The stack that one miss needs for its own Python and native frames, outside the spare stack.
+/// Much more would refuse a nested miss on a stack of 32 KiB.
+const MISS_BYTES: usize = 12 * 1024;
+
+/// The replacement for pyo3's `detach`.
+pub(in crate::py) trait WithoutGil {
+    /// Releases the GIL, and runs `run` with enough stack.
+    fn without_gil<T: Send>(self, run: impl FnOnce() -> T + Send) -> T;
+}
+
+impl WithoutGil for Python<'_> {
+    #[inline]
+    fn without_gil<T: Send>(self, run: impl FnOnce() -> T + Send) -> T {
+        self.detach(|| stack::with_room(run))
+    }
+}
+
+/// Runs a serializer, which recurses in C for each level of a value. It gets the spare stack if Python code may run there.
+#[inline]
+pub(in crate::py) fn serializing<T>(py: Python<'_>, run: impl FnOnce() -> T) -> T {
+    if stack::is_low() && may_leave_own_stack(py) { stack::with_room(run) } else { run() }
+}
+
+/// Whether Python code may run on the spare stack.
+#[cold]
+fn may_leave_own_stack(py: Python<'_>) -> bool {
+    // Python 3.14 compares the stack pointer with the thread's bounds, and raises `RecursionError` by itself.
+    static CHECKS_BOUNDS: Once<bool> = Once::new();
+    let checks_bounds = *CHECKS_BOUNDS.get_or_init(|| py.version_info() >= (3, 14));
+
+    // A switch between greenlets copies a range of the thread's own stack.
+    let has_greenlets = imported_modules(py).and_then(|modules| modules.contains(intern!(py, "greenlet")));
+    !checks_bounds && matches!(has_greenlets, Ok(false))
+}
+
+/// `sys.modules`.
+#[inline]
+pub(in crate::py) fn imported_modules(py: Python<'_>) -> PyResult<&Bound<'_, PyDict>> {
+    static MODULES: Once<Py<PyDict>> = Once::new();
+    let modules =
+        MODULES.get_or_try_init(|| PyResult::Ok(py.import("sys")?.getattr("modules")?.cast_into()?.unbind()))?;
+    Ok(modules.bind(py))
+}
+
+/// Raises RecursionError if the stack has no room to compute a missing value.
+#[pyfunction(name = "_check_room_for_miss")]
+pub(in crate::py) fn check_room_for_miss() -> PyResult<()> {
+    if stack::remaining_bytes() >= MISS_BYTES {
+        return Ok(());
+    }
+    Err(PyRecursionError::new_err(
+        "cached calls are nested too deeply for this thread's stack; the value was not computed or stored; \
+         give the thread a larger stack with threading.stack_size()",
+    ))
+}
