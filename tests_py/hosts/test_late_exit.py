@@ -37,6 +37,25 @@ def test_exit_functions_and_finalizers_can_use_the_cache(run_program, url):
     assert output.split() == ["function", "finalizer", "function"]
 
 
+def test_the_first_delete_can_come_after_imports_have_ended(run_program, url):
+    output = run_program(f"""
+        import os, sys, types
+        from hosts.workloads import *
+
+        class Finalized:
+            cache = Cache.from_url({url!r}, **OPTIONS)
+
+            def __del__(self, write=os.write):
+                self.cache.remove("key")
+                write(1, b"removed")
+
+        sys.modules["application"] = types.SimpleNamespace(finalized=Finalized())
+        {EXIT_LIKE_UWSGI}
+    """)
+
+    assert output == "removed"
+
+
 def test_a_pending_delete_arrives_and_threads_finish(run_program, start_server):
     server = start_server()
     connect = f"from hosts.workloads import *; cache = Cache.connect({server.url!r}, **OPTIONS)"

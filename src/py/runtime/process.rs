@@ -14,7 +14,7 @@ use pyo3::exceptions::PyImportError;
 use pyo3::types::PyDict;
 use pyo3::{ffi, prelude::*};
 
-use super::native::WithoutGil;
+use super::native::{WithoutGil, imported_modules};
 use super::unwinding::Run;
 use super::{interpreter, logging};
 use crate::py::credentials::Refresher;
@@ -109,6 +109,9 @@ pub(in crate::py) fn watch(py: Python<'_>) -> PyResult<()> {
         fork::register(weak);
         state
     });
+
+    // Look it up now: the first call that needs it may come from a finalizer, when imports fail.
+    imported_modules(py)?;
     py.import("atexit")?.run_method("register", (wrap_pyfunction!(at_exit, py)?,))?;
     Ok(())
 }
