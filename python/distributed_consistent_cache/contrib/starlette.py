@@ -38,10 +38,10 @@ _Result = TypeVar("_Result")
 
 # With these extensions, the app could send data that the middleware does not see.
 _BYPASS_EXTENSIONS: Final = {"http.response.pathsend", "http.response.zerocopysend", "http.response.trailers"}
+_BODY_BYTES_MAX: Final = 1_048_576
 # Requests are not coalesced for this long after an uncacheable response. The second constant bounds the number of keys
 # that are tracked.
 _UNCACHEABLE_SECONDS: Final = 60.0
-_BODY_BYTES_MAX: Final = 1_048_576
 _UNCACHEABLE_KEYS_MAX: Final = 10_000
 
 # The middleware stores a page itself, with the page's own TTL and tags.
