@@ -317,11 +317,14 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn freed_allocation_that_is_not_cached_is_unmapped() {
-        let mapped = |piece: usize| {
-            let maps = std::fs::read_to_string("/proc/self/maps").expect("Linux has it");
-            let ends = maps.lines().filter_map(|line| line.split(' ').next()?.split_once('-'));
-            let number = |text: &str| usize::from_str_radix(text, 16).expect("an address");
-            ends.into_iter().any(|(from, to)| (number(from)..number(to)).contains(&piece))
+        let mapped = |address: usize| {
+            // Aligned for every page size.
+            let page = std::ptr::without_provenance_mut(address - address % (64 * 1024));
+
+            // Safety: the call changes nothing, and fails for a page that is not mapped.
+            #[expect(unsafe_code, reason = "a system call")]
+            let status = unsafe { libc::msync(page, 1, libc::MS_ASYNC) };
+            status == 0
         };
         let piece = Piece::new(77 << 20, false);
         let last = piece.start.addr() + (77 << 20) - 1;

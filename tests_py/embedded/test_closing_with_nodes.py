@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+import outside
 from conftest import RunProgram
 from distributed_consistent_cache import Cache, ClosedError
 
@@ -70,6 +71,7 @@ def test_texts_of_objects_say_what_they_are() -> None:
 
 
 @pytest.mark.slow
+@outside.needs("/proc")
 def test_a_dropped_cache_gives_its_memory_back(run_program: RunProgram) -> None:
     program = """
         import gc, os, sys

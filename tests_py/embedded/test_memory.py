@@ -13,10 +13,11 @@ from random import Random
 
 import pytest
 
+import outside
 from distributed_consistent_cache import Cache, ValueTooLargeError
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="limits of address space and /proc are Linux's"),
+    outside.needs("/proc"),
     pytest.mark.slow,
 ]
 
