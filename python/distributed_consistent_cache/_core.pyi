@@ -83,6 +83,7 @@ __all__ = [
     "_break_down",
     "_check_room_for_miss",
     "_deliver_pending",
+    "_parse_setting",
     "_seconds",
     "check_servers",
     "key_hash",
