@@ -31,6 +31,7 @@ PREVIOUS_RELEASE = Path(__file__).parent.parent / "target/released/1fe3eda/site"
 
 PACKAGES = (
     "gunicorn", "celery", "uvicorn", "mkdocs", "cachetools", "cashews", "diskcache", "django_redis", "flask_caching",
+    "gevent",
 )  # fmt: skip
 
 
@@ -49,7 +50,11 @@ def _python_of_uwsgi() -> str:
 
 @functools.cache
 def why_missing(what: str) -> str | None:
-    """Probes only what is asked for: each worker, and each program that imports a test module, pays for it."""
+    """Return why something is missing and how to install it, or None.
+
+    It probes only what is asked for, since each worker pays for it. It imports no package: gevent would change how the
+    cache makes the calls of later tests.
+    """
     match what:
         case "browser":
             if importlib.util.find_spec("playwright") is None:

@@ -38,9 +38,8 @@ def test_tls_works_on_a_small_stack(run_program, start_server, tmp_path, workloa
     run_program(f"from hosts.workloads import *; on_small_stack({workload}, {url!r})")
 
 
+@outside.needs("gevent")
 def test_greenlets_work_on_a_small_stack(run_program, start_server):
-    pytest.importorskip("gevent")
-
     run_program(f"""
         import gevent
         from hosts.workloads import *
