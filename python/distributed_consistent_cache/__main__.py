@@ -53,10 +53,25 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code: 0 success, 1 failure, 2 usage error, 130 interrupt, 141 broken pipe."""
     _prepare_streams()
     try:
-        return _run(_parser().parse_args(argv))
+        return _run(_parse(argv))
     finally:
         # Also runs after a usage error or --help.
         _discard_unwritable_output()
+
+
+def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
+    parser = _parser()
+    arguments, unknown = parser.parse_known_args(argv)
+    if unknown:
+        advice = _url_advice(arguments) if any("://" in word for word in unknown) else ""
+        parser.error(f"{advice}unrecognized arguments: {' '.join(unknown)}")
+    return arguments
+
+
+def _url_advice(arguments: argparse.Namespace) -> str:
+    if "servers" in arguments:
+        return "a URL goes after --server; "
+    return "a URL goes after --url; " if "url" in arguments else ""
 
 
 def _run(arguments: argparse.Namespace) -> int:

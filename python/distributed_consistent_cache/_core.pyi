@@ -83,6 +83,7 @@ __all__ = [
     "_break_down",
     "_check_room_for_miss",
     "_deliver_pending",
+    "_is_stack_low",
     "_parse_setting",
     "_seconds",
     "check_servers",
@@ -245,6 +246,9 @@ def _deliver_pending() -> None:
 
 def _check_room_for_miss() -> None:
     """Raises RecursionError if the stack has no room to compute a missing value."""
+
+def _is_stack_low() -> bool:
+    """Whether this thread's stack is too small for code that recurses in C."""
 
 def _break_down(detached: bool) -> None:
     """Raises InternalError, as a bug in this package would. For tests."""

@@ -96,7 +96,7 @@ fn may_be_time(given: &Bound<'_, PyAny>) -> PyResult<bool> {
 
 /// A time is not converted, because the other writes of the key may use any unit, and the finest unit would always win.
 const TIME_ADVICE: &str = "Pass cache.now(), or microseconds since 1970: int(time.time() * 1e6), or \
-                           int(when.timestamp() * 1e6) for a datetime. For a TTL in seconds from now, pass ttl=";
+                           int(when.timestamp() * 1e6) for a datetime. For a put's TTL in seconds, pass ttl=";
 
 #[cold]
 fn unusual_timestamp(given: &Bound<'_, PyAny>) -> PyResult<Timestamp> {

@@ -125,6 +125,7 @@ fn add_functions(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(given::mask_tokens, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::process::deliver_pending, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::native::check_room_for_miss, module)?)?;
+    module.add_function(wrap_pyfunction!(runtime::native::is_stack_low, module)?)?;
     module.add_function(wrap_pyfunction!(key_hash, module)?)?;
     module.add_function(wrap_pyfunction!(settings::parse_setting, module)?)?;
     module.add_function(wrap_pyfunction!(timestamps::seconds, module)?)?;

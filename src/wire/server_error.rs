@@ -119,7 +119,10 @@ impl ServerErrorKind {
             }
             Self::NoScript => "its script cache was flushed",
             Self::NoScripting => "it cannot load Lua scripts, which the cache needs: enable SCRIPT LOAD and EVALSHA",
-            Self::NoPassword => "it requires a password: put it in the URL, as in valkey://user:password@host",
+            Self::NoPassword => {
+                "it requires a password: put it in the URL, as in valkey://user:password@host, \
+                 or check that `credentials` does not return an empty one"
+            }
             Self::WrongPassword => "the user or the password is wrong, or the user is disabled",
             Self::SentinelLogin => {
                 "the Sentinel's login is missing or wrong: set sentinel_password= (and sentinel_username=) in the URL's query"

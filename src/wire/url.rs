@@ -49,7 +49,7 @@ const SCHEMES: [Scheme; 13] = [
 ];
 
 const UNKNOWN_SCHEME: &str = "it must start with valkey://, redis://, valkeys:// or rediss:// (TLS), unix:// or \
-                              redis+sentinel://, as in valkey://localhost:6379";
+                              redis+sentinel://, as in valkey://localhost";
 const ENCODE: &str = "in a username or password, write / as %2F, ? as %3F, # as %23, @ as %40 and % as %25";
 
 /// An invalid URL.

@@ -9,6 +9,7 @@ import pytest
 from django.conf import settings
 from django.db import OperationalError
 from django.utils.asyncio import async_unsafe
+from django.utils.functional import SimpleLazyObject
 
 import servers
 from aio.styles import style_fixture  # noqa: F401 - a fixture
@@ -85,3 +86,12 @@ def test_nested_awaited_hit_is_unpickled_once(backend):
 
     assert asyncio.run(backend.aget_or_set("outer", lambda: backend.aget_or_set("inner", Lazy))) == "rows"
     assert RUNS["unpickle"] == 1
+
+
+def test_failing_lazy_object_is_evaluated_once(call):
+    rows = SimpleLazyObject(lambda: fail(counted("query", OperationalError("timeout"))))
+
+    with pytest.raises(OperationalError, match="timeout"):
+        call("get_or_set", "key", lambda: rows)
+
+    assert RUNS["query"] == 1

@@ -13,7 +13,8 @@ CREDENTIALS = [
     *("X-API-Key", "apikey", "api_key", "X-Goog-Api-Key", "Ocp-Apim-Subscription-Key", "X-Client-Id"),
     *("X-Token", "access_token", "Private-Token", "X-Amz-Security-Token", "X-Hasura-Admin-Secret"),
     *("Remote-User", "Remote-Groups", "X-Forwarded-Email", "X-Amzn-Oidc-Data", "X-MS-Client-Principal"),
-    *("Cf-Access-Jwt-Assertion", "X-Consumer-ID", "X-Tenant-Id"),
+    *("Cf-Access-Jwt-Assertion", "X-Consumer-ID", "X-Tenant-Id", "X-Org-Id", "eppn"),
+    *("X-Passcode", "X-Pass", "X-Access-Code", "X-Telegram-Init-Data"),
     *("Client-Cert", "X-Forwarded-Client-Cert", "X-ARR-ClientCert", "SSL_CLIENT_S_DN"),
 ]
 ANONYMOUS = ["User-Agent", "Sec-Fetch-User", "Accept", "DNT", "CDN-Loop", "X-Forwarded-For", "X-Request-Id"]
@@ -116,7 +117,7 @@ def test_certificate_from_the_asgi_server_is_a_credential():
         assert site.get(name, {}, extensions={"tls": {"client_cert_chain": chain}}) == name
 
 
-@pytest.mark.parametrize("given", [["X-Shop"], "x_shop"])
+@pytest.mark.parametrize("given", [["X-Shop"], "x_shop", "HTTP_X_SHOP"])
 @pytest.mark.parametrize("header", ["X-Shop", "X-API-Key"])
 def test_added_header_counts_even_if_pages_were_stored_without_it(given, header):
     before = Site()

@@ -40,7 +40,9 @@ def test_django_reads_false_as_false(false):
     assert not isinstance(backend._shared, TrackedShared)
 
 
-@pytest.mark.parametrize(("text", "seconds"), [("60", 60), ("60.0", 60), ("0", 0), ("None", None), ("", 300)])
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("60", 60), ("60.0", 60), ("0.5", 1), ("0", 0), ("None", None), ("", 300)]
+)
 def test_django_timeout_takes_text(text, seconds):
     assert DjangoBackend("", {"TIMEOUT": text}).default_timeout == seconds
 

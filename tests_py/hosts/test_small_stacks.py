@@ -192,3 +192,16 @@ def test_a_panic_on_the_spare_stack_becomes_an_exception(run_program):
     """)
 
     assert output == "still works\n"
+
+
+def test_a_nested_function_of_a_deeply_nested_file_has_the_same_key_on_a_small_stack(run_program, tmp_path):
+    (tmp_path / "shop.py").write_text(
+        f"SETTINGS = {'{1: ' * 60}1{'}' * 60}\n"
+        "def key_of_price(cache):\n"
+        "    def price(product): ...\n"
+        "    return cache.memoize(ttl=60)(price).key_for('tea')\n"
+    )
+    start = f"import sys; sys.path.append({str(tmp_path)!r}); import shop; from hosts.workloads import *\n"
+    show = "print(shop.key_of_price(Cache()), threading.stack_size() < 1 << 20)"
+
+    assert run_program(f"{start}on_small_stack(lambda: {show})") == run_program(start + show)

@@ -48,3 +48,13 @@ def test_a_command_says_what_it_takes_instead(arguments, advice, capsys):
     error = capsys.readouterr().err
     assert advice in error
     assert "sesame" not in error
+
+
+@pytest.mark.parametrize(("command", "flag"), [("report", "--server"), ("fleet status", "--server"), ("top", "--url")])
+def test_a_url_without_its_flag_is_referred_to_that_flag(command, flag, capsys):
+    with pytest.raises(SystemExit):
+        main([*command.split(), SERVER_URL])
+
+    errors = capsys.readouterr().err
+    assert f"a URL goes after {flag}" in errors
+    assert "sesame" not in errors

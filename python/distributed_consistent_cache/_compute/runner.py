@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import functools
 import types
-from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from .._core import _check_room_for_miss
+from .awaitables import is_awaitable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator
@@ -105,7 +105,7 @@ def run_async(coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
             try:
                 _check_room_for_miss()
                 call.value = value = call.function(*call.args, **call.kwargs)
-                if isawaitable(value):
+                if is_awaitable(value):
                     is_native = isinstance(value, types.CoroutineType | types.GeneratorType)
                     call.value = yield from cast("Any", value) if is_native else value.__await__()
             except BaseException as error:  # noqa: BLE001 - raised again in the coroutine

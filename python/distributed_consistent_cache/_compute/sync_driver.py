@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import threading
-from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .. import _green
 from . import django_db
+from .awaitables import is_awaitable
 from .driver import Driver
 from .runner import Invocation
 from .runner import run_sync as run_sync
@@ -59,7 +59,7 @@ class SyncDriver(Driver):
 
     async def call(self, factory: Callable[[], Any]) -> Any:
         value = await Invocation(factory)
-        if isawaitable(value):
+        if is_awaitable(value):
             if hasattr(value, "close"):
                 value.close()
             raise TypeError(

@@ -9,6 +9,8 @@ import warnings
 from types import CodeType
 from typing import TYPE_CHECKING, Final
 
+from .large_stack import with_large_stack
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -32,7 +34,8 @@ def has_main_guard(filename: str) -> bool:
 
 def definitions(filename: str, qualname: str) -> list[CodeType]:
     """Return the code of each definition of a qualified name in a file."""
-    return [code for code in _compile(filename, _read(filename)) if code.co_qualname == qualname]
+    codes = with_large_stack(lambda: _compile(filename, _read(filename)))
+    return [code for code in codes if code.co_qualname == qualname]
 
 
 @functools.lru_cache(maxsize=8)

@@ -15,11 +15,12 @@ from .._text import quoted
 _CREDENTIAL: Final = re.compile(
     r"""
     # Anywhere in the name: Authorization, X-ApiKey, X-Amzn-Oidc-Data, X-Forwarded-Client-Cert.
-    auth | key | token | secret | passw | credential | bearer | jwt | assertion | signature | hmac
-    | cookie | session | user | login | email | principal | identity | oidc | saml | cert
+    auth | key | token | secret | passw | passcode | passphrase | credential | bearer | jwt | assertion
+    | signature | hmac | cookie | session | user | login | email | principal | identity | oidc | saml | cert
     | tenant | account | consumer | customer
     # Whole words: X-Client-Id, SSL-Client-Subject-DN, Remote-Groups.
     | \b(?: (?:client|app)-?id | ssl-client | dn | subject | uid | sid | roles? | groups? | dpop | otp )\b
+    | \b(?: pass | pwd | pin | access-code | ticket | licen[cs]e | org | organi[sz]ation | eppn | init-data )\b
     """,
     re.VERBOSE,
 )
@@ -43,7 +44,9 @@ def parse_header_names(given: object) -> tuple[str, ...]:
                 f"credential_headers has {quoted(name)}, which is not a header name; nothing was done. "
                 'Pass a list such as ["X-Shop", "X-Partner"]'
             )
-        names.add(name.strip().lower().replace("_", "-"))
+
+        # WSGI and Django spell X-Shop as HTTP_X_SHOP.
+        names.add(name.strip().removeprefix("HTTP_").lower().replace("_", "-"))
 
     return tuple(sorted(names))
 

@@ -64,3 +64,9 @@ pub(in crate::py) fn check_room_for_miss() -> PyResult<()> {
          give the thread a larger stack with threading.stack_size()",
     ))
 }
+
+/// Whether this thread's stack is too small for code that recurses in C.
+#[pyfunction(name = "_is_stack_low")]
+pub(in crate::py) fn is_stack_low() -> bool {
+    stack::is_low()
+}

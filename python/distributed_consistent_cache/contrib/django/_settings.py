@@ -105,7 +105,11 @@ def _parse_timeout(text: str) -> float | None:
         )
         return _DJANGO_TIMEOUT_SECONDS
 
-    return None if seconds == math.inf else seconds
+    if seconds is None or seconds == math.inf:
+        return None
+
+    # Django drops a fraction, and with 0 it would store nothing.
+    return 1 if 0 < seconds < 1 else seconds
 
 
 def _secrets() -> tuple[str | bytes, ...]:
