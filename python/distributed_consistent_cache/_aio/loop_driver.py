@@ -66,8 +66,9 @@ class LoopDriver:
         assert loop is not None, "the loop is running"
         if not self._is_poll_scheduled:
             # Requests that other tasks start before the poll are pipelined with this one.
-            self._is_poll_scheduled = True
             loop.call_soon(self._poll)
+            # Only now: if that call raised RecursionError, no later request would schedule a poll.
+            self._is_poll_scheduled = True
         self._waiting[number] = future = loop.create_future()
         return future
 
@@ -81,8 +82,8 @@ class LoopDriver:
         loop = get_running_loop()
         # A short pause must not wait for the timer of a request's timeout.
         if due is not None and (at := loop.time() + due) < self._timer_at - _TIMER_SLACK_SECONDS:
-            self._timer_at = at
             loop.call_later(due, self._poll_on_timer, at)
+            self._timer_at = at
         if self._is_detaching:
             self.detach()
 
