@@ -298,8 +298,8 @@ def test_a_warning_that_is_an_error_says_what_is_written(cache: Cache) -> None:
         assert "nothing was written" not in str(raised.value)
         assert len(raised.value.__notes__) == 1
         done = keys[: int(found[1])]
-        assert {key for key in cache if key in keys} == {*done}
         # A batch is cut short on a slow machine, so it may end among the known keys.
+        assert {key for key in cache if key in keys} == {*done, *known}
         assert int(found[2]) == len(set(known) & set(done)) > 0
         assert [cache.get(key)[0] for key in done] == ["old" if key in known else "new" for key in done]
 

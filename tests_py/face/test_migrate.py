@@ -6,6 +6,7 @@
 
 import ast
 import asyncio
+import contextlib
 import importlib
 import re
 import subprocess
@@ -101,9 +102,14 @@ def ours() -> Iterator[Side]:
     ],
 )
 def test_a_pair_of_calls_does_the_same(title: str, make: Any, ours: Side, tmp_path: Path) -> None:
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), contextlib.ExitStack() as stack:
         warnings.simplefilter("ignore", DeprecationWarning)
-        theirs = Side(make(tmp_path))
+        names = make(tmp_path)
+        if make is diskcache:
+            # From Python 3.13, an unclosed SQLite connection warns in whichever test collects it.
+            stack.enter_context(names["cache"])
+
+        theirs = Side(names)
         for there, here in pairs_of(title):
             returned = theirs.does(there), ours.does(here)
             assert returned[0] == returned[1] or None in returned, (there, here)

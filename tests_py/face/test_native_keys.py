@@ -80,8 +80,6 @@ def key_or_error(build_key, args, kwargs):
         return repr(error)
 
 
-# On Python 3.14, Hypothesis cannot find the owner of its generator after the `gc.freeze()` in conftest.py.
-@pytest.mark.filterwarnings("ignore:It looks like `register_random` was passed")
 @settings(max_examples=250, deadline=None)
 @given(st.lists(VALUES, max_size=4), st.dictionaries(NAMES, VALUES, max_size=3))
 def test_native_key_equals_the_python_key(args, kwargs):

@@ -124,8 +124,9 @@ def test_what_is_served_says_how_each_server_is(cache: Cache, servers: list[Serv
         for server in servers[1:]:
             server.kill()
         wait_until(lambda: not any(node["live"] for node in get(f"{served.url}api/stats.json")["nodes"]))
-        with pytest.raises(urllib.error.HTTPError, match="503"):
+        with pytest.raises(urllib.error.HTTPError, match="503") as raised:
             urllib.request.urlopen(f"{served.url}healthz", timeout=10)
+        raised.value.close()
         assert cache.get("key 1") == (None, -1)
         assert cache.explain("key 1").reason == "server_down"
         assert cache.stats().misses_by_reason["server_down"] == 1
