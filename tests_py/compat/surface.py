@@ -122,7 +122,7 @@ def entry_points():
 def commands():
     """Return {command: {flag or position: description}}, from the parser that `dccache` uses."""
     with (
-        mock.patch.object(argparse.ArgumentParser, "parse_args", autospec=True, side_effect=SystemExit) as parse,
+        mock.patch.object(argparse.ArgumentParser, "parse_known_args", autospec=True, side_effect=SystemExit) as parse,
         contextlib.suppress(SystemExit),
     ):
         main([])
