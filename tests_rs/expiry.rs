@@ -10,7 +10,6 @@ use distributed_consistent_cache::embedded::cluster::get::Answer;
 use distributed_consistent_cache::embedded::node::{Node, entry_bytes};
 use distributed_consistent_cache::embedded::protocol::anti_entropy::Delta;
 use distributed_consistent_cache::embedded::protocol::item::Held;
-use distributed_consistent_cache::embedded::protocol::recency::RecencyHint;
 use distributed_consistent_cache::embedded::protocol::version_vector::Incarnation;
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
 use distributed_consistent_cache::embedded::runtime::Wait;
@@ -67,13 +66,7 @@ pub(super) fn write(node: &mut Node, write: Write<'_>) -> Written {
 
 pub(super) fn update(node: &mut Node, from: &Node, write: Write<'_>, written: &Written) {
     let Written::Accepted { dot, .. } = *written else { panic!("{written:?}") };
-    let update = Request::Update {
-        from: from.peer(),
-        item: write.item(dot),
-        stable_upto: 0,
-        recency: RecencyHint::NONE,
-        epoch: 0,
-    };
+    let update = Request::Update { from: from.peer(), item: write.item(dot), stable_upto: 0, last_use: None, epoch: 0 };
     node.answer(&update).expect("answered");
 }
 
@@ -110,12 +103,12 @@ fn entry_without_ttl_has_no_expiry_overhead_and_one_with_ttl_is_counted() {
         (node.stats().bytes_used - before, node)
     };
     let ((endless, _), (ending, mut node)) = (used(0), used(10));
-    assert_eq!(entry_bytes(16, 104), 48 + 128);
+    assert_eq!(entry_bytes(16, 104), 56 + 128);
     let more = entry_bytes(16, 104 + LIFETIME_BYTES) - entry_bytes(16, 104);
     assert!((more + 12..=more + 228).contains(&(ending - endless)), "{ending} {endless}");
     let before = node.stats().bytes_used;
     write(&mut node, put("0123456789abcdeg", &[7; 104], 1, 10));
-    assert_eq!(node.stats().bytes_used - before, entry_bytes(16, 104 + LIFETIME_BYTES) - 48 + 36, "its slot is reused");
+    assert_eq!(node.stats().bytes_used - before, entry_bytes(16, 104 + LIFETIME_BYTES) - 56 + 36, "its slot is reused");
 }
 
 #[test]

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use distributed_consistent_cache::embedded::node::Node;
 use distributed_consistent_cache::embedded::protocol::item::{Held, Item};
-use distributed_consistent_cache::embedded::protocol::recency::RecencyHint;
 use distributed_consistent_cache::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
 use distributed_consistent_cache::embedded::protocol::{Peer, Request};
 use distributed_consistent_cache::model::key::Key;
@@ -96,8 +95,7 @@ fn deliver(node: &mut Node, number: usize, &(peer, key, timestamp, value): &Upda
     let dot = dot_of(number, &(peer, key, timestamp.get(), None));
     let held = value.map_or(Held::Removed, Held::Live);
     let item = Item { key: Key::new(&name).expect("valid"), version, dot, held };
-    node.answer(&Request::Update { from, item, stable_upto: 0, recency: RecencyHint::NONE, epoch: 0 })
-        .expect("answered");
+    node.answer(&Request::Update { from, item, stable_upto: 0, last_use: None, epoch: 0 }).expect("answered");
 }
 
 fn state(node: &Node) -> Vec<(Vec<u8>, Known)> {

@@ -168,11 +168,11 @@ proptest! {
 
 #[test]
 fn entry_takes_one_slot_and_one_rounded_up_block() {
-    // A 48-byte slot, and key + value + 8 bytes rounded up to 16, at least 32. A large block counts 16 more.
+    // A 56-byte slot, and key + value + 8 bytes rounded up to 16, at least 32. A large block counts 16 more.
     for (key, value, block) in
         [(1, 0, 32), (8, 16, 32), (8, 17, 48), (16, 104, 128), (16, 105, 144), (8, 16_376, 16_416)]
     {
-        assert_eq!(entry_bytes(key, value), 48 + block, "{key} and {value} bytes");
+        assert_eq!(entry_bytes(key, value), 56 + block, "{key} and {value} bytes");
     }
 }
 

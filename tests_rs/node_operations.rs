@@ -18,7 +18,6 @@ use distributed_consistent_cache::embedded::cluster::anti_entropy::AntiEntropy;
 use distributed_consistent_cache::embedded::node::Node;
 use distributed_consistent_cache::embedded::protocol::anti_entropy::{Delta, Listing, Older};
 use distributed_consistent_cache::embedded::protocol::item::{Held, Item, Items};
-use distributed_consistent_cache::embedded::protocol::recency::RecencyHint;
 use distributed_consistent_cache::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
 use distributed_consistent_cache::embedded::runtime::Unreached;
@@ -80,7 +79,6 @@ struct Accepted {
     version: Version,
     dot: Dot,
     stable_upto: u64,
-    recency: RecencyHint,
     epoch: u64,
     seen_by: NodeSet,
 }
@@ -336,7 +334,7 @@ impl<'a> Scenario<'a> {
         };
         let (to, before) = (self.nodes[at].peer(), self.nodes[at].stats());
         match self.ask(to, &Request::Write { write, force: how & 8 != 0 }) {
-            Some(Ok(Reply::Written(Written::Accepted { dot, stable_upto, recency, epoch, .. }))) => {
+            Some(Ok(Reply::Written(Written::Accepted { dot, stable_upto, epoch, .. }))) => {
                 assert_eq!(dot.incarnation, to.incarnation, "a coordinator gave a dot of another incarnation");
                 let named = (KeyPrint::of(name.bytes()), write.version);
                 let same = self.names.insert((name.hash().partition(self.partitions), dot), named);
@@ -345,8 +343,7 @@ impl<'a> Scenario<'a> {
                 let mut seen_by = NodeSet::new();
                 seen_by.insert(to.node);
                 let version = write.version;
-                let accepted =
-                    Accepted { coordinator: to, key, value, version, dot, stable_upto, recency, epoch, seen_by };
+                let accepted = Accepted { coordinator: to, key, value, version, dot, stable_upto, epoch, seen_by };
                 keep(&mut self.accepted, accepted);
             }
             Some(Ok(Reply::Written(Written::Contested(by)))) => {
@@ -369,14 +366,14 @@ impl<'a> Scenario<'a> {
         let Some(accepted) = self.accepted.remove(number) else { return };
         let to = self.nodes[at].peer();
         if to.node != accepted.coordinator.node {
-            let Accepted { coordinator: from, version, dot, stable_upto, recency, epoch, .. } = accepted;
+            let Accepted { coordinator: from, version, dot, stable_upto, epoch, .. } = accepted;
             let key = Key::new(&accepted.key).expect("valid");
             let held = match &accepted.value {
                 Some(value) => Held::Live(Value::new(value).expect("valid")),
                 None => Held::Removed,
             };
             let item = Item { key, version, dot, held };
-            let reply = self.ask(to, &Request::Update { from, item, stable_upto, recency, epoch });
+            let reply = self.ask(to, &Request::Update { from, item, stable_upto, last_use: None, epoch });
             let mut accepted = accepted;
             match reply {
                 Some(Ok(Reply::Seen { all_stable, newer, .. })) => {
@@ -491,14 +488,17 @@ impl<'a> Scenario<'a> {
         self.nodes[at].check();
     }
 
-    /// Sends one node's recency hints to another.
+    /// Sends one node's touches to another, and reissues the entries which that one lacks.
     fn share_use(&mut self) {
-        let (from, to) = (self.nodes[self.bytes.below(self.nodes.len())].peer(), self.a_node());
-        let partitions: Vec<PartitionId> = (0..self.partitions).collect();
-        if let Some(Ok(Reply::Digests { recency, .. })) =
-            self.ask(from, &Request::Digest { partitions: partitions.into() })
+        let from = self.nodes[self.bytes.below(self.nodes.len())].peer();
+        let to = self.a_node();
+        let Some(Ok(Reply::Touches { batch, .. })) = self.ask(from, &Request::TakeTouches) else { return };
+
+        if let Some(Ok(Reply::Evicted(evicted))) = self.ask(self.nodes[to].peer(), &Request::Touch { touches: &batch })
         {
-            self.ask(self.nodes[to].peer(), &Request::RecencyHints { recency: recency.into() });
+            for touch in evicted {
+                self.ask(from, &Request::Reissue { touch });
+            }
         }
     }
 

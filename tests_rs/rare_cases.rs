@@ -8,7 +8,6 @@ use distributed_consistent_cache::embedded::cluster::routes::Routes;
 use distributed_consistent_cache::embedded::cluster::view::{Member, State, View};
 use distributed_consistent_cache::embedded::node::Node;
 use distributed_consistent_cache::embedded::protocol::item::{Held, Item};
-use distributed_consistent_cache::embedded::protocol::recency::RecencyHint;
 use distributed_consistent_cache::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
 use distributed_consistent_cache::embedded::runtime::{Runtime, Unreached, Wait};
@@ -88,8 +87,7 @@ fn restarted_write_discards_the_acknowledgements_of_its_first_attempt() {
     let routes = Routes::new(&view);
     let mut put = Put::new(write, Quorum::All, &routes);
     let dot = Dot { incarnation: Incarnation::new(1, 0), counter: 1 };
-    let accepted =
-        Written::Accepted { dot, stable_upto: 0, before: Known::Nothing, recency: RecencyHint::NONE, epoch: 0 };
+    let accepted = Written::Accepted { dot, stable_upto: 0, before: Known::Nothing, touches_due: false, epoch: 0 };
     let seen = || Ok(Reply::Seen { before: Known::Nothing, all_stable: true, newer: None });
     let (first, _) = next(&mut put, &routes).expect("a write");
     put.reply(first, Ok(Reply::Written(accepted))).expect("no error");
@@ -210,7 +208,7 @@ fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
         let key = Key::new(name.as_bytes()).expect("valid");
         let version = Version::remove(Timestamp::new(counter).expect("valid"));
         let item = Item { key, version, dot: Dot { incarnation: peer.incarnation, counter }, held: Held::Removed };
-        let update = Request::Update { from: peer, item, stable_upto: 0, recency: RecencyHint::NONE, epoch: 0 };
+        let update = Request::Update { from: peer, item, stable_upto: 0, last_use: None, epoch: 0 };
         node.answer(&update).expect("answered");
     }
     let vector = Cow::Owned(VersionVector::new());

@@ -7,7 +7,6 @@ use distributed_consistent_cache::embedded::cluster::anti_entropy::AntiEntropy;
 use distributed_consistent_cache::embedded::node::Node;
 use distributed_consistent_cache::embedded::protocol::anti_entropy::{Begun, Brief, Compared, Delta};
 use distributed_consistent_cache::embedded::protocol::item::{Held, Item};
-use distributed_consistent_cache::embedded::protocol::recency::RecencyHint;
 use distributed_consistent_cache::embedded::protocol::version_vector::{Dot, VersionVector};
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
 use distributed_consistent_cache::model::ids::PartitionId;
@@ -45,7 +44,7 @@ fn write(node: &mut Node, write: Write<'_>) -> u64 {
 }
 
 fn update(node: &mut Node, from: Peer, item: Item<'_>, epoch: u64) -> Reply {
-    node.answer(&Request::Update { from, item, stable_upto: 0, recency: RecencyHint::NONE, epoch }).expect("answered")
+    node.answer(&Request::Update { from, item, stable_upto: 0, last_use: None, epoch }).expect("answered")
 }
 
 fn known(node: &mut Node, name: &str) -> Known {
@@ -450,7 +449,7 @@ fn duplicate_update_does_not_revive_a_stable_marker() {
     }
     // The write is stable, but its marker remains because an older marker is ahead of it.
     let next = put("next", b"value", 5).item(dot(second, 2));
-    let update_of = |item| Request::Update { from: second, item, stable_upto: 1, recency: RecencyHint::NONE, epoch: 0 };
+    let update_of = |item| Request::Update { from: second, item, stable_upto: 1, last_use: None, epoch: 0 };
     node.answer(&update_of(next)).expect("answered");
     assert!(matches!(known(&mut node, "own"), Known::Marker(_)) && matches!(known(&mut node, "key"), Known::Marker(_)));
     node.answer(&update_of(item)).expect("answered");

@@ -6,7 +6,6 @@ use std::borrow::Cow;
 use distributed_consistent_cache::embedded::node::Node;
 use distributed_consistent_cache::embedded::protocol::anti_entropy::{Begun, Delta};
 use distributed_consistent_cache::embedded::protocol::item::{Held, Item, Items};
-use distributed_consistent_cache::embedded::protocol::recency::RecencyHint;
 use distributed_consistent_cache::embedded::protocol::version_vector::{Dot, Incarnation};
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
 use distributed_consistent_cache::embedded::runtime::embedded::Embedded;
@@ -52,8 +51,7 @@ fn write(node: &mut Node, write: Write<'_>) -> Dot {
 }
 
 fn update(node: &mut Node, from: Peer, item: Item<'_>) -> Reply {
-    node.answer(&Request::Update { from, item, stable_upto: 0, recency: RecencyHint::NONE, epoch: 0 })
-        .expect("answered")
+    node.answer(&Request::Update { from, item, stable_upto: 0, last_use: None, epoch: 0 }).expect("answered")
 }
 
 fn known(node: &mut Node, name: &str) -> Known {
@@ -118,7 +116,7 @@ fn delayed_update_does_not_reach_a_restarted_node() {
     let hold = Request::Hold { partition: 0, peers: &[peer], maybe_stale: true, serves: true };
     runtime.carry(new, &hold, Wait::Blocking).expect("held");
     let item = put("key", b"value", 1).item(Dot { incarnation: peer.incarnation, counter: 1 });
-    let late = Request::Update { from: peer, item, stable_upto: 0, recency: RecencyHint::NONE, epoch: 0 };
+    let late = Request::Update { from: peer, item, stable_upto: 0, last_use: None, epoch: 0 };
     assert_eq!(runtime.carry(old, &late, Wait::Blocking).err(), Some(Unreached::Down));
     let read = runtime.read(new, key("key"), false, Wait::Blocking, &mut |_, _| {}).expect("alive");
     assert_eq!(read.known, Known::Nothing);
@@ -480,13 +478,7 @@ fn late_pull_reply_does_not_revive_a_value_that_was_overwritten_and_evicted() {
     let newer = put("key", b"new", 2).item(Dot { incarnation: answerer.incarnation, counter: old.counter + 1 });
     let upto = old.counter + 1;
     small
-        .answer(&Request::Update {
-            from: answerer,
-            item: newer,
-            stable_upto: upto,
-            recency: RecencyHint::NONE,
-            epoch: 0,
-        })
+        .answer(&Request::Update { from: answerer, item: newer, stable_upto: upto, last_use: None, epoch: 0 })
         .expect("seen");
     for number in 0..6 {
         write(&mut small, put(&format!("own {number}"), &[7; 4_000], 1));
@@ -530,14 +522,8 @@ fn write_is_not_stable_while_an_older_one_may_still_reach_a_peer() {
     let accepted = coordinator.answer(&Request::Write { write: other, force: false }).expect("room");
     let Reply::Written(Written::Accepted { dot, stable_upto, .. }) = accepted else { panic!("{accepted:?}") };
     assert_eq!(stable_upto, 0, "the third would evict the newest without a marker");
-    far.answer(&Request::Update {
-        from: first,
-        item: other.item(dot),
-        stable_upto,
-        recency: RecencyHint::NONE,
-        epoch: 0,
-    })
-    .expect("answered");
+    far.answer(&Request::Update { from: first, item: other.item(dot), stable_upto, last_use: None, epoch: 0 })
+        .expect("answered");
     for number in 0..1_000 {
         write(&mut far, put(&format!("filler {number}"), &[7; 100], 11 + number));
     }

@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use distributed_consistent_cache::embedded::cluster::anti_entropy::AntiEntropy;
 use distributed_consistent_cache::embedded::node::Node;
 use distributed_consistent_cache::embedded::protocol::item::{Held, Item};
-use distributed_consistent_cache::embedded::protocol::recency::RecencyHint;
 use distributed_consistent_cache::embedded::protocol::version_vector::Incarnation;
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
 use distributed_consistent_cache::embedded::runtime::Unreached;
@@ -35,7 +34,7 @@ fn dot_is_not_reused_after_a_partition_was_released() {
     let (first, write) = put(&mut nodes[0], b"a");
     let item = Item { key: write.key, version: write.version, dot: first, held: Held::Live(write.value.expect("put")) };
     nodes[1]
-        .answer(&Request::Update { from: peer_of(0), item, stable_upto: 0, recency: RecencyHint::NONE, epoch: 0 })
+        .answer(&Request::Update { from: peer_of(0), item, stable_upto: 0, last_use: None, epoch: 0 })
         .expect("seen");
     let (second, _) = put(&mut nodes[0], b"b");
     // Release the partition, as if other nodes had seen both writes.

@@ -5,6 +5,7 @@
 //!                     +------------------- shrink: fewer faults that still fail  <------------------+
 //! ```
 
+pub mod full_cache;
 pub mod oracle;
 #[cfg(feature = "fleet")]
 pub mod servers;

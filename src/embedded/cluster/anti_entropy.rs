@@ -2,7 +2,6 @@
 //! it yields the next request and consumes the reply.
 //! ```text
 //!   start --Digest-----> asker        its version vector fingerprint of each partition
-//!         --RecencyHints--> answerer    the asker's recently read keys, if any
 //!         --Compare--> answerer     16 bytes each way when the vectors are equal   --InSync--> asker, done
 //!         for each partition that differs, first one way, then the other:
 //!         --Begin----> puller       the pull's id and the version vector
@@ -20,7 +19,6 @@
 
 use crate::embedded::gossip::Topics;
 use crate::embedded::protocol::anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
-use crate::embedded::protocol::recency::RecencyHint;
 use crate::embedded::protocol::version_vector::VersionVector;
 use crate::embedded::protocol::{Peer, Reply, Request};
 use crate::embedded::runtime::Unreached;
@@ -44,7 +42,6 @@ pub struct AntiEntropy {
     puller: Peer,
     shared: Vec<PartitionId>,
     topics: Topics,
-    recency: Vec<(PartitionId, RecencyHint)>,
     stage: Stage,
     /// The membership epochs of the asker at its digest, and of the answerer at the comparison.
     epochs: (u64, u64),
@@ -59,7 +56,6 @@ pub struct AntiEntropy {
 #[derive(Debug)]
 enum Stage {
     Digest,
-    RecencyHints,
     Compare,
     InSync,
     Begin(PartitionId),
@@ -111,7 +107,6 @@ impl AntiEntropy {
             puller: asker,
             shared: shared.to_vec(),
             topics: Topics::default(),
-            recency: Vec::new(),
             stage: Stage::Digest,
             epochs: (0, 0),
             audits: false,
@@ -150,7 +145,6 @@ impl AntiEntropy {
         let other = if self.puller == self.asker { self.answerer } else { self.asker };
         Some(match &self.stage {
             Stage::Digest => (self.asker, Request::Digest { partitions: Cow::Borrowed(&self.shared) }),
-            Stage::RecencyHints => (self.answerer, Request::RecencyHints { recency: Cow::Borrowed(&self.recency) }),
             Stage::Compare => {
                 self.moved.bytes += 32;
                 let (from, epoch) = (self.asker, self.epochs.0);
@@ -209,14 +203,11 @@ impl AntiEntropy {
     pub fn reply(&mut self, reply: Result<Reply, Unreached>) {
         let stage = std::mem::replace(&mut self.stage, Stage::Done);
         self.stage = match (stage, reply) {
-            (Stage::Digest, Ok(Reply::Digests { vectors, recency, epoch })) => {
+            (Stage::Digest, Ok(Reply::Digests { vectors, epoch })) => {
                 self.epochs.0 = epoch;
                 self.topics = Topics::new(&self.shared, vectors);
-                self.moved.bytes += (recency.len() * (2 + 8 * RecencyHint::MAX)) as u64;
-                self.recency = recency;
-                if self.recency.is_empty() { Stage::Compare } else { Stage::RecencyHints }
+                Stage::Compare
             }
-            (Stage::RecencyHints, Ok(_)) => Stage::Compare,
             (Stage::Compare, Ok(Reply::Compared { prints, epoch })) => {
                 self.epochs.1 = epoch;
                 match prints {

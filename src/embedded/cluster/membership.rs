@@ -12,12 +12,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
-use super::scan::STEP;
+use super::scan::paced;
 use super::view::{Member, State, View};
 use super::{Cluster, Now};
 use crate::embedded::node::partition_bytes;
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::{Peer, Request};
 use crate::embedded::runtime::{Runtime, Wait};
 use crate::model::atomic::UpdateIf;
@@ -51,6 +51,8 @@ impl<R: Runtime> Cluster<R> {
             return Ok(());
         }
         let id = member.peer.node;
+        // The caller's reads count, whichever node answered them.
+        self.flush_touches_of(member.peer, UseTime::MAX, &mut || true);
         if state == State::Failed {
             self.stop(id);
         }
@@ -79,8 +81,9 @@ impl<R: Runtime> Cluster<R> {
     pub fn recover_node_while(&self, node: usize, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error> {
         let _pulling = Pulling::begin(&self.pulling);
         let mut moved = SyncReport::default();
+        let missed_since = self.missed_touches_since(node);
         if self.readmit_node(node)? {
-            moved = self.pull_missing(&mut paced(go_on));
+            moved = self.pull_missing(missed_since, &mut paced(go_on));
             log::info!("node {node} recovered and pulled {} items", moved.items);
             self.events().tell(|| What::NodeRecovered { node: node as NodeId, items: moved.items });
         }
@@ -124,7 +127,7 @@ impl<R: Runtime> Cluster<R> {
     pub fn add_node_while(&self, bytes_max: Option<u64>, go_on: ShouldContinue<'_>) -> Result<NodeId, Error> {
         let _pulling = Pulling::begin(&self.pulling);
         let id = self.admit_node(bytes_max)?;
-        let moved = self.pull_missing(&mut paced(go_on));
+        let moved = self.pull_missing(UseTime::MAX, &mut paced(go_on));
         log::info!("node {id} joined and pulled {} items", moved.items);
         self.events().tell(|| What::NodeJoined { node: id, items: moved.items });
         Ok(id)
@@ -170,7 +173,7 @@ impl<R: Runtime> Cluster<R> {
         self.retire_node(node)?;
         let mut go_on = paced(go_on);
         for _ in 0..HANDOVER_ROUNDS_MAX {
-            self.pull_missing(&mut go_on);
+            self.pull_missing(UseTime::MAX, &mut go_on);
             if self.has_handed_over(node) {
                 break;
             }
@@ -252,6 +255,7 @@ impl<R: Runtime> Cluster<R> {
         let _changes = self.changes.lock();
         self.check_open()?;
         self.publish(self.view().with_cuts(|cuts| cuts.fill(NodeSet::new())));
+        self.repeat_touches();
         Ok(())
     }
 
@@ -376,8 +380,11 @@ impl<R: Runtime> Cluster<R> {
 
     /// Runs anti-entropy with all partners for each node that has an unsynced partition, or shares one with a former
     /// owner. A change of one node can reassign the partitions of others too.
-    fn pull_missing(&self, go_on: ShouldContinue<'_>) -> SyncReport {
+    /// Pulls evict by last use, so it first sends the reads that are unreported or later than `reads_since`.
+    fn pull_missing(&self, reads_since: UseTime, go_on: ShouldContinue<'_>) -> SyncReport {
         self.mind_outgrown();
+        self.flush_touches(reads_since, go_on);
+
         let view = self.view();
         let mut moved = SyncReport::default();
         let missing = |view: &View| view.live().iter().filter(|&node| self.has_missing(view, node)).collect::<Vec<_>>();
@@ -409,18 +416,6 @@ impl<R: Runtime> Cluster<R> {
             .runtime
             .visit(view.peer(node), Wait::Blocking, &mut |node| is_unsynced = node.unsynced().next().is_some());
         is_unsynced
-    }
-}
-
-/// Rate-limits calls of `go_on`, which may need the GIL.
-fn paced<'a>(go_on: ShouldContinue<'a>) -> impl FnMut() -> bool + Send + 'a {
-    let (mut asked, mut goes_on) = (Instant::now(), true);
-    move || {
-        if goes_on && asked.elapsed() >= STEP {
-            goes_on = go_on();
-            asked = Instant::now();
-        }
-        goes_on
     }
 }
 

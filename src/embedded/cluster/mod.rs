@@ -39,6 +39,7 @@ pub mod scan;
 pub mod stamps;
 pub mod statistics;
 mod store;
+mod touches;
 pub mod view;
 mod writing;
 

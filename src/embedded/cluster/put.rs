@@ -14,8 +14,8 @@
 //! Invariant: on success, as many owners as the quorum requires have the write or a newer version.
 
 use super::routes::Routes;
-use crate::embedded::protocol::item::Items;
-use crate::embedded::protocol::recency::RecencyHint;
+use crate::embedded::protocol::item::{Held, Items};
+use crate::embedded::protocol::recency::{Reissued, UseTime};
 use crate::embedded::protocol::version_vector::{Dot, Incarnation};
 use crate::embedded::protocol::{Peer, Reply, Request, Written};
 use crate::embedded::runtime::Unreached;
@@ -59,7 +59,10 @@ pub struct Put<'a> {
     coordinator: Peer,
     dot: Dot,
     stable_upto: u64,
-    recency: RecencyHint,
+    /// The last use of a reissued entry.
+    last_use: Option<UseTime>,
+    /// The coordinator, if it asked for its touches to be sent.
+    pub(super) touches_due: Option<NodeId>,
     /// The coordinator's membership epoch.
     accepted_in: u64,
     seen_by: NodeSet,
@@ -107,7 +110,8 @@ impl<'a> Put<'a> {
             coordinator: nowhere,
             dot: Dot { incarnation: Incarnation(0), counter: 0 },
             stable_upto: 0,
-            recency: RecencyHint::NONE,
+            last_use: None,
+            touches_due: None,
             accepted_in: 0,
             seen_by: NodeSet::new(),
             newer: None,
@@ -115,6 +119,18 @@ impl<'a> Put<'a> {
             silent: false,
             outcome: Outcome { newest: false, was_live: false, was_numbered: false, reached: 0 },
         }
+    }
+
+    /// Starts the replication of an entry that `holder` has reissued.
+    pub(super) fn of_reissued(holder: Peer, reissued: &'a Reissued, routes: &Routes) -> Option<Self> {
+        let (item, last_use) = reissued.entry.with_last_uses().next()?;
+        let Held::Live(value) = item.held else { return None };
+
+        let mut put = Self::new(Write::new(item.key, item.version, Some(value)), Quorum::All, routes).as_copy();
+        put.last_use = Some(last_use);
+        put.accepted_in = reissued.epoch;
+        put.spread(holder, item.dot, reissued.stable_upto);
+        Some(put)
     }
 
     /// Routes the write through a node. That node coordinates if it is an authoritative owner. Otherwise only the nodes
@@ -317,10 +333,10 @@ impl<'a> Put<'a> {
     #[inline(always)]
     fn written(&mut self, from: Peer, written: Written) {
         match written {
-            Written::Accepted { dot, stable_upto, before, recency, epoch } => {
+            Written::Accepted { dot, stable_upto, before, touches_due, epoch } => {
                 self.accepted_in = epoch;
                 self.learn(before);
-                self.recency = recency;
+                self.touches_due = touches_due.then_some(from.node);
                 self.spread(from, dot, stable_upto);
             }
             // It may not have reached the other owners yet, so replicate it again under the same dot.
@@ -365,7 +381,7 @@ impl<'a> Put<'a> {
                                 from: self.coordinator,
                                 item,
                                 stable_upto: self.stable_upto,
-                                recency: self.recency,
+                                last_use: self.last_use,
                                 epoch: self.accepted_in,
                             },
                         );

@@ -74,7 +74,7 @@ impl<R: Runtime> Target for IntoNodes<'_, R> {
                 each(Fate::TooLarge);
                 continue;
             }
-            // Write to all reachable replicas, whatever the write quorum: repair would not evict to make room.
+            // Write to all reachable replicas, whatever the write quorum.
             let lifetime = write.version.lifetime;
             each(match self.cluster.write_copy(write, Quorum::All) {
                 Ok(outcome) if outcome.newest && self.cluster.is_expired(lifetime) => Fate::Expired,

@@ -14,8 +14,10 @@ use rayon::prelude::*;
 
 use super::Cluster;
 use super::anti_entropy::AntiEntropy;
+use super::scan::paced;
 use super::view::View;
 use crate::embedded::gossip::{self, Need};
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::{Peer, Reply, Request};
 use crate::embedded::runtime::{Runtime, Unreached, Wait};
 use crate::model::ids::{NodeId, PartitionId};
@@ -36,6 +38,7 @@ impl<R: Runtime> Cluster<R> {
     pub fn gossip(&self) -> SyncReport {
         self.train_if_due();
         let started = Instant::now();
+        self.flush_touches(UseTime::MAX, &mut || true);
         let mut report = self.round();
         report.converged = self.is_converged();
         report.seconds = started.elapsed().as_secs_f64();
@@ -48,6 +51,11 @@ impl<R: Runtime> Cluster<R> {
         let view = self.view();
         let round = self.next_round();
         let mut report = SyncReport { rounds: 1, ..SyncReport::default() };
+
+        // Writes send most touches. These reach the replicas of a cache that is only read.
+        if let Some(node) = view.live().iter().nth(round as usize % view.live().len().max(1)) {
+            self.send_touch_batch(node);
+        }
         for node in view.live().iter() {
             self.reclaim(view.peer(node));
             for (partner, shared) in self.partners_of(&view, node, round) {
@@ -103,6 +111,8 @@ impl<R: Runtime> Cluster<R> {
     pub fn sync_while(&self, go_on: ShouldContinue<'_>) -> SyncReport {
         self.train_if_due();
         let started = Instant::now();
+        self.flush_touches(UseTime::MAX, &mut paced(go_on));
+
         let (mut report, mut idle_rounds) = (SyncReport::default(), 0);
         loop {
             let moved = self.sync_round(go_on);

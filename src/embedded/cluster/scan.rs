@@ -276,3 +276,15 @@ impl<R: Runtime> Cluster<R> {
         run(&self.view()).0
     }
 }
+
+/// Rate-limits calls of `go_on`, which may need the GIL.
+pub(super) fn paced<'a>(go_on: ShouldContinue<'a>) -> impl FnMut() -> bool + Send + 'a {
+    let (mut asked, mut goes_on) = (Instant::now(), true);
+    move || {
+        if goes_on && asked.elapsed() >= STEP {
+            goes_on = go_on();
+            asked = Instant::now();
+        }
+        goes_on
+    }
+}

@@ -180,6 +180,14 @@ impl<R: Runtime> Cluster<R> {
             // Borrow the request in place: copying it would stall until the stores of all its fields complete.
             let step = writing.put.next(&self.routes);
             let Step::Send(to, request) = &step else {
+                if let Some(node) = writing.put.touches_due {
+                    // A batch of touches waits for other nodes.
+                    if wait == Wait::Never {
+                        return Ok(Progress::Busy);
+                    }
+                    writing.put.touches_due = None;
+                    self.send_touch_batch(node);
+                }
                 match self.end(writing)? {
                     Some(outcome) => return Ok(Progress::Done(outcome)),
                     None if wait == Wait::Never => return Ok(Progress::Busy),

@@ -11,20 +11,21 @@
 //! writes with a timestamp older than a version that the coordinator has dropped but another replica still has.
 //!
 //! A replica with the newer version re-dots it (gives it a new dot) when it receives the older one. In three cases it
-//! never receives the older one, and each triggers an audit of the partition with all its holders: a pull marked the
-//! older write as seen without delivering it; the set of holders changed; or the node accepted a write at or below the
-//! lost watermark, from a client or a peer. No other write triggers one. An audit is valid only when both version
-//! vectors are equal, because then neither node still accepts a write that the other has seen. It needs no third node.
+//! never receives the older one. Two trigger an audit of the partition with all its holders: a pull marked the older
+//! write as seen without delivering it; or the node accepted a write at or below the lost watermark, from a client or a
+//! peer. The third, a new holder, triggers an audit with that holder. An audit is valid only when both version vectors
+//! are equal, because then neither node still accepts a write that the other has seen. It needs no third node.
 //!
 //! Invariant: nothing is sent unless an audit is due. Writes and evictions trigger none as long as no marker is lost.
 
 use super::Node;
 use super::slot::At;
+use super::tally::number_of;
 use crate::embedded::protocol::anti_entropy::{Brief, Compared, KeyName, Listing, Older};
 use crate::embedded::protocol::version_vector::VersionVector;
-use crate::model::hash::{KeyHash, digest, point};
+use crate::model::hash::{KeyHash, digest};
 use crate::model::ids::{NodeId, PartitionId};
-use crate::model::version::Version;
+use crate::model::node_set::NodeSet;
 
 /// The number of keys hashed for one message, exceeded by at most one partition: a few milliseconds of work.
 const KEYS_MAX: usize = 8192;
@@ -32,13 +33,6 @@ const KEYS_MAX: usize = 8192;
 /// Identifies a key by 128 bits, so that keys with the same 64-bit hash stay distinct.
 fn name(key: &[u8]) -> KeyName {
     KeyName(KeyHash::of(key), digest(key))
-}
-
-/// A fingerprint of a key and its version.
-fn print(key: KeyName, version: Version) -> u64 {
-    let lifetime = version.lifetime;
-    let kept = [lifetime.shortened(), lifetime.expires_at_ms()];
-    point(&[5, key.0.0, key.1, version.timestamp.get(), version.digest, kept[0], kept[1]])
 }
 
 impl Node {
@@ -143,15 +137,20 @@ impl Node {
 
     /// Schedules an audit of this partition with all its other holders.
     pub(super) fn fall_due(&mut self, place: usize) {
+        self.schedule_audit(place, self.held[place].1.peers());
+    }
+
+    /// Schedules an audit of this partition with these peers.
+    pub(super) fn schedule_audit(&mut self, place: usize, peers: NodeSet) {
         self.audit_reasons += 1;
-        self.held[place].1.fall_due(self.audit_reasons);
+        self.held[place].1.schedule_audit(peers, self.audit_reasons);
         self.account(place);
     }
 
-    /// The fingerprints of the version vector and of the contents.
+    /// The fingerprints of the version vector and of the contents. A dot names one version of one key, so no key is hashed.
     fn prints(&self, place: usize) -> (u64, u64) {
         let partition = &self.held[place].1;
-        let of = |&at: &At| print(name(self.memory.key(at)), self.memory.version(at));
+        let of = |&at: &At| number_of(partition.lengthen(self.memory.dot(at)));
         (partition.vector.fingerprint(), partition.table.iter().map(of).fold(0, u64::wrapping_add))
     }
 

@@ -136,7 +136,7 @@ impl Memory {
         let Store { heap, reserved, .. } = store;
         heap.slide(pool, |owner, bytes| match owner {
             NONE => *reserved = reserved.map(|_| (bytes, false)),
-            at => pages[at as usize / PAGE].slots[at as usize % PAGE].payload_mut().moved_to(bytes),
+            at => pages[at as usize / PAGE][at as usize % PAGE].payload_mut().moved_to(bytes),
         });
     }
 

@@ -35,7 +35,7 @@ impl Node {
         }
         partition.set_serves(serves);
         self.holders -= partition.peers().len();
-        let is_due = partition.set_peers(peers.iter().map(|peer| peer.node).collect());
+        let to_audit = partition.set_peers(peers.iter().map(|peer| peer.node).collect());
         self.holders += partition.peers().len();
         if peers.is_empty() {
             // No other node has the writes from when this incarnation last held the partition.
@@ -44,10 +44,7 @@ impl Node {
             partition.conclude_stability_round(|incarnation| is_over(incarnations, incarnation));
         }
         self.tidy_names(place);
-        if is_due {
-            self.fall_due(place);
-        }
-        self.account(place);
+        self.schedule_audit(place, to_audit);
         self.weigh_anew();
         self.keep_bound();
     }

@@ -6,12 +6,11 @@
 //! Invariant: every write goes through `install`, which allocates all the memory that it needs before any change.
 
 use super::payload::{Parts, Payload};
-use super::room::Room;
-use super::slot::{At, Entry, State};
+use super::room::Admission;
+use super::slot::{At, Entry, SLOT_BYTES, State};
 use super::{Node, entry_bytes};
 use crate::embedded::protocol::Written;
 use crate::embedded::protocol::item::{Held, Item};
-use crate::embedded::protocol::recency::RecencyHint;
 use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
 use crate::model::error::{Error, Need};
 use crate::model::hybrid_clock::was_of_clock;
@@ -77,12 +76,11 @@ impl Node {
         let dot = next_dot(incarnation, &partition.vector, &self.retired, partition_id);
         partition.vector.see(dot);
         let stable_upto = partition.stable_upto(incarnation);
-        let recency = std::mem::replace(&mut partition.recency, RecencyHint::NONE);
-        if !self.install(place, at, item.key, item.version, dot, held, (Room::ByEvicting, true)) {
-            self.mark(place, Item { dot, ..item }, Room::ByEvicting);
+        if !self.install(place, at, item.key, item.version, dot, held, (Admission::Write, true)) {
+            self.mark(place, Item { dot, ..item }, Admission::Write);
         }
         self.keep_bound();
-        Ok(Written::Accepted { dot, stable_upto, before, recency, epoch: self.epoch })
+        Ok(Written::Accepted { dot, stable_upto, before, touches_due: self.are_touches_due(), epoch: self.epoch })
     }
 
     /// The only function that creates entries and markers. `at` is the key's slot, if it holds an older version.
@@ -96,16 +94,21 @@ impl Node {
         version: Version,
         dot: Dot,
         held: Held<'_>,
-        (room, is_reserved): (Room, bool),
+        (admission, is_reserved): (Admission, bool),
     ) -> bool {
         let (partition_id, partition) = &mut self.held[place];
-        let (partition_id, is_stable) = (*partition_id, partition.is_stable(dot));
+        let partition_id = *partition_id;
         let (name, dot) = (dot, partition.shorten(dot));
         let lifetime_bytes = if version.lifetime.is_none() { 0 } else { LIFETIME_BYTES };
         let value_bytes = if let Held::Live(value) = held { value.bytes().len() } else { 0 };
         let bytes = Payload::bytes_for(key.bytes().len() + lifetime_bytes + value_bytes);
         let expires = version.lifetime.expires() && matches!(held, Held::Live(_));
-        let entry = Entry { key, version, dot, held };
+        let last_use = match admission {
+            Admission::Write => None,
+            // The older version may have been read here since.
+            Admission::Repair(time) => Some(at.map_or(time, |at| time.max(self.memory.last_use(at)))),
+        };
+        let entry = Entry { key, version, dot, held, last_use };
         self.account(place);
         let has_memory = is_reserved || self.reserve(place, at, key, version, held);
         if let Some(at) = at {
@@ -124,24 +127,15 @@ impl Node {
         if !self.memory.has_reserved() && !self.reserve(place, None, key, version, held) {
             return false;
         }
-        let fits = match room {
-            Room::ByEvicting => self.make_room(place, bytes, expires),
-            // A marker may use part of the reserve, but not all of it.
-            Room::Free if !matches!(held, Held::Live(_)) => {
-                self.fits_below(self.bytes_max.midpoint(self.bytes_soft()), place, bytes, expires)
-            }
-            // Leave free space for the markers of entries that do not fit. A stable entry will need no marker.
-            Room::Free => loop {
-                let kept = if is_stable { 0 } else { self.marker_bytes_max() - self.memory.marker_bytes() };
-                let fits = self.fits_below(self.bytes_for_entries(), place, bytes + kept, expires);
-                if fits || !self.reclaim_first() {
-                    break fits;
-                }
-            },
+        let fits = match (last_use, held) {
+            (None, _) => self.make_room(place, bytes, expires),
+            (Some(last_use), Held::Live(_)) => self.make_room_for_repair(place, bytes, expires, last_use),
+            (Some(_), _) => self.make_room_for_marker(place, bytes),
         };
-        let is_in = fits && self.memory.insert(&mut self.held[place].1.table, partition_id, entry, room == Room::Free);
+        let is_in = fits && self.memory.insert(&mut self.held[place].1.table, partition_id, entry);
         self.memory.unreserve();
         if is_in {
+            self.touches.inserted_bytes = self.touches.inserted_bytes.saturating_add(SLOT_BYTES + bytes);
             self.tally_come(place, name, held);
             debug_assert!(self.memory.bytes_used() <= self.bytes_max, "the node exceeds its capacity");
             self.trim_markers();

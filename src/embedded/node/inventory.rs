@@ -205,7 +205,7 @@ impl Node {
             value_bytes: if is_live { slot.kept_bytes() - slot.lifetime_bytes() } else { 0 },
             bytes: self.memory.bytes_of(at),
             used_since: (is_live && used_since <= USED_SINCE_MAX).then_some(used_since),
-            last_use_ms: is_live.then(|| self.memory.last_use_ms(at)).filter(|&time_ms| time_ms > 0),
+            last_use_ms: is_live.then(|| self.memory.last_use(at).to_ms()).filter(|&time_ms| time_ms > 0),
         }
     }
 

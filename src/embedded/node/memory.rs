@@ -1,6 +1,6 @@
 //! A node's storage: a bounded LRU of entries and markers. The caller decides which ones to evict.
 //! ```text
-//!            hash of the key                         slots: 48 bytes each, in pages, without holes
+//!            hash of the key                         slots: 56 bytes each, in pages, without holes
 //!                  |                                 +-----+-----+-----+-----+
 //!   partition ->  table ---- slot index ---------->  |     |     |     |     |
 //!                                                    +--|--+-----+-----+-----+
@@ -15,11 +15,11 @@
 //! The LRU order is exact: every use moves its entry, with no sampling and no second chance.
 
 use super::expiry::Expiry;
-use super::last_use::Uses;
 use super::payload::Payload;
-use super::slot::{self, At, Entry, NONE, SLOT_BYTES, ShortDot, Slot, State};
+use super::slot::{self, At, Entry, NONE, SLOT_BYTES, ShortDot, Slot, State, UseKind};
 use super::store::{PAGE, Slots, Store, Table};
 use crate::embedded::protocol::item::Held;
+use crate::embedded::protocol::recency::UseTime;
 use crate::model::hash::KeyHash;
 use crate::model::ids::PartitionId;
 use crate::model::key::Key;
@@ -28,14 +28,7 @@ use crate::model::version::Version;
 /// The list of pages grows by `1 / PAGES_GROWTH` of its length.
 const PAGES_GROWTH: usize = 8;
 /// The bytes of a page: its slots, their allocation overhead, and its share of the list of pages.
-pub(super) const PAGE_BYTES: usize = PAGE * SLOT_BYTES + 16 + size_of::<Page>() + size_of::<Page>() / PAGES_GROWTH;
-
-/// Slots, and when each was last used.
-pub(super) struct Page {
-    pub(super) slots: Slots,
-    pub(super) uses: Uses,
-}
-const _: () = assert!(size_of::<Page>() == 16);
+pub(super) const PAGE_BYTES: usize = PAGE * SLOT_BYTES + 16 + size_of::<Slots>() + size_of::<Slots>() / PAGES_GROWTH;
 
 /// A doubly linked list through the slots.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +44,7 @@ impl List {
 
 /// The slots, the LRU lists and the byte accounting.
 pub(super) struct Memory {
-    pub(super) pages: Vec<Page>,
+    pub(super) pages: Vec<Slots>,
     pub(super) store: Store,
     pub(super) len: u32,
     pub(super) lists: [List; 3],
@@ -64,6 +57,8 @@ pub(super) struct Memory {
     pub(super) marker_bytes: usize,
     /// The latest time passed to `tell_time`, in milliseconds since 1970; 0 before the first call.
     pub(super) now_ms: u64,
+    /// No entry was used after this time.
+    pub(super) use_clock: UseTime,
 }
 
 impl Memory {
@@ -79,14 +74,16 @@ impl Memory {
             live_bytes: [0; 2],
             marker_bytes: 0,
             now_ms: 0,
+            use_clock: UseTime::MIN,
         }
     }
 
     /// Advances the time. An earlier time is ignored.
     #[inline]
-    pub(super) const fn tell_time(&mut self, now_ms: u64) {
+    pub(super) fn tell_time(&mut self, now_ms: u64) {
         if now_ms > self.now_ms {
             self.now_ms = now_ms;
+            self.use_clock = self.use_clock.max(UseTime::from_ms(now_ms));
         }
     }
 
@@ -155,8 +152,8 @@ impl Memory {
         self.expiry.ended(now_ms)
     }
 
-    /// Inserts a new key at the front of its list, or at the LRU end if `cold`. Its memory must be reserved.
-    pub(super) fn insert(&mut self, table: &mut Table, partition: PartitionId, entry: Entry<'_>, cold: bool) -> bool {
+    /// Inserts a new key at the front of its list. A repaired marker goes to the end. Its memory must be reserved.
+    pub(super) fn insert(&mut self, table: &mut Table, partition: PartitionId, entry: Entry<'_>) -> bool {
         let at = self.len;
         if (at as usize == self.pages.len() * PAGE && !self.add_page()) || !self.make_room_in(table) {
             return false;
@@ -174,8 +171,8 @@ impl Memory {
         let state = slot.state();
         self.account_payload(0, slot.payload_bytes());
         *self.slot_mut(at) = slot;
-        self.note_use(at, self.now_ms);
-        self.link(at, state, cold);
+        self.note_write(at, &entry);
+        self.link(at, state, state != State::Live && entry.last_use.is_some());
         self.enter(table, entry.key.hash(), at);
         true
     }
@@ -186,7 +183,7 @@ impl Memory {
             return false;
         }
         let Some(slots) = self.store.take_page() else { return false };
-        self.pages.push(Page { slots, uses: Uses::since(self.now_ms) });
+        self.pages.push(slots);
         self.bytes_used += PAGE_BYTES;
         true
     }
@@ -207,7 +204,7 @@ impl Memory {
         self.pages.len()
     }
 
-    pub(super) fn store_and_pages(&mut self) -> (&mut Store, &mut [Page]) {
+    pub(super) fn store_and_pages(&mut self) -> (&mut Store, &mut [Slots]) {
         (&mut self.store, &mut self.pages)
     }
 
@@ -221,7 +218,7 @@ impl Memory {
         slot.rewrite(&entry);
         let (after, state) = (slot.payload_bytes(), slot.state());
         self.account_payload(before, after);
-        self.note_use(at, self.now_ms);
+        self.note_write(at, &entry);
         self.link(at, state, false);
     }
 
@@ -239,7 +236,6 @@ impl Memory {
     pub(super) fn close_gap<'t>(&mut self, at: At, table_of: impl FnOnce(PartitionId) -> &'t mut Table) {
         let last = self.len - 1;
         if at != last {
-            let last_use_ms = self.last_use_ms(last);
             let moved = std::mem::replace(self.slot_mut(last), Slot::VACANT);
             let hash = KeyHash::of(moved.key());
             let (partition, state, expires_at_ms) = (moved.partition(), moved.state(), moved.expires_at_ms());
@@ -248,27 +244,19 @@ impl Memory {
                 self.set_owner(bytes, at);
             }
             *self.slot_mut(at) = moved;
-            self.note_use(at, last_use_ms);
             if let Some(expires_at_ms) = expires_at_ms {
                 self.expiry.remove(expires_at_ms, last);
                 self.expiry.insert(expires_at_ms, at);
             }
             Self::renumber(table_of(partition), hash, last, at);
-            match newer {
-                NONE => self.lists[state as usize].newest = at,
-                newer => self.slot_mut(newer).older = at,
-            }
-            match older {
-                NONE => self.lists[state as usize].oldest = at,
-                older => self.slot_mut(older).newer = at,
-            }
+            self.attach(at, state, newer, older);
         } else {
             *self.slot_mut(last) = Slot::VACANT;
         }
         self.len = last;
         if self.len as usize + PAGE <= self.pages.len() * PAGE {
             if let Some(page) = self.pages.pop() {
-                self.store.keep_page(page.slots);
+                self.store.keep_page(page);
             }
             self.bytes_used -= PAGE_BYTES;
         }
@@ -316,12 +304,12 @@ impl Memory {
 
     #[inline]
     pub(super) fn slot(&self, at: At) -> &Slot {
-        &self.pages[at as usize / PAGE].slots[at as usize % PAGE]
+        &self.pages[at as usize / PAGE][at as usize % PAGE]
     }
 
     #[inline]
     pub(super) fn slot_mut(&mut self, at: At) -> &mut Slot {
-        &mut self.pages[at as usize / PAGE].slots[at as usize % PAGE]
+        &mut self.pages[at as usize / PAGE][at as usize % PAGE]
     }
 
     /// Panics unless lists, slots, tables and byte counts are consistent. `tables` yields each partition's table;
@@ -338,6 +326,9 @@ impl Memory {
                 bytes += slot.payload_bytes();
                 marker_bytes += if state == State::Live { 0 } else { self.bytes_of(at) };
                 if state == State::Live {
+                    let next_use = if newer == NONE { self.use_clock } else { self.last_use(newer) };
+                    assert!(slot.last_use() <= next_use, "the LRU list is not sorted by last use");
+                    assert!(!slot.has_use_kind(UseKind::Unsorted), "an entry was not merged");
                     live_bytes[0] += slot.key().len();
                     live_bytes[1] += slot.kept_bytes();
                 }

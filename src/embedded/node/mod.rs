@@ -17,8 +17,8 @@ mod expiry;
 mod holders;
 mod install;
 pub mod inventory;
-mod last_use;
 mod memory;
+mod merge;
 mod order;
 mod partition;
 mod payload;
@@ -30,10 +30,12 @@ mod slot;
 mod store;
 mod table;
 mod tally;
+mod touches;
 mod unsettled;
 
 use std::sync::Arc;
 
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::Incarnation;
 use crate::embedded::protocol::{Peer, Reply, Request};
 use crate::model::dictionary::Dictionary;
@@ -47,7 +49,9 @@ use crate::telemetry::stats::NodeStats;
 use crate::values::lent::BorrowedValue;
 use memory::Memory;
 use partition::Partition;
+use room::Admission;
 use slot::{At, State};
+use touches::TouchProgress;
 
 pub use partition::partition_bytes;
 pub use room::{entry_bytes, entry_bytes_max};
@@ -91,6 +95,7 @@ pub struct Node {
     dictionaries: Vec<Dictionary>,
     /// The log of why keys were dropped. It is outside this node's memory budget.
     forgotten: Option<Arc<RemovalLog>>,
+    touches: TouchProgress,
     stats: NodeStats,
 }
 
@@ -120,6 +125,7 @@ impl Node {
             lent_kib: 0,
             dictionaries: Vec::new(),
             forgotten: None,
+            touches: TouchProgress::default(),
             stats: NodeStats::default(),
         };
         // This marks the node's own earlier incarnations as ended.
@@ -150,8 +156,20 @@ impl Node {
 
     /// Advances the node's time before a request, in milliseconds since 1970. An earlier time is ignored.
     #[inline]
-    pub const fn tell_time(&mut self, now_ms: u64) {
+    pub fn tell_time(&mut self, now_ms: u64) {
         self.memory.tell_time(now_ms);
+    }
+
+    /// Makes the node's next uses later than `time`, the [`Node::use_clock`] of another node.
+    #[inline]
+    pub fn advance_use_clock(&mut self, time: UseTime) {
+        self.memory.use_clock = self.memory.use_clock.max(time);
+    }
+
+    /// The time of the latest use that this node knows of.
+    #[inline]
+    pub const fn use_clock(&self) -> UseTime {
+        self.memory.use_clock
     }
 
     /// The latest time passed to [`Node::tell_time`]; 0 before the first call.
@@ -176,9 +194,9 @@ impl Node {
     fn do_and_say(&mut self, request: &Request<'_>) -> Result<Reply, Error> {
         Ok(match request {
             Request::Write { write, force } => Reply::Written(self.write(write, *force)?),
-            Request::Update { from, item, stable_upto, recency, epoch } => {
-                self.promote(self.partition_of(item.key), recency);
-                self.update((*from, *epoch), *item, *stable_upto)
+            Request::Update { from, item, stable_upto, last_use, epoch } => {
+                let admission = last_use.map_or(Admission::Write, Admission::Repair);
+                self.update((*from, *epoch), *item, *stable_upto, admission)
             }
             Request::CommitNotice { partition, dot, seen_by } => {
                 self.note_commit(*partition, *dot, *seen_by);
@@ -188,15 +206,14 @@ impl Node {
                 let prints = self.compare((*from, *epoch), partitions, *fingerprint);
                 Reply::Compared { prints, epoch: self.epoch }
             }
-            Request::Digest { partitions } => {
-                let vectors = self.look(partitions);
-                let recency = self.recency(partitions);
-                Reply::Digests { vectors, recency, epoch: self.epoch }
-            }
-            Request::RecencyHints { recency } => {
-                recency.iter().for_each(|(partition, recency)| self.promote(*partition, recency));
+            Request::Digest { partitions } => Reply::Digests { vectors: self.look(partitions), epoch: self.epoch },
+            Request::TakeTouches => Reply::Touches { batch: self.take_touches(), has_more: self.has_more_touches() },
+            Request::RestartTouches { since } => {
+                self.restart_touches(*since);
                 Reply::Done
             }
+            Request::Touch { touches } => Reply::Evicted(self.apply_touches(touches)),
+            Request::Reissue { touch } => Reply::Reissued(self.reissue(touch)),
             Request::InSync { with, partitions, prints, epoch } => {
                 self.in_sync((*with, *epoch), partitions, prints);
                 Reply::Done
@@ -246,13 +263,13 @@ impl Node {
     #[inline(always)]
     pub fn get(&mut self, key: Key<'_>, promote: bool, visit: Visit<'_>) -> Read {
         let place = self.places[usize::from(self.partition_of(key))];
-        let Some((_, partition)) = self.held.get_mut(usize::from(place)) else {
+        let Some((_, partition)) = self.held.get(usize::from(place)) else {
             return Read { known: Known::Nothing, synced: false };
         };
         let synced = partition.has_authority();
         let Some(at) = self.memory.find(&partition.table, key) else { return Read { known: Known::Nothing, synced } };
-        if promote && self.memory.state(at) == State::Live && self.memory.promote(at) {
-            partition.recency.push(key.hash());
+        if promote && self.memory.state(at) == State::Live {
+            self.memory.promote(at);
         }
         let slot = self.memory.slot(at);
         let (version, skipped) = slot.version_and_value_offset();

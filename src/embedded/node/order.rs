@@ -6,20 +6,33 @@
 //! ```
 //! Invariant: the order is exact. Every use moves its entry, with no sampling and no second chance.
 
-use super::last_use::Uses;
-use super::memory::{Memory, Page};
-use super::slot::{At, NONE, State};
-use super::store::PAGE;
+use super::memory::Memory;
+use super::slot::{At, Entry, NONE, State, UseKind};
+use crate::embedded::protocol::recency::UseTime;
 
 impl Memory {
-    /// Records a use: moves a live entry to the front. False if it was already there.
+    /// Records a read: moves a live entry to the front.
     #[inline]
-    pub(super) fn promote(&mut self, at: At) -> bool {
-        self.note_use(at, self.now_ms);
+    pub(super) fn promote(&mut self, at: At) {
+        self.note_use_now(at, UseKind::Read);
+        self.move_to_front(at);
+    }
+
+    /// Records a use of a live entry on another node, unless a later one is known. `merge_unsorted` must follow.
+    pub(super) fn touch(&mut self, at: At, time: UseTime) {
+        if self.last_use(at) < time {
+            self.note_remote_use(at, time);
+            self.move_to_front(at);
+        }
+    }
+
+    #[inline(always)]
+    fn move_to_front(&mut self, at: At) {
         let front = self.lists[State::Live as usize].newest;
         if front == at {
-            return false;
+            return;
         }
+
         let slot = self.slot_mut(at);
         let (newer, older) = (slot.newer, slot.older);
         (slot.newer, slot.older) = (NONE, front);
@@ -31,40 +44,32 @@ impl Memory {
         }
         self.slot_mut(front).newer = at;
         self.lists[State::Live as usize].newest = at;
-        true
     }
 
-    /// Records a slot's last-use time. Recording the same use again with another time is harmless.
+    /// Sets the last use of a slot that was just written.
     #[inline]
-    pub(super) fn note_use(&mut self, at: At, used_ms: u64) {
-        let Page { slots, uses } = &mut self.pages[at as usize / PAGE];
-        let slot = &mut slots[at as usize % PAGE];
-        match uses.number(used_ms) {
-            Some(number) => slot.set_use(number),
-            None => self.note_use_far_off(at, used_ms),
+    pub(super) fn note_write(&mut self, at: At, entry: &Entry<'_>) {
+        match entry.last_use {
+            None => self.note_use_now(at, UseKind::Shared),
+            Some(time) => self.note_remote_use(at, time),
         }
     }
 
-    /// Records a last-use time outside the page's range, by re-encoding the times of all the page's slots.
-    #[cold]
-    pub(super) fn note_use_far_off(&mut self, at: At, used_ms: u64) {
-        let (len, first) = (self.len as usize, at as usize / PAGE * PAGE);
-        let Page { slots, uses } = &mut self.pages[at as usize / PAGE];
-        let slots = &mut slots[..PAGE.min(len - first)];
-        let times: [u64; PAGE] = std::array::from_fn(|place| match slots.get(place) {
-            Some(slot) if place != at as usize % PAGE => uses.time_ms(slot.last_use()),
-            _ => used_ms,
-        });
-        *uses = Uses::of(&times);
-        for (slot, time_ms) in slots.iter_mut().zip(times) {
-            slot.set_use(uses.number(time_ms).unwrap_or_default());
-        }
+    #[inline(always)]
+    fn note_use_now(&mut self, at: At, kind: UseKind) {
+        let now = self.use_clock.next();
+        self.use_clock = now;
+        self.slot_mut(at).set_use(now, kind);
     }
 
-    /// A live entry's last use, in milliseconds since 1970; 0 if the node's time was not set then. Accurate to a
-    /// second, or to a thousandth of the span of its page's last uses if that is longer.
-    pub(super) fn last_use_ms(&self, at: At) -> u64 {
-        self.pages[at as usize / PAGE].uses.time_ms(self.slot(at).last_use())
+    fn note_remote_use(&mut self, at: At, time: UseTime) {
+        self.use_clock = self.use_clock.max(time);
+        self.slot_mut(at).set_use(time, UseKind::Unsorted);
+    }
+
+    #[inline]
+    pub(super) fn last_use(&self, at: At) -> UseTime {
+        self.slot(at).last_use()
     }
 
     /// Turns a live entry into the newest ghost and frees its value. Returns false, and changes nothing, if the ghost
@@ -97,29 +102,58 @@ impl Memory {
         }
     }
 
+    /// The live entry at the front of the list.
+    #[inline]
+    pub(super) fn newest(&self) -> Option<At> {
+        Some(self.lists[State::Live as usize].newest).filter(|&at| at != NONE)
+    }
+
+    /// The next less recently used slot after `at`.
+    #[inline]
+    pub(super) fn next_older(&self, at: At) -> Option<At> {
+        Some(self.slot(at).older).filter(|&older| older != NONE)
+    }
+
+    /// Puts a slot between two neighbours in a list. `NONE` stands for an end.
+    #[inline(always)]
+    pub(super) fn attach(&mut self, at: At, state: State, newer: At, older: At) {
+        match newer {
+            NONE => self.lists[state as usize].newest = at,
+            newer => self.slot_mut(newer).older = at,
+        }
+        match older {
+            NONE => self.lists[state as usize].oldest = at,
+            older => self.slot_mut(older).newer = at,
+        }
+
+        let slot = self.slot_mut(at);
+        slot.newer = newer;
+        slot.older = older;
+    }
+
+    /// Joins a slot's neighbours. The counts of the list stay as they are.
+    #[inline(always)]
+    pub(super) fn detach(&mut self, at: At, state: State) {
+        let newer = self.slot(at).newer;
+        let older = self.slot(at).older;
+
+        match newer {
+            NONE => self.lists[state as usize].newest = older,
+            newer => self.slot_mut(newer).older = older,
+        }
+        match older {
+            NONE => self.lists[state as usize].oldest = newer,
+            older => self.slot_mut(older).newer = newer,
+        }
+    }
+
     pub(super) fn link(&mut self, at: At, state: State, cold: bool) {
         let list = &mut self.lists[state as usize];
         list.len += 1;
         let (newer, older) = if cold { (list.oldest, NONE) } else { (NONE, list.newest) };
-        if cold {
-            list.oldest = at;
-            if list.newest == NONE {
-                list.newest = at;
-            }
-        } else {
-            list.newest = at;
-            if list.oldest == NONE {
-                list.oldest = at;
-            }
-        }
-        if newer != NONE {
-            self.slot_mut(newer).older = at;
-        }
-        if older != NONE {
-            self.slot_mut(older).newer = at;
-        }
-        let slot = self.slot_mut(at);
-        (slot.newer, slot.older) = (newer, older);
+        self.attach(at, state, newer, older);
+
+        let slot = self.slot(at);
         let (is_plain, [key_bytes, kept_bytes]) = (slot.is_plain(), slot.bytes_apart());
         if state == State::Live {
             self.live_bytes = [self.live_bytes[0] + key_bytes, self.live_bytes[1] + kept_bytes];
@@ -142,19 +176,13 @@ impl Memory {
 
     pub(super) fn unlink(&mut self, at: At) {
         let slot = self.slot(at);
-        let (is_plain, state, newer, older) = (slot.is_plain(), slot.state(), slot.newer, slot.older);
+        let is_plain = slot.is_plain();
+        let state = slot.state();
         let [key_bytes, kept_bytes] = slot.bytes_apart();
         if state == State::Live {
             self.live_bytes = [self.live_bytes[0] - key_bytes, self.live_bytes[1] - kept_bytes];
         }
-        match newer {
-            NONE => self.lists[state as usize].newest = older,
-            newer => self.slot_mut(newer).older = older,
-        }
-        match older {
-            NONE => self.lists[state as usize].oldest = newer,
-            older => self.slot_mut(older).newer = newer,
-        }
+        self.detach(at, state);
         self.lists[state as usize].len -= 1;
         if !is_plain {
             self.unlink_more(at, state);

@@ -16,7 +16,6 @@ use super::store::Table;
 use super::table::TABLE_BYTES_LEAST;
 use super::tally::Tally;
 use crate::embedded::protocol::anti_entropy::Lost;
-use crate::embedded::protocol::recency::RecencyHint;
 use crate::embedded::protocol::version_vector::{Dot, Incarnation, VersionVector};
 use crate::model::ids::PartitionId;
 use crate::model::node_set::NodeSet;
@@ -46,8 +45,6 @@ pub(super) struct Partition {
     pub(super) is_partial: bool,
     /// The membership epoch in which the node came to hold the partition or to own it again. Saturates at `u32::MAX`.
     pub(super) since: u32,
-    /// Recently read keys that have not been sent to a peer yet.
-    pub(super) recency: RecencyHint,
     /// Every other node that holds this partition.
     pub(super) peers: NodeSet,
     /// State that exists only until the replicas converge.
@@ -94,7 +91,7 @@ pub(super) struct Pull {
 }
 
 // This size counts against the node's capacity: two more words mean twenty fewer entries in the smallest nodes.
-const _: () = assert!(size_of::<(PartitionId, Partition)>() == 200);
+const _: () = assert!(size_of::<(PartitionId, Partition)>() == 184);
 
 impl Partition {
     pub(super) fn new(synced: bool, since: u64) -> Self {
@@ -108,7 +105,6 @@ impl Partition {
             maybe_stale: false,
             is_partial: false,
             since: since.try_into().unwrap_or(u32::MAX),
-            recency: RecencyHint::NONE,
             peers: NodeSet::new(),
             unsettled: None,
             names: Vec::new(),
@@ -216,10 +212,10 @@ impl Partition {
     }
 
     /// Sets the other holders of this partition. A stability round restarts when the peers change, as it does when one
-    /// restarts. True when the change calls for an audit.
-    pub(super) fn set_peers(&mut self, peers: NodeSet) -> bool {
-        let is_changed = peers != self.peers;
-        if is_changed {
+    /// restarts. Returns the peers with which the change calls for an audit.
+    pub(super) fn set_peers(&mut self, peers: NodeSet) -> NodeSet {
+        let gained = peers.difference(self.peers);
+        if peers != self.peers {
             self.peers = peers;
             if let Some(unsettled) = &mut self.unsettled {
                 unsettled.audits = unsettled.audits.difference(unsettled.audits.difference(peers));
@@ -227,7 +223,7 @@ impl Partition {
             self.end_stability_round();
         }
         self.set_synced(self.synced || peers.is_empty());
-        is_changed && !self.vector.is_empty() && !peers.is_empty()
+        if self.vector.is_empty() { NodeSet::new() } else { gained }
     }
 
     /// The counter up to which all peers have seen this incarnation's writes. 0 while a write of another incarnation is

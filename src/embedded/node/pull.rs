@@ -8,10 +8,13 @@
 //! Invariant: a lost chunk loses no data. A reply is applied only for the pull that requested it, and only if no newer
 //! write has been dropped since.
 
+use std::cmp::Reverse;
+
 use super::Node;
+use super::room::Admission;
 use super::slot::State;
 use crate::embedded::protocol::anti_entropy::{Begun, Delta, Loss};
-use crate::embedded::protocol::item::Items;
+use crate::embedded::protocol::item::{Item, Items};
 use crate::embedded::protocol::version_vector::{Dot, VersionVector};
 use crate::model::error::Error;
 use crate::model::hash::{KeyHash, KeyPrint};
@@ -62,7 +65,7 @@ impl Node {
                 break;
             }
             // Fail rather than send an incomplete chunk. The requester retries in the next round.
-            delta.items.try_push(self.item_at(place, at))?;
+            delta.items.try_push(self.item_at(place, at), self.memory.last_use(at))?;
             last = Some(hash);
         }
         let partition = &self.held[place].1;
@@ -109,11 +112,7 @@ impl Node {
         if delta.next.is_none() {
             partition.stable.join(&delta.stable);
         }
-        for item in delta.items.iter() {
-            if !self.held[place].1.vector.has(item.dot) {
-                self.receive(place, item, Via::Delta(&delta.vector));
-            }
-        }
+        self.receive_delta(place, delta);
         if delta.next.is_none() {
             self.conclude(place, delta);
         }
@@ -126,6 +125,24 @@ impl Node {
         true
     }
 
+    /// Receives the unseen items of a chunk, the most recently used first, so that those left out are the least.
+    fn receive_delta(&mut self, place: usize, delta: &Delta) {
+        let partition = &self.held[place].1;
+        let is_newer = |item: &Item<'_>| {
+            let local = self.memory.find(&partition.table, item.key);
+            local.is_none_or(|at| self.memory.version(at) < item.version)
+        };
+        let mut unseen: Vec<_> =
+            delta.items.with_last_uses().filter(|(item, _)| !partition.vector.has(item.dot)).collect();
+        // Outdated items go before all others, which may evict the local versions that reject them.
+        unseen.sort_by_cached_key(|(item, last_use)| (is_newer(item), Reverse(*last_use)));
+
+        for (item, last_use) in unseen {
+            self.receive(place, item, Via::Delta(&delta.vector), Admission::Repair(last_use));
+        }
+        self.memory.merge_unsorted();
+    }
+
     /// Whether this delta marks writes as seen without delivering them. Such writes were never compared with the local
     /// versions.
     pub(super) fn tells_more_than_it_brings(&self, place: usize, delta: &Delta) -> bool {
@@ -135,6 +152,10 @@ impl Node {
         }
         let mut brought = vector.clone();
         brought.see_all(delta.items.iter().map(|item| item.dot));
+        if self.held[place].1.is_synced() {
+            // An incarnation is closed only after every holder has seen all its writes, so closing it hides none.
+            return !brought.covers_open(&delta.vector);
+        }
         !brought.covers(&delta.vector)
     }
 

@@ -4,18 +4,17 @@
 //!        |                   older than the local one  ->  dropped; the reply carries the newer version
 //!        |                   the same version          ->  the local item stays
 //!        v                   newer                     ->  installed, or kept as a marker
-//!   Update: a client write, may evict                 Delta: repair, takes free space only
+//!   Update: a client write, may evict                 Delta: repair, evicts only less recently used entries
 //! ```
-//! Invariant: repair never restores an entry that was evicted here, and nothing restores a removed one. A key that may
+//! Invariant: gossip never restores an entry that was evicted here, and nothing restores a removed one. A key that may
 //! have been removed is treated as removed: a miss, never a stale value.
 
 use super::Node;
 use super::install::next_dot;
-use super::room::Room;
+use super::room::Admission;
 use super::slot::{At, State};
 use super::unsettled::Sender;
 use crate::embedded::protocol::item::{Held, Item, Items};
-use crate::embedded::protocol::recency::RecencyHint;
 use crate::embedded::protocol::version_vector::{Dot, VersionVector};
 use crate::embedded::protocol::{Peer, Reply};
 use crate::model::ids::PartitionId;
@@ -32,7 +31,13 @@ pub(super) type Heard = (Peer, u64);
 
 impl Node {
     /// Handles a write that a coordinator replicates.
-    pub(super) fn update(&mut self, (from, epoch): Heard, item: Item<'_>, stable_upto: u64) -> Reply {
+    pub(super) fn update(
+        &mut self,
+        (from, epoch): Heard,
+        item: Item<'_>,
+        stable_upto: u64,
+        admission: Admission,
+    ) -> Reply {
         // An incarnation that is not a known peer has ended or is not announced yet. Its writes arrive by gossip.
         let Some(place) = self.place(self.partition_of(item.key)).filter(|&place| self.is_peer(place, from)) else {
             return Reply::Unknown;
@@ -43,7 +48,10 @@ impl Node {
             return Reply::Unknown;
         }
         self.held[place].1.stable.see_upto(from.incarnation, stable_upto);
-        let received = self.receive_update(place, from, item);
+        let received = self.receive_update(place, from, item, admission);
+        if admission != Admission::Write {
+            self.memory.merge_unsorted();
+        }
         self.account(place);
         self.forget_stable(2);
         self.keep_bound();
@@ -54,7 +62,7 @@ impl Node {
         }
     }
 
-    fn receive_update(&mut self, place: usize, from: Peer, item: Item<'_>) -> Received {
+    fn receive_update(&mut self, place: usize, from: Peer, item: Item<'_>, admission: Admission) -> Received {
         if self.held[place].1.vector.has(item.dot) {
             // A repair that arrived first and did not fit has left a ghost. The client's write itself may evict to make
             // room, so apply it. A stable ghost may have had another cause, which no longer applies: keep that one.
@@ -69,7 +77,7 @@ impl Node {
             }
         }
         self.held[place].1.vector.see(item.dot);
-        self.receive(place, item, Via::Update(from))
+        self.receive(place, item, Via::Update(from), admission)
     }
 
     /// Gives a stored item a new dot of this incarnation, so that it replicates like a new write. Used when a peer
@@ -90,28 +98,6 @@ impl Node {
         self.memory.set_dot(at, partition.shorten(dot));
         if self.memory.state(at) == State::Live {
             partition.tally.add(dot);
-        }
-    }
-
-    /// Takes the recency hints for a partner. Each is sent only once, because a hot key soon appears again.
-    pub(super) fn recency(&mut self, partitions: &[PartitionId]) -> Vec<(PartitionId, RecencyHint)> {
-        let take = |&id: &PartitionId| {
-            let place = self.place(id)?;
-            let recency = std::mem::replace(&mut self.held[place].1.recency, RecencyHint::NONE);
-            (!recency.is_empty()).then_some((id, recency))
-        };
-        partitions.iter().filter_map(take).collect()
-    }
-
-    /// Promotes keys that were read on a partner, so that this replica still has the hot keys after a failover.
-    #[inline(always)]
-    pub(super) fn promote(&mut self, partition: PartitionId, recency: &RecencyHint) {
-        let Some(place) = self.place(partition).filter(|_| !recency.is_empty()) else { return };
-        for half in recency.iter() {
-            let at = self.memory.find_half(&self.held[place].1.table, half);
-            if let Some(at) = at.filter(|&at| self.memory.state(at) == State::Live) {
-                self.memory.promote(at);
-            }
         }
     }
 
@@ -141,7 +127,7 @@ impl Node {
     }
 
     /// Installs or rejects an item whose dot is new here.
-    pub(super) fn receive(&mut self, place: usize, item: Item<'_>, via: Via<'_>) -> Received {
+    pub(super) fn receive(&mut self, place: usize, item: Item<'_>, via: Via<'_>, admission: Admission) -> Received {
         let at = self.memory.find(&self.held[place].1.table, item.key);
         let state = at.map(|at| self.memory.state(at));
         let before = at.map_or(Known::Nothing, |at| self.known(at));
@@ -184,33 +170,33 @@ impl Node {
         if may_be_old && matches!(held, Held::Live(_)) {
             self.fall_due(place);
         }
-        self.stats.repairs += u64::from(matches!(via, Via::Delta(_)));
-        self.install_or_mark(place, item, held, via.room());
+        self.stats.repairs += u64::from(admission != Admission::Write);
+        self.install_or_mark(place, item, held, admission);
         Received::Taken { before }
     }
 
     /// Installs an item, or its marker if the item does not fit.
-    pub(super) fn install_or_mark(&mut self, place: usize, item: Item<'_>, held: Held<'_>, room: Room) {
+    pub(super) fn install_or_mark(&mut self, place: usize, item: Item<'_>, held: Held<'_>, admission: Admission) {
         let at = self.memory.find(&self.held[place].1.table, item.key);
         let is_stable = self.held[place].1.is_stable(item.dot);
         // A stable ghost matters only if it replaces an older version.
         if held == Held::Evicted && is_stable && at.is_none() {
             return;
         }
-        if !self.install(place, at, item.key, item.version, item.dot, held, (room, false)) {
+        if !self.install(place, at, item.key, item.version, item.dot, held, (admission, false)) {
             self.stats.refused += u64::from(matches!(held, Held::Live(_)));
-            self.mark(place, Item { held, ..item }, room);
+            self.mark(place, Item { held, ..item }, admission);
         }
     }
 
     /// Stores the marker of an item that did not fit. If the marker does not fit either, records it as lost.
-    pub(super) fn mark(&mut self, place: usize, item: Item<'_>, room: Room) {
+    pub(super) fn mark(&mut self, place: usize, item: Item<'_>, admission: Admission) {
         let at = self.memory.find(&self.held[place].1.table, item.key);
         let marker = if matches!(item.held, Held::Live(_)) { Held::Evicted } else { item.held };
         if self.held[place].1.is_stable(item.dot) && marker == Held::Evicted {
             return;
         }
-        if !self.install(place, at, item.key, item.version, item.dot, marker, (room, false)) {
+        if !self.install(place, at, item.key, item.version, item.dot, marker, (admission, false)) {
             self.held[place].1.lose(item.dot, item.version.timestamp);
             self.stats.markers_lost += 1;
             self.account(place);
@@ -220,7 +206,7 @@ impl Node {
     /// Applies items from another replica that are newer than a write which this node received. They overwrite older
     /// live values at once; everything else is left to anti-entropy.
     pub(super) fn repair(&mut self, items: &Items) {
-        for item in items.iter() {
+        for (item, last_use) in items.with_last_uses() {
             let Some(place) = self.place(self.partition_of(item.key)) else { continue };
             let at = self.memory.find(&self.held[place].1.table, item.key);
             // Only an older live value proves that the item is new. A marker may postdate a dropped newer version.
@@ -236,7 +222,8 @@ impl Node {
             let is_unfit = low || item.version.lifetime.is_expired(self.now_ms());
             let held = if matches!(item.held, Held::Live(_)) && is_unfit { Held::Evicted } else { item.held };
             self.stats.fixes += 1;
-            self.install_or_mark(place, item, held, Room::Free);
+            self.install_or_mark(place, item, held, Admission::Repair(last_use));
+            self.memory.merge_unsorted();
             self.account(place);
         }
         self.keep_bound();
@@ -244,20 +231,17 @@ impl Node {
 
     /// The key's entry or marker, as a message.
     fn known_items(&self, key: Key<'_>) -> Option<Box<Items>> {
-        let item = self.known_item(key)?;
+        let place = self.place(self.partition_of(key))?;
+        let at = self.memory.find(&self.held[place].1.table, key)?;
+        let item = self.item_at(place, at);
+
         let mut items = Items::default();
-        if items.try_push(item).is_err() {
+        if items.try_push(item, self.memory.last_use(at)).is_err() {
             // There is no memory to copy the value. Reporting the newer version is what matters.
             let held = if item.held == Held::Removed { Held::Removed } else { Held::Evicted };
             items.push(Item { held, ..item });
         }
         Some(Box::new(items))
-    }
-
-    fn known_item(&self, key: Key<'_>) -> Option<Item<'_>> {
-        let place = self.place(self.partition_of(key))?;
-        let at = self.memory.find(&self.held[place].1.table, key)?;
-        Some(self.item_at(place, at))
     }
 
     pub(super) fn item_at(&self, place: usize, at: u32) -> Item<'_> {
@@ -283,10 +267,6 @@ pub(super) enum Via<'a> {
 impl Via<'_> {
     const fn is_update(self) -> bool {
         matches!(self, Self::Update(_))
-    }
-
-    const fn room(self) -> Room {
-        if self.is_update() { Room::ByEvicting } else { Room::Free }
     }
 }
 

@@ -14,6 +14,7 @@ use super::payload::Payload;
 use super::slot::{At, SLOT_BYTES, State};
 use super::{Node, expiry};
 use crate::embedded::protocol::Peer;
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::{Incarnation, VersionVector};
 use crate::model::error::{self, Error};
 use crate::model::hash::KeyHash;
@@ -29,7 +30,7 @@ const MARKER_PART: usize = 8;
 const MUCH_PART: usize = 4;
 
 /// Bytes reserved per partition, up to a sixteenth of the node, for the metadata of replicas that have not converged.
-/// With this reserve, repair evicts nothing.
+/// With this reserve, that metadata evicts nothing.
 const RESERVE_BYTES: usize = 112;
 
 /// How many markers are searched for a stable one before an unstable one is dropped.
@@ -38,7 +39,7 @@ const MARKERS_LOOKED_AT: usize = 64;
 /// The most expired entries freed in one gossip round: a tenth of a millisecond of work.
 const RECLAIMED_MAX: usize = 1024;
 
-/// The bytes that an entry takes in a node: a 48-byte slot, and one allocation for key and value, rounded up to 16.
+/// The bytes that an entry takes in a node: a 56-byte slot, and one allocation for key and value, rounded up to 16.
 /// Excludes its share of the hash table (6 to 12 bytes). A TTL adds 8 bytes, which count as part of the value, and 36
 /// bytes in the expiry index.
 pub const fn entry_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
@@ -50,13 +51,13 @@ pub const fn entry_bytes_max(bytes_max: u64) -> u64 {
     (bytes_max - bytes_max / 8).saturating_sub(2 * PAGE_BYTES as u64)
 }
 
-/// How an insert may find space.
+/// Where an entry goes in the LRU list, and so which entries it may evict.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Room {
-    /// A client write evicts the least recently used entries.
-    ByEvicting,
-    /// A repair uses only free space, inserts at the LRU end, and evicts nothing.
-    Free,
+pub(super) enum Admission {
+    /// A client write is the most recent use.
+    Write,
+    /// A repaired entry keeps this last use, and evicts only entries that were used before it.
+    Repair(UseTime),
 }
 
 impl Node {
@@ -131,6 +132,42 @@ impl Node {
                 None if bytes as u64 <= self.fitting_max && self.spare_notes() => {}
                 None => return false,
             }
+        }
+        true
+    }
+
+    /// Makes room for a repaired entry, at the cost of expired entries and of those used before `last_use`.
+    pub(super) fn make_room_for_repair(
+        &mut self,
+        place: usize,
+        bytes: usize,
+        expires: bool,
+        last_use: UseTime,
+    ) -> bool {
+        let can_ever_fit = (SLOT_BYTES + bytes) as u64 <= self.fitting_max;
+
+        while !self.fits_below(self.bytes_for_entries(), place, bytes, expires) {
+            if self.reclaim_first() {
+                continue;
+            }
+            match self.memory.oldest(State::Live) {
+                Some(at) if can_ever_fit && self.memory.last_use(at) < last_use => self.evict(at),
+                _ => return false,
+            }
+        }
+        true
+    }
+
+    /// Makes room for a repaired marker. It may use half of the reserve. Beyond that it evicts, as its write would have.
+    pub(super) fn make_room_for_marker(&mut self, place: usize, bytes: usize) -> bool {
+        while !self.fits_below(self.bytes_max.midpoint(self.bytes_soft()), place, bytes, false) {
+            if self.reclaim_first() {
+                continue;
+            }
+            // The least recently used entry may have come with the same batch.
+            self.memory.merge_unsorted();
+            let Some(at) = self.memory.oldest(State::Live) else { return false };
+            self.evict(at);
         }
         true
     }

@@ -51,12 +51,8 @@ impl Replay for Node {
 
     fn replay(&mut self, hits: impl Iterator<Item = Hit>, count: u64) {
         self.stats.hits += count;
-        for Hit { slot, hash } in hits {
-            if self.memory.promote(slot)
-                && let Some(place) = self.place(hash.partition(self.partitions_in_all()))
-            {
-                self.held[place].1.recency.push(hash);
-            }
+        for hit in hits {
+            self.memory.promote(hit.slot);
         }
     }
 }

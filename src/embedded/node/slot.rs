@@ -1,13 +1,14 @@
 //! Slots: the fixed-size record of one key, with its entry or marker, its LRU links and its partition.
 //! ```text
-//!   48 bytes:  timestamp | digest, last use | dot | payload: key, value, label | newer, older
-//!                          48 bits  16 bits                              |       neighbours in its list
-//!                                                            partition, state, form of the value
+//!   56 bytes:  timestamp | digest | last use: kind, time | dot | payload: key, value, label | newer, older
+//!                                                                                       |     neighbours in its list
+//!                                                                           partition, state, form of the value
 //! ```
-//! Invariant: every packed field reads back as written, and a slot stays at 48 bytes, because fewer larger ones fit.
+//! Invariant: every packed field reads back as written, and a slot stays at 56 bytes, because fewer larger ones fit.
 
 use super::payload::{Parts, Payload};
 use crate::embedded::protocol::item::Held;
+use crate::embedded::protocol::recency::UseTime;
 use crate::model::ids::PartitionId;
 use crate::model::key::Key;
 use crate::model::lifetime::{LIFETIME_BYTES, Lifetime};
@@ -15,9 +16,9 @@ use crate::model::value::{Form, Value};
 use crate::model::version::{DIGEST_BITS, Timestamp, Version};
 use crate::values::lent::SharedValue;
 
-/// Bytes of a slot: timestamp, digest and last use, dot, payload (16) and two links.
+/// Bytes of a slot: timestamp, digest and kind of use, last use, dot, payload (16) and two links.
 pub(super) const SLOT_BYTES: usize = size_of::<Slot>();
-const _: () = assert!(SLOT_BYTES == 48);
+const _: () = assert!(SLOT_BYTES == 56);
 
 /// No slot.
 pub(super) const NONE: u32 = u32::MAX;
@@ -25,7 +26,7 @@ pub(super) const NONE: u32 = u32::MAX;
 /// The index of a slot. Valid until the next `remove`.
 pub(super) type At = u32;
 
-/// The last-use time takes the bits of a word that the digest leaves.
+/// The kind of the last use takes the bits of a word that the digest leaves.
 const USE_BITS: u32 = u64::BITS - DIGEST_BITS;
 const _: () = assert!(USE_BITS == u16::BITS);
 
@@ -37,6 +38,17 @@ pub(super) enum State {
     Evicted,
 }
 
+/// How an entry was last used.
+#[derive(Clone, Copy)]
+pub(super) enum UseKind {
+    /// By a write, or on another node: there is nothing to tell the other replicas.
+    Shared,
+    /// By a read on this node.
+    Read,
+    /// On another node, and the entry waits at the front of the list for `merge_unsorted`.
+    Unsorted,
+}
+
 /// A dot as a slot stores it: the partition's index of its incarnation (16 bits) and its counter (48 bits). At a
 /// million writes a second to one partition, one incarnation takes nine years to reach 2^48.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,8 +57,9 @@ pub(super) struct ShortDot(pub(super) u64);
 /// An entry or a marker.
 pub(super) struct Slot {
     timestamp: u64,
-    /// The version's digest in the high bits, and the last-use time, encoded for the page, in the low bits.
+    /// The version's digest in the high bits, and the [`UseKind`] in the low bits.
     digest_and_use: u64,
+    last_use: UseTime,
     dot: ShortDot,
     payload: Payload,
     /// Its neighbours in its list.
@@ -61,12 +74,21 @@ pub(super) struct Entry<'a> {
     pub(super) version: Version,
     pub(super) dot: ShortDot,
     pub(super) held: Held<'a>,
+    /// The last use of a repaired entry. `None` for a write, which is a use now.
+    pub(super) last_use: Option<UseTime>,
 }
 
 impl Slot {
     /// An unused slot.
-    pub(super) const VACANT: Self =
-        Self { timestamp: 0, digest_and_use: 0, dot: ShortDot(0), payload: Payload::EMPTY, newer: NONE, older: NONE };
+    pub(super) const VACANT: Self = Self {
+        timestamp: 0,
+        digest_and_use: 0,
+        last_use: UseTime::MIN,
+        dot: ShortDot(0),
+        payload: Payload::EMPTY,
+        newer: NONE,
+        older: NONE,
+    };
 
     /// An entry or marker that is in no list yet, with this payload.
     #[inline]
@@ -74,6 +96,7 @@ impl Slot {
         Self {
             timestamp: entry.version.timestamp.get(),
             digest_and_use: entry.version.digest << USE_BITS,
+            last_use: UseTime::MIN,
             dot: entry.dot,
             payload,
             newer: NONE,
@@ -144,15 +167,20 @@ impl Slot {
         Version { timestamp: timestamp(self.timestamp), digest: self.digest_and_use >> USE_BITS, lifetime }
     }
 
-    /// The encoded last-use time.
     #[inline]
-    pub(super) const fn last_use(&self) -> u16 {
-        self.digest_and_use as u16
+    pub(super) const fn last_use(&self) -> UseTime {
+        self.last_use
     }
 
     #[inline]
-    pub(super) const fn set_use(&mut self, number: u16) {
-        self.digest_and_use = self.digest_and_use >> USE_BITS << USE_BITS | number as u64;
+    pub(super) const fn has_use_kind(&self, kind: UseKind) -> bool {
+        self.digest_and_use as u16 == kind as u16
+    }
+
+    #[inline]
+    pub(super) const fn set_use(&mut self, time: UseTime, kind: UseKind) {
+        self.last_use = time;
+        self.digest_and_use = self.digest_and_use >> USE_BITS << USE_BITS | kind as u64;
     }
 
     #[inline]

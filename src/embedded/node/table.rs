@@ -61,9 +61,10 @@ impl Memory {
         table.iter_hash(spread(hash)).copied().filter(move |&at| KeyHash::of(self.slot(at).key()) == hash)
     }
 
-    /// Finds a key by half of its hash. It may find the wrong key, so use it only for LRU promotion.
-    pub(super) fn find_half(&self, table: &Table, half: u32) -> Option<At> {
-        table.find(spread_half(half), |&at| KeyHash::of(self.slot(at).key()).half() == half).copied()
+    /// Finds the slot that `is_wanted` accepts, among those whose keys may have this hash.
+    #[inline]
+    pub(super) fn find_where(&self, table: &Table, hash: KeyHash, is_wanted: impl Fn(At) -> bool) -> Option<At> {
+        table.find(spread(hash), |&at| is_wanted(at)).copied()
     }
 
     /// Finds a key. Does not affect LRU order.
@@ -114,14 +115,9 @@ impl Memory {
     }
 }
 
+/// The table picks a bucket by the low bits and filters by the top 7, but within a partition all hashes have the same
+/// top bits. So half of the hash is spread over all bits.
 #[inline]
 const fn spread(hash: KeyHash) -> u64 {
-    spread_half(hash.half())
-}
-
-/// The table picks a bucket by the low bits and filters by the top 7, but within a partition all hashes have the same
-/// top bits. So half of the hash is spread over all bits, which also makes that half enough to find a key.
-#[inline]
-const fn spread_half(half: u32) -> u64 {
-    (half as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15)
+    (hash.half() as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }

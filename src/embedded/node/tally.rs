@@ -42,7 +42,7 @@ impl Tally {
 
 /// A pseudorandom hash of a dot (the finalizer of splitmix64; Steele, Lea and Flood, 2014).
 #[inline]
-const fn number_of(dot: Dot) -> u64 {
+pub(super) const fn number_of(dot: Dot) -> u64 {
     let mut mixed = dot.incarnation.0.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(dot.counter);
     mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -125,9 +125,8 @@ impl Partition {
         }
     }
 
-    /// Schedules an audit with every other holder.
-    pub(super) fn fall_due(&mut self, reason: u64) {
-        let peers = self.peers;
+    /// Schedules an audit with these peers.
+    pub(super) fn schedule_audit(&mut self, peers: NodeSet, reason: u64) {
         if !peers.is_empty() {
             let unsettled = self.unsettled();
             unsettled.audits = unsettled.audits.union(peers);

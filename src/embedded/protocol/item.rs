@@ -7,6 +7,7 @@
 //! ```
 //! There are two kinds of marker: a remove leaves a *tombstone*, and an eviction or an expiry leaves a *ghost*.
 
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::Dot;
 use crate::model::error::{Error, Need};
 use crate::model::hash::KeyHash;
@@ -64,6 +65,7 @@ struct Row {
     version: Version,
     dot: Dot,
     hash: KeyHash,
+    last_use: UseTime,
     key_end: usize,
     value_end: usize,
     what: What,
@@ -77,15 +79,15 @@ enum What {
 }
 
 impl Items {
-    /// Appends a copy of an item, if memory can be allocated.
+    /// Appends a copy of an item with its last use, if memory can be allocated.
     ///
     /// # Errors
     /// [`Error::OutOfMemory`]; the items are unchanged.
-    pub fn try_push(&mut self, item: Item<'_>) -> Result<(), Error> {
+    pub fn try_push(&mut self, item: Item<'_>, last_use: UseTime) -> Result<(), Error> {
         let bytes = item.key.bytes().len() + if let Held::Live(value) = item.held { value.bytes().len() } else { 0 };
         shortage::reserve(Need::Value, &mut self.bytes, bytes)?;
         shortage::reserve(Need::Keys, &mut self.rows, 1)?;
-        self.push(item);
+        self.push_used(item, last_use);
         Ok(())
     }
 
@@ -100,8 +102,12 @@ impl Items {
         Ok(Self { bytes, rows, with_expiry: self.with_expiry })
     }
 
-    /// Appends a copy of an item.
+    /// Appends a copy of an item whose last use is unknown.
     pub fn push(&mut self, item: Item<'_>) {
+        self.push_used(item, UseTime::MIN);
+    }
+
+    fn push_used(&mut self, item: Item<'_>, last_use: UseTime) {
         self.bytes.extend_from_slice(item.key.bytes());
         let key_end = self.bytes.len();
         let what = match item.held {
@@ -114,7 +120,15 @@ impl Items {
         };
         let value_end = self.bytes.len();
         self.with_expiry += usize::from(!item.version.lifetime.is_none());
-        self.rows.push(Row { version: item.version, dot: item.dot, hash: item.key.hash(), key_end, value_end, what });
+        self.rows.push(Row {
+            version: item.version,
+            dot: item.dot,
+            hash: item.key.hash(),
+            last_use,
+            key_end,
+            value_end,
+            what,
+        });
     }
 
     /// The items in the order they were pushed.
@@ -133,6 +147,11 @@ impl Items {
         })
     }
 
+    /// The items in the order they were pushed, each with its last use.
+    pub fn with_last_uses(&self) -> impl Iterator<Item = (Item<'_>, UseTime)> {
+        self.iter().zip(self.rows.iter().map(|row| row.last_use))
+    }
+
     /// The number of items.
     pub fn len(&self) -> usize {
         self.rows.len()
@@ -143,8 +162,8 @@ impl Items {
         self.rows.is_empty()
     }
 
-    /// Their size in a message: keys, values and TTLs, plus 42 bytes for each item's version, dot and lengths.
+    /// Their size in a message: keys, values and TTLs, plus 50 bytes for each item's version, dot, last use and lengths.
     pub fn message_bytes(&self) -> usize {
-        self.bytes.len() + 42 * self.rows.len() + LIFETIME_BYTES * self.with_expiry
+        self.bytes.len() + 50 * self.rows.len() + LIFETIME_BYTES * self.with_expiry
     }
 }

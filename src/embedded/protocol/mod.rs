@@ -5,8 +5,11 @@
 //!   coordinator ---Update----> other owners   Seen          they have seen the dot
 //!   client ---CommitNotice---> coordinator                  every owner has seen it: it is causally stable
 //!
+//!   cluster ---TakeTouches---> node           Touches       its unreported reads; RestartTouches rewinds them
+//!   owner  ---Touch----------> other owners   Evicted       the touched entries that they lack
+//!   itself ---Reissue--------> owner          Reissued      such an entry with a new dot, for an Update
+//!
 //!   itself ---Digest---------> owner          Digests       its fingerprints, to start a gossip round
-//!   owner  ---RecencyHints---> owner                        recently read keys
 //!   owner  ---Compare--------> owner          Compared      16 bytes each: are the version vectors equal?
 //!   itself ---InSync---------> owner                        they are, unless they have changed since
 //!   itself ---Begin----------> owner          Begun         starts a pull: its id and the version vector
@@ -44,7 +47,7 @@ use crate::model::version::Version;
 use crate::model::write::Write;
 use anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
 use item::{Item, Items};
-use recency::RecencyHint;
+use recency::{Reissued, Touch, UseTime};
 
 /// One incarnation of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,8 +76,8 @@ pub enum Request<'a> {
         item: Item<'a>,
         /// Every dot of that incarnation up to this one is stable.
         stable_upto: u64,
-        /// Keys recently read on the coordinator.
-        recency: RecencyHint,
+        /// The last use of a reissued entry. `None` for a client write.
+        last_use: Option<UseTime>,
         /// The coordinator's membership epoch when it accepted the write, or last found that it still had it.
         epoch: u64,
     },
@@ -103,10 +106,22 @@ pub enum Request<'a> {
         /// The partitions it shares with its partner.
         partitions: Cow<'a, [PartitionId]>,
     },
-    /// Keys recently read on a partner, by partition.
-    RecencyHints {
-        /// The keys.
-        recency: Cow<'a, [(PartitionId, RecencyHint)]>,
+    /// Asks for the next batch of the node's unreported reads.
+    TakeTouches,
+    /// Makes the next batch of touches start again with the most recent read.
+    RestartTouches {
+        /// Reads after this time are reported again.
+        since: UseTime,
+    },
+    /// Reports reads on another replica.
+    Touch {
+        /// The reads.
+        touches: &'a [Touch],
+    },
+    /// Asks for an entry under a new dot, because another replica has evicted it.
+    Reissue {
+        /// The read of that entry.
+        touch: Touch,
     },
     /// Reports that a partner's version vectors had these fingerprints. Where the receiver's still match, the partner
     /// has seen the same writes, and the receiver is synced if the partner is.
@@ -257,11 +272,20 @@ pub enum Reply {
     Digests {
         /// For each partition a fingerprint of the vector, and whether the node is synced in it.
         vectors: Vec<(u64, bool)>,
-        /// Keys recently read on the node.
-        recency: Vec<(PartitionId, RecencyHint)>,
         /// The node's membership epoch.
         epoch: u64,
     },
+    /// To [`Request::TakeTouches`].
+    Touches {
+        /// The reads, the most recent first.
+        batch: Vec<Touch>,
+        /// Older unreported reads are left.
+        has_more: bool,
+    },
+    /// To [`Request::Touch`]: the touches of entries that the node has evicted, or had no room for.
+    Evicted(Vec<Touch>),
+    /// To [`Request::Reissue`]: `None` when the entry is gone, or may be outdated.
+    Reissued(Option<Box<Reissued>>),
     /// To [`Request::Begin`]: `None` when the partition is not held.
     Begun(Option<Begun>),
     /// To [`Request::Pull`].
@@ -286,7 +310,7 @@ pub enum Reply {
         /// The dictionaries that fit, and that the node therefore keeps.
         kept: Vec<DictionaryId>,
     },
-    /// To [`Request::CommitNotice`], [`Request::RecencyHints`], [`Request::InSync`], [`Request::Audited`],
+    /// To [`Request::CommitNotice`], [`Request::RestartTouches`], [`Request::InSync`], [`Request::Audited`],
     /// [`Request::Repair`], [`Request::Reclaim`], [`Request::Meet`] and [`Request::Hold`].
     Done,
 }
@@ -302,8 +326,8 @@ pub enum Written {
         stable_upto: u64,
         /// The key's previous state.
         before: Known,
-        /// Keys recently read on this node, passed on with the updates.
-        recency: RecencyHint,
+        /// The writer should send a batch of this node's touches.
+        touches_due: bool,
         /// This node's membership epoch, passed on with the updates.
         epoch: u64,
     },

@@ -1,41 +1,62 @@
-//! Recency hints: a few recently read keys, piggybacked on other messages so that replicas share their LRU order.
+//! Recency between nodes: last-use times that all nodes can compare, and the touches that carry them to replicas.
 
+use super::item::Items;
+use super::version_vector::Dot;
 use crate::model::hash::KeyHash;
 
-/// Half-hashes of recently read keys of one partition, most recent last. A few are enough, because a hot key soon
-/// appears again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RecencyHint {
-    hashes: [u32; RecencyHint::MAX],
-    len: u8,
-    next: u8,
+/// The low bits of a [`UseTime`], which count uses. A million uses in one millisecond carry into the next.
+const COUNTER_BITS: u32 = 20;
+
+/// The latest time that a [`UseTime`] follows, in the year 2248. Half of the range is left for counting after that.
+const TIME_MS_MAX: u64 = u64::MAX >> (COUNTER_BITS + 1);
+
+/// When an entry was used, by a hybrid logical clock: milliseconds, and a counter that orders the uses within one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UseTime(pub u64);
+
+impl UseTime {
+    /// Before every use.
+    pub const MIN: Self = Self(0);
+
+    /// After every use.
+    pub const MAX: Self = Self(u64::MAX);
+
+    /// The start of a millisecond since 1970.
+    #[inline]
+    pub fn from_ms(time_ms: u64) -> Self {
+        Self(time_ms.min(TIME_MS_MAX) << COUNTER_BITS)
+    }
+
+    /// Milliseconds since 1970.
+    pub const fn to_ms(self) -> u64 {
+        self.0 >> COUNTER_BITS
+    }
+
+    /// The time of the next use.
+    #[inline]
+    pub const fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
 }
 
-impl RecencyHint {
-    /// The capacity; only the latest are kept. Four more would cost 5 % on a workload of 19 reads per write.
-    pub const MAX: usize = 4;
+/// Tells a replica that an entry was read on another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Touch {
+    /// The key's hash.
+    pub hash: KeyHash,
+    /// The write that was read.
+    pub dot: Dot,
+    /// When it was last read.
+    pub last_use: UseTime,
+}
 
-    /// The empty hint.
-    pub const NONE: Self = Self { hashes: [0; Self::MAX], len: 0, next: 0 };
-
-    /// Records a read of a key.
-    #[inline]
-    pub const fn push(&mut self, hash: KeyHash) {
-        self.hashes[self.next as usize % Self::MAX] = hash.half();
-        self.next = (self.next + 1) % Self::MAX as u8;
-        self.len |= 1 << self.next;
-    }
-
-    /// Whether there are none.
-    #[inline]
-    pub const fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    /// The half-hashes, most recent last.
-    pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
-        let place = move |step: usize| (self.next as usize + step) % Self::MAX;
-        let is_there = move |&at: &usize| self.len >> ((at + 1) % Self::MAX) & 1 == 1;
-        (0..Self::MAX).map(place).filter(is_there).map(|at| self.hashes[at])
-    }
+/// A live entry that was given a new dot, so that replicas which evicted it accept it again.
+#[derive(Clone, Debug)]
+pub struct Reissued {
+    /// The entry, as the only item.
+    pub entry: Items,
+    /// Every dot of the node's incarnation up to this one is stable.
+    pub stable_upto: u64,
+    /// The node's membership epoch.
+    pub epoch: u64,
 }

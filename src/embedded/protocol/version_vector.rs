@@ -194,9 +194,13 @@ impl VersionVector {
 
     /// True when every dot of `other` was seen.
     pub fn covers(&self, other: &Self) -> bool {
+        self.covers_open(other) && other.closed().iter().all(|&incarnation| self.is_closed(incarnation))
+    }
+
+    /// Whether this vector has every dot of the incarnations that `other` has not closed.
+    pub fn covers_open(&self, other: &Self) -> bool {
         other.upto.iter().all(|&(incarnation, counter)| self.has_run(incarnation, 1, counter))
             && other.beyond().iter().all(|run| self.has_run(run.incarnation, run.from, run.to))
-            && other.closed().iter().all(|&incarnation| self.is_closed(incarnation))
     }
 
     /// A 64-bit fingerprint that does not depend on the order in which the incarnations were added.

@@ -12,6 +12,7 @@ use crate::system::read_mostly::ReadMostly;
 
 use super::{Runtime, Unreached, Unread, Wait};
 use crate::embedded::node::{Node, Visit};
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::Incarnation;
 use crate::embedded::protocol::{Peer, Reply, Request};
 use crate::model::hybrid_clock::{self, ManualClock};
@@ -26,10 +27,19 @@ pub struct Embedded {
     incarnations: AtomicU64,
     /// The time passed to nodes; 0 while no entry has a TTL.
     told_ms: AtomicU64,
+    use_clock: Box<UseClock>,
     clock: TimeSource,
     /// The bytes that each node lends: see [`Node::lend`].
     lent_bytes: AtomicUsize,
 }
+
+/// The [`UseTime`] of the node that was called last. Passing it from node to node orders all uses in the cache.
+///
+/// It is stored without a comparison, which is cheaper. A thread that races another may set it back for a moment. Each
+/// node's own clock still only advances. It has a cache line to itself, because every use writes it.
+#[derive(Default)]
+#[repr(align(128))]
+struct UseClock(AtomicU64);
 
 /// The source of the current time.
 #[derive(Default)]
@@ -57,6 +67,7 @@ impl Default for Embedded {
             places: [const { OnceLock::new() }; NODES_MAX as usize],
             incarnations: AtomicU64::new(0),
             told_ms: AtomicU64::new(0),
+            use_clock: Box::default(),
             clock: TimeSource::Process,
             lent_bytes: AtomicUsize::new(0),
         }
@@ -69,6 +80,20 @@ impl Embedded {
         self.places.get(usize::from(to.node)).and_then(OnceLock::get).map(|place| &**place).ok_or(Unread::Down)
     }
 
+    /// Runs `call` on a node whose clocks are up to date.
+    #[inline(always)]
+    fn with_clocks<T>(&self, node: &mut Node, call: impl FnOnce(&mut Node) -> T) -> T {
+        node.tell_time(self.told_ms.load(Ordering::Relaxed));
+        node.advance_use_clock(UseTime(self.use_clock.0.load(Ordering::Relaxed)));
+
+        let before = node.use_clock();
+        let result = call(node);
+        if node.use_clock() != before {
+            self.use_clock.0.store(node.use_clock().0, Ordering::Relaxed);
+        }
+        result
+    }
+
     /// Runs `look` on a locked node, at the current time.
     #[inline]
     fn run_on(
@@ -78,8 +103,7 @@ impl Embedded {
         look: &mut dyn FnMut(&mut Node),
     ) -> Result<(), Unread> {
         let node = addressed(&mut held, to)?;
-        node.tell_time(self.told_ms.load(Ordering::Relaxed));
-        look(node);
+        self.with_clocks(node, look);
         Ok(())
     }
 }
@@ -148,8 +172,7 @@ impl Runtime for Embedded {
     fn carry(&self, to: Peer, request: &Request<'_>, wait: Wait) -> Result<Reply, Unreached> {
         let mut held = self.cell(to)?.hold(wait)?;
         let node = addressed(&mut held, to)?;
-        node.tell_time(self.told_ms.load(Ordering::Relaxed));
-        node.answer(request).map_err(Unreached::Refused)
+        self.with_clocks(node, |node| node.answer(request)).map_err(Unreached::Refused)
     }
 
     #[inline(always)]
@@ -165,8 +188,7 @@ impl Runtime for Embedded {
         }
         let mut held = cell.hold(wait)?;
         let node = addressed(&mut held, to)?;
-        node.tell_time(self.told_ms.load(Ordering::Relaxed));
-        let read = node.get(key, promote, visit);
+        let read = self.with_clocks(node, |node| node.get(key, promote, visit));
         cell.node.end_read(held);
         Ok(read)
     }

@@ -2,7 +2,7 @@
 //! ```text
 //!   every write that was ever accepted          everything that each incarnation of each node ever held
 //!                  \                                   /
-//!                   after every event: did a version go back?  was anything invented?  did repair evict?
+//!                   after every event: did a version go back?  was anything invented?
 //!                   after the last fault: same version vectors, same values, the newest that any running node knew
 //! ```
 
@@ -75,6 +75,7 @@ struct Life {
     lost_watermarks: Vec<Option<Timestamp>>,
     evictions: u64,
     all_evictions: u64,
+    repaired: u64,
     expired: u64,
     /// The count of entries that it evicted or refused, and of markers that it lost.
     fallen: u64,
@@ -97,7 +98,7 @@ pub enum Cause {
     Writes,
     /// An ownership change, which may make a node evict to make room for version vectors.
     Change,
-    /// Anything else, which must not evict.
+    /// Anything else, which may evict only for an item that it delivers.
     Repair,
 }
 
@@ -400,6 +401,7 @@ impl Oracle {
             lost_watermarks: Vec::new(),
             evictions: 0,
             all_evictions: 0,
+            repaired: 0,
             expired: 0,
             fallen: 0,
             is_over: false,

@@ -43,9 +43,11 @@ impl Oracle {
             self.fail("I12", || format!("node {} has {} bytes of markers", peer.node, stats.marker_bytes));
         }
         let evictions = stats.evictions - stats.evictions_for_clocks;
-        if cause == Cause::Repair && evictions > life.evictions {
-            self.fail("I10", || format!("repair evicted on node {}: {stats:?}", peer.node));
+        let repaired = stats.repairs + stats.fixes;
+        if cause == Cause::Repair && evictions > life.evictions && repaired == life.repaired {
+            self.fail("I10", || format!("node {} evicted, but received nothing: {stats:?}", peer.node));
         }
+        life.repaired = repaired;
         // Evictions for version vectors count with the others here.
         let (has_evicted, given_back) = (stats.evictions > life.all_evictions, stats.expired - life.expired);
         (life.evictions, life.all_evictions, life.expired) = (evictions, stats.evictions, stats.expired);

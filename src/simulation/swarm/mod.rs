@@ -12,6 +12,7 @@ mod words;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use super::full_cache;
 use super::oracle::Violation;
 use super::world::{Counts, Operation, World};
 use crate::embedded::runtime::simulated::Chance;
@@ -22,6 +23,9 @@ pub use trial::{Jump, Options, Trial, Ttls};
 use trial::{SKEW_MAX, Times};
 pub use words::KEYS_OF_ONE_HASH;
 use words::{key_of, value_of};
+
+/// One in this many seeds also runs a full cache, which takes as long as several trials.
+const FULL_CACHE_EVERY: u64 = 50;
 
 /// Runs one seed.
 ///
@@ -149,7 +153,14 @@ fn play(trial: &Trial) -> Result<Counts, Violation> {
     }
     world.run_until(trial.ends_us);
     world.settle(|node| trial.broken >> node & 1 == 1)?;
-    world.stay_silent()
+    let mut counts = world.stay_silent()?;
+
+    if trial.seed.is_multiple_of(FULL_CACHE_EVERY) {
+        let loss = full_cache::run(trial.seed)?;
+        counts.recent_keys = loss.recent_keys;
+        counts.recent_keys_lost = loss.lost_keys;
+    }
+    Ok(counts)
 }
 
 #[cfg(test)]

@@ -83,6 +83,7 @@ impl<'w> World<'w> {
         let number = self.oracle.number(key.bytes());
         let Some((timestamp, value, ttl)) = write else {
             self.counts.reads += 1;
+            self.read_keys.insert(key.bytes(), key);
             let get = self.cluster.begin_read(key, None);
             let promised = self.oracle.promised(number);
             return self.begin(home, Kind::Read { get, key, best: None, heard: Vec::new(), promised, touch });
@@ -162,6 +163,7 @@ impl<'w> World<'w> {
             let exchanges = self.cluster.exchanges_of(node, round);
             // Expired entries have been reclaimed.
             self.observe(node, Cause::Repair, &Where::Condition(Vec::new()));
+            self.send_touches(node);
             for exchange in exchanges {
                 let exchange = match self.chunk_bytes {
                     Some(bytes) => exchange.in_chunks_of(bytes),

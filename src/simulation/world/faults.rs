@@ -133,6 +133,8 @@ impl World<'_> {
                 if member(node).is_some_and(|member| member.state == State::Live) {
                     let suspected = self.cluster.fail_node(node.into(), false).is_ok();
                     self.must(suspected);
+                    // Its last touches may have replicated entries again.
+                    self.observe_writes();
                 }
             }
             Fault::Block { from, to } => self.network.block(from, to),

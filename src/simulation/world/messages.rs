@@ -101,7 +101,6 @@ pub(super) fn owned<'w>(request: Request<'_>) -> Request<'w> {
         Request::Repair { items } => Request::Repair { items: Cow::Owned(items.into_owned()) },
         Request::Begin { partition } => Request::Begin { partition },
         Request::Apply { partition, delta } => Request::Apply { partition, delta: Cow::Owned(delta.into_owned()) },
-        Request::RecencyHints { recency } => Request::RecencyHints { recency: Cow::Owned(recency.into_owned()) },
         Request::Audit { listing } => Request::Audit { listing: Cow::Owned(listing.into_owned()) },
         Request::CompareBriefs { from, briefs } => {
             Request::CompareBriefs { from, briefs: Cow::Owned(briefs.into_owned()) }

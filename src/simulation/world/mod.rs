@@ -12,6 +12,7 @@ mod ending;
 mod faults;
 mod messages;
 mod snapshots;
+mod touches;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -76,6 +77,10 @@ pub struct Counts {
     pub markers_lost: u64,
     /// Keys with a write below a version that all nodes had evicted, which counts as new.
     pub late_keys: u64,
+    /// Recently used keys of a full cache that were checked after a fault.
+    pub recent_keys: u64,
+    /// Those that were lost.
+    pub recent_keys_lost: u64,
     /// How often a node was detected as outgrown, or as having room again.
     pub outgrown: u64,
     /// Virtual microseconds, summed over all nodes.
@@ -104,6 +109,8 @@ pub struct World<'w> {
     clocks_set: Vec<(u64, NodeId, u64)>,
     /// Every value that was put, by its digest.
     values: HashMap<u64, Value<'w>>,
+    /// Every key that was read.
+    read_keys: HashMap<&'w [u8], Key<'w>>,
     /// The last snapshot that was saved.
     saved: Option<Saved>,
     /// The count of crashes, suspicions and recoveries.
@@ -135,6 +142,7 @@ impl<'w> World<'w> {
             skews_ms: Vec::new(),
             clocks_set: Vec::new(),
             values: HashMap::new(),
+            read_keys: HashMap::new(),
             saved: None,
             failures: 0,
             has_snapshot: false,

@@ -1,0 +1,104 @@
+//! Keeps keys in use on all their replicas (rule 16). A read reaches one replica, so the others would evict the key first.
+//! ```text
+//!   the node that was read  --touches-->  the other replicas  --evicted-->  the entry is replicated again
+//! ```
+//! Writes, gossip rounds and membership changes send the touches. A read never does.
+
+use super::Cluster;
+use super::put::{Put, Step};
+use super::view::View;
+use crate::embedded::protocol::recency::{Touch, UseTime};
+use crate::embedded::protocol::{Peer, Reply, Request};
+use crate::embedded::runtime::{Runtime, Wait};
+use crate::model::ids::{NODES_MAX, NodeId};
+use crate::store::ShouldContinue;
+
+impl<R: Runtime> Cluster<R> {
+    /// Sends one batch of a node's reads to the other replicas. Returns whether the node has more.
+    #[cold]
+    pub(super) fn send_touch_batch(&self, node: NodeId) -> bool {
+        let view = self.view();
+        if !view.live().contains(node) {
+            return false;
+        }
+        let reader = view.peer(node);
+        let Ok(Reply::Touches { batch, has_more }) = self.ask(reader, &Request::TakeTouches) else { return false };
+
+        for touch in self.deliver_touches(&view, node, &batch) {
+            self.replicate_again(reader, touch);
+        }
+        has_more
+    }
+
+    /// Sends all reads of a node that are unreported, or later than `since`.
+    pub(super) fn flush_touches_of(&self, node: Peer, since: UseTime, go_on: ShouldContinue<'_>) {
+        if self.ask(node, &Request::RestartTouches { since }).is_ok() {
+            while self.send_touch_batch(node.node) && go_on() {}
+        }
+    }
+
+    /// Sends all reads of all live nodes that are unreported, or later than `since`.
+    pub(super) fn flush_touches(&self, since: UseTime, go_on: ShouldContinue<'_>) {
+        let view = self.view();
+        for node in view.live().iter() {
+            self.flush_touches_of(view.peer(node), since, go_on);
+        }
+    }
+
+    /// Makes every node report all its reads again, because a network partition may have dropped them.
+    pub(super) fn repeat_touches(&self) {
+        let view = self.view();
+        for node in view.live().iter() {
+            // A node that has just failed has no reads.
+            let _ = self.ask(view.peer(node), &Request::RestartTouches { since: UseTime::MIN });
+        }
+    }
+
+    /// The time after which a node that was unreachable has missed touches. [`UseTime::MAX`] if it holds nothing.
+    pub(super) fn missed_touches_since(&self, node: usize) -> UseTime {
+        let mut latest_use = None;
+        if let Ok(member) = self.view().find(node) {
+            // A node that has crashed holds nothing.
+            let _ = self.runtime.visit(member.peer, Wait::Blocking, &mut |node| latest_use = node.latest_use());
+        }
+        latest_use.unwrap_or(UseTime::MAX)
+    }
+
+    /// Sends each replica its part of a batch. Returns the touches of entries that some replica has evicted.
+    pub(crate) fn deliver_touches(&self, view: &View, reader: NodeId, batch: &[Touch]) -> Vec<Touch> {
+        if batch.is_empty() {
+            return Vec::new();
+        }
+
+        let mut by_replica = vec![Vec::new(); usize::from(NODES_MAX)];
+        for touch in batch {
+            for replica in view.asked(touch.hash.partition(view.partitions())) {
+                if replica != reader && !view.is_cut(reader, replica) {
+                    by_replica[usize::from(replica)].push(*touch);
+                }
+            }
+        }
+
+        let mut evicted = Vec::new();
+        for (replica, touches) in (0..).zip(&by_replica).filter(|(_, touches)| !touches.is_empty()) {
+            if let Ok(Reply::Evicted(touches)) = self.ask(view.peer(replica), &Request::Touch { touches }) {
+                evicted.extend(touches);
+            }
+        }
+        evicted.sort_unstable_by_key(|touch| touch.hash);
+        evicted.dedup();
+        evicted
+    }
+
+    /// Replicates an entry under a new dot. It never restarts: gossip completes what a membership change interrupts.
+    fn replicate_again(&self, holder: Peer, touch: Touch) {
+        let Ok(Reply::Reissued(Some(reissued))) = self.ask(holder, &Request::Reissue { touch }) else { return };
+        let Some(mut put) = Put::of_reissued(holder, &reissued, &self.routes) else { return };
+
+        while let Step::Send(to, request) = put.next(&self.routes) {
+            if put.reply(to, self.ask(to, &request)).is_err() {
+                return;
+            }
+        }
+    }
+}

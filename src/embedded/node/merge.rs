@@ -1,0 +1,106 @@
+//! Merges entries that were used on other nodes into this node's LRU list, each at the rank of its last use.
+//!
+//! Repair and touches first link such an entry at the front, marked as unsorted. One merge then moves the whole batch.
+//!
+//! Invariant: between two requests, the list of live entries is sorted by last use.
+
+use std::cmp::Reverse;
+
+use super::memory::Memory;
+use super::slot::{At, NONE, State, UseKind};
+use crate::embedded::protocol::recency::UseTime;
+
+/// The size of a cursor's first sample of the slots.
+const FIRST_SAMPLE_LEN: usize = 32;
+
+/// Each further sample is this many times as large.
+const SAMPLE_GROWTH: usize = 4;
+
+/// Sampling and sorting one slot costs about as much as this many steps along the list.
+const STEPS_PER_SAMPLED_SLOT: usize = 8;
+
+/// A position in the LRU list, which only moves towards older entries.
+///
+/// A linked list has no binary search, and an index would cost every use. But the slots are an array, so a sample of
+/// them gives shortcuts into the list. The cursor takes a larger sample whenever walking has cost as much as that would.
+/// Finding `m` ranks among `n` entries then takes about `sqrt(m * n)` steps.
+struct Cursor {
+    /// The entry before the position; `NONE` at the front.
+    newer: At,
+    /// Sampled entries that the cursor has not passed, the most recently used last.
+    shortcuts: Vec<(UseTime, At)>,
+    next_sample_len: usize,
+    steps: usize,
+}
+
+impl Cursor {
+    const fn at_front() -> Self {
+        Self { newer: NONE, shortcuts: Vec::new(), next_sample_len: FIRST_SAMPLE_LEN, steps: 0 }
+    }
+
+    /// Passes every entry that was used at or after `time`, and returns the next one.
+    fn seek(&mut self, memory: &Memory, time: UseTime) -> Option<At> {
+        self.take_shortcuts(memory, time);
+
+        loop {
+            let next = if self.newer == NONE { memory.newest() } else { memory.next_older(self.newer) }?;
+            if memory.last_use(next) < time {
+                return Some(next);
+            }
+
+            self.newer = next;
+            self.steps += 1;
+            if self.steps > self.next_sample_len * STEPS_PER_SAMPLED_SLOT {
+                self.sample(memory);
+                self.take_shortcuts(memory, time);
+            }
+        }
+    }
+
+    fn take_shortcuts(&mut self, memory: &Memory, time: UseTime) {
+        while let Some((last_use, at)) = self.shortcuts.pop_if(|(last_use, _)| *last_use >= time) {
+            if last_use < memory.last_use(self.newer) {
+                self.newer = at;
+            }
+        }
+    }
+
+    fn sample(&mut self, memory: &Memory) {
+        let stride = (memory.len() as usize).div_ceil(self.next_sample_len);
+        let is_in_list = |&at: &At| memory.state(at) == State::Live && !memory.is_unsorted(at);
+        let sampled = (0..memory.len()).step_by(stride).filter(is_in_list);
+
+        self.shortcuts = sampled.map(|at| (memory.last_use(at), at)).collect();
+        self.shortcuts.sort_unstable();
+        self.next_sample_len *= SAMPLE_GROWTH;
+    }
+}
+
+impl Memory {
+    /// Moves the unsorted entries from the front of the list to their ranks.
+    pub(super) fn merge_unsorted(&mut self) {
+        let mut unsorted = Vec::new();
+        while let Some(at) = self.newest().filter(|&at| self.is_unsorted(at)) {
+            self.detach(at, State::Live);
+            unsorted.push((Reverse(self.last_use(at)), at));
+        }
+        unsorted.sort_unstable();
+
+        let mut cursor = Cursor::at_front();
+        for (Reverse(last_use), at) in unsorted {
+            let older = cursor.seek(self, last_use).unwrap_or(NONE);
+            self.attach(at, State::Live, cursor.newer, older);
+            self.slot_mut(at).set_use(last_use, UseKind::Shared);
+            cursor.newer = at;
+        }
+    }
+
+    /// The most recently used entry among those last used before `time`.
+    pub(super) fn newest_before(&self, time: UseTime) -> Option<At> {
+        Cursor::at_front().seek(self, time)
+    }
+
+    fn is_unsorted(&self, at: At) -> bool {
+        self.slot(at).has_use_kind(UseKind::Unsorted)
+    }
+}

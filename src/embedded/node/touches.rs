@@ -1,0 +1,162 @@
+//! Touches: how a node reports its reads to the other replicas, and applies theirs (rule 16).
+//! ```text
+//!   reader    take_touches   one batch of the entries that were read since the last pass
+//!   replica   apply_touches  moves them to their ranks, and names those that it has evicted
+//!   reader    reissue        gives each of those a new dot, so that it replicates like a write
+//! ```
+//! A read only marks its slot. The LRU list is the queue: it needs no memory, holds each key once, and cannot overflow.
+
+use super::Node;
+use super::slot::{At, State, UseKind};
+use crate::embedded::protocol::item::Items;
+use crate::embedded::protocol::recency::{Reissued, Touch, UseTime};
+use crate::model::hash::KeyHash;
+
+/// How often a node reports its reads while writes turn its memory over once. In between, a replica can evict only
+/// those keys in use that were in this last part of its list.
+const PASSES_PER_TURNOVER: usize = 8;
+
+/// The most touches in a batch, and the most entries visited for one. They bound how long a node is locked.
+const BATCH_TOUCHES_MAX: usize = 256;
+const BATCH_STEPS_MAX: usize = 2048;
+
+/// A node's progress in reporting its reads. A *pass* walks the LRU list from the front to the start of the last pass.
+#[derive(Default)]
+pub(super) struct TouchProgress {
+    /// Reads up to this time have been reported.
+    reported_upto: UseTime,
+    pass: Option<Pass>,
+    /// Bytes inserted since the last pass started.
+    pub(super) inserted_bytes: usize,
+    /// The node's count of hits when the last pass started.
+    hits_at_start: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Pass {
+    started: UseTime,
+    /// The next batch starts with the entries that were used before this time.
+    resume_before: UseTime,
+}
+
+impl Node {
+    /// Whether a write should send a batch of touches. Writes set the pace, because they cause the evictions.
+    #[inline]
+    pub(super) fn are_touches_due(&self) -> bool {
+        let progress = &self.touches;
+        let has_aged = progress.inserted_bytes >= self.bytes_max / PASSES_PER_TURNOVER;
+        progress.pass.is_some() || (has_aged && progress.hits_at_start != self.stats.hits && self.has_peers())
+    }
+
+    const fn has_peers(&self) -> bool {
+        self.holders > self.held.len()
+    }
+
+    /// Starts a new pass, which also repeats the reads after `since`.
+    pub(super) fn restart_touches(&mut self, since: UseTime) {
+        let progress = &mut self.touches;
+        let started = self.memory.use_clock;
+        let has_reads = progress.pass.is_some() || progress.hits_at_start != self.stats.hits;
+
+        progress.reported_upto = since.min(if has_reads { progress.reported_upto } else { started });
+        progress.pass = Some(Pass { started, resume_before: UseTime::MAX });
+        progress.inserted_bytes = 0;
+        progress.hits_at_start = self.stats.hits;
+    }
+
+    /// The next batch of the current pass, or the first of a new one. The most recent read comes first.
+    pub(super) fn take_touches(&mut self) -> Vec<Touch> {
+        if self.touches.pass.is_none() {
+            self.restart_touches(UseTime::MAX);
+        }
+        let mut batch = Vec::new();
+        let Some(mut pass) = self.touches.pass.take() else { return batch };
+
+        let mut next = self.memory.newest_before(pass.resume_before).filter(|_| self.has_peers());
+        let mut steps = 0;
+        while let Some(at) = next.filter(|&at| self.memory.last_use(at) > self.touches.reported_upto) {
+            if steps == BATCH_STEPS_MAX || batch.len() == BATCH_TOUCHES_MAX {
+                self.touches.pass = Some(pass);
+                return batch;
+            }
+            if self.memory.slot(at).has_use_kind(UseKind::Read) {
+                batch.push(self.touch_of(at));
+            }
+
+            pass.resume_before = self.memory.last_use(at);
+            next = self.memory.next_older(at);
+            steps += 1;
+        }
+
+        self.touches.reported_upto = pass.started;
+        batch
+    }
+
+    /// Whether the current pass has more batches.
+    pub(super) const fn has_more_touches(&self) -> bool {
+        self.touches.pass.is_some()
+    }
+
+    fn touch_of(&self, at: At) -> Touch {
+        Touch {
+            hash: KeyHash::of(self.memory.key(at)),
+            dot: self.partition_at(at).lengthen(self.memory.dot(at)),
+            last_use: self.memory.last_use(at),
+        }
+    }
+
+    /// Applies another replica's reads. Returns those whose write this node has seen, but does not hold.
+    pub(super) fn apply_touches(&mut self, touches: &[Touch]) -> Vec<Touch> {
+        let mut evicted = Vec::new();
+
+        for touch in touches {
+            let Some(place) = self.place(touch.hash.partition(self.partitions_in_all())) else { continue };
+            match self.find_touched(place, touch).map(|at| (at, self.memory.state(at))) {
+                Some((at, State::Live)) => self.memory.touch(at, touch.last_use),
+                Some((_, State::Removed)) => {}
+                // A write that it has not seen arrives by gossip.
+                _ if self.held[place].1.vector.has(touch.dot) => evicted.push(*touch),
+                _ => {}
+            }
+        }
+
+        self.memory.merge_unsorted();
+        evicted
+    }
+
+    fn find_touched(&self, place: usize, touch: &Touch) -> Option<At> {
+        let partition = &self.held[place].1;
+        // Replicas nearly always agree on the dot, which saves hashing the key.
+        self.memory.find_where(&partition.table, touch.hash, |at| {
+            partition.lengthen(self.memory.dot(at)) == touch.dot || KeyHash::of(self.memory.key(at)) == touch.hash
+        })
+    }
+
+    /// Gives a touched entry a new dot. `None` if it is gone, or if this node could not coordinate a write of it.
+    ///
+    /// The entry is looked up now, under the node's lock. So a remove has either replaced it already, or is concurrent
+    /// with the new dot and wins by its version.
+    pub(super) fn reissue(&mut self, touch: &Touch) -> Option<Box<Reissued>> {
+        let place = self.place(touch.hash.partition(self.partitions_in_all()))?;
+        let at = self.find_touched(place, touch)?;
+        let partition = &self.held[place].1;
+        let may_coordinate = partition.has_authority() && !partition.may_be_old(self.memory.version(at).timestamp);
+        if !may_coordinate || !self.known(at).at(self.now_ms()).is_live() {
+            return None;
+        }
+
+        self.redot(place, at);
+        let mut entry = Items::default();
+        let copied = entry.try_push(self.item_at(place, at), self.memory.last_use(at));
+        let stable_upto = self.held[place].1.stable_upto(self.peer.incarnation);
+        self.keep_bound();
+
+        // Without memory for the copy, gossip delivers the entry.
+        copied.ok().map(|()| Box::new(Reissued { entry, stable_upto, epoch: self.epoch }))
+    }
+
+    /// The last use of the most recently used entry.
+    pub fn latest_use(&self) -> Option<UseTime> {
+        self.memory.newest().map(|at| self.memory.last_use(at))
+    }
+}

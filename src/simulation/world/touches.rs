@@ -1,0 +1,55 @@
+//! Touches in a simulated cluster. They change only the LRU order, so they arrive at once. A reissued entry travels over
+//! the faulty network, where it races with removes, newer writes and membership changes.
+
+use super::messages::Carried;
+use super::{Event, World};
+use crate::embedded::protocol::recency::Reissued;
+use crate::embedded::protocol::{Peer, Reply, Request};
+use crate::embedded::runtime::{Runtime, Wait};
+use crate::model::ids::NodeId;
+use crate::model::write::Write;
+use crate::simulation::oracle::{Cause, Where};
+
+impl World<'_> {
+    /// Sends one batch of a node's touches, and the entries that other replicas lack.
+    pub(super) fn send_touches(&mut self, node: NodeId) {
+        let view = self.cluster.view();
+        let reader = view.peer(node);
+        let taken = self.cluster.runtime().carry(reader, &Request::TakeTouches, Wait::Blocking);
+        let Ok(Reply::Touches { batch, .. }) = taken else { return };
+
+        for touch in self.cluster.deliver_touches(&view, node, &batch) {
+            let reply = self.cluster.runtime().carry(reader, &Request::Reissue { touch }, Wait::Blocking);
+            self.observe(node, Cause::Repair, &Where::Condition(vec![touch.hash.partition(view.partitions())]));
+            if let Ok(Reply::Reissued(Some(reissued))) = reply {
+                self.send_reissued(reader, &reissued);
+            }
+        }
+    }
+
+    fn send_reissued(&mut self, from: Peer, reissued: &Reissued) {
+        let Some((item, last_use)) = reissued.entry.with_last_uses().next() else { return };
+        // A message may stay in the queue, so it borrows the run's own key and value.
+        let Some(&key) = self.read_keys.get(item.key.bytes()) else { return };
+        let Some(&value) = self.values.get(&item.version.digest) else { return };
+        let update = Carried::Request(Request::Update {
+            from,
+            item: Write::new(key, item.version, Some(value)).item(item.dot),
+            stable_upto: reissued.stable_upto,
+            last_use: Some(last_use),
+            epoch: reissued.epoch,
+        });
+
+        // No call waits for the replies.
+        let call = self.calls.len();
+        self.calls.push(None);
+
+        let view = self.cluster.view();
+        let replicas = view.asked(key.hash().partition(view.partitions()));
+        for replica in replicas.filter(|&replica| replica != from.node && !view.is_cut(from.node, replica)) {
+            let to = view.peer(replica);
+            let arrival = || Event::Request { call, turn: 0, home: from.node, to, request: update.clone() };
+            self.network.send(from.node, replica, arrival);
+        }
+    }
+}
