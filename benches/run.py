@@ -19,6 +19,7 @@ from comparison import (
     cluster,
     crowd,
     django_backends,
+    extremes,
     failures,
     in_process,
     instructions,
@@ -37,7 +38,7 @@ from distributed_consistent_cache._local import HOW_TO_INSTALL
 
 SUITES: Final = {
     "peers": (mixed.rows, crowd.rows, django_backends.rows, memoization.rows, round_trips.rows),
-    "nodes": (in_process.node_rows, nodes.rows, capacity.rows),
+    "nodes": (in_process.node_rows, nodes.rows, extremes.rows, capacity.rows),
     "threads": (threads.rows,),
     "beside": (in_process.peer_rows, load.rows, near.rows, awaited.rows, failures.rows, cluster.rows),
     "report": (summaries.rows,),

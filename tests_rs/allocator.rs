@@ -58,7 +58,8 @@ fn check(name: &str, bytes_max: u64, sizes: &[usize], expires_at_ms: impl Fn(u64
     let before = TAKEN.with(Cell::get);
     let mut node = Node::new(Peer { node: 0, incarnation: Incarnation::new(1, 0) }, bytes_max, PARTITIONS);
     for partition in 0..PARTITIONS {
-        node.answer(&Request::Hold { partition, peers: &[], maybe_stale: false, serves: true }).expect("held");
+        node.answer(&Request::Hold { partition, peers: &[], maybe_stale: false, serves: true, is_fallback: false })
+            .expect("held");
     }
     let mut written = 0;
     let mut number = 0_usize;

@@ -34,7 +34,8 @@ pub(super) fn peer_of(node: u8) -> Peer {
 
 pub(super) fn node(number: u8, bytes: u64, peers: &[Peer]) -> Node {
     let mut node = Node::new(peer_of(number), bytes, 1);
-    node.answer(&Request::Hold { partition: 0, peers, maybe_stale: false, serves: true }).expect("held");
+    node.answer(&Request::Hold { partition: 0, peers, maybe_stale: false, serves: true, is_fallback: false })
+        .expect("held");
     node.tell_time(NOW);
     node
 }

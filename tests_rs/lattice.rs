@@ -65,8 +65,14 @@ proptest! {
 /// A node that holds its one partition with two peers.
 fn node() -> Node {
     let mut node = Node::new(peer_of(0), 1 << 20, 1);
-    node.answer(&Request::Hold { partition: 0, peers: &[peer_of(1), peer_of(2)], maybe_stale: false, serves: true })
-        .expect("held");
+    node.answer(&Request::Hold {
+        partition: 0,
+        peers: &[peer_of(1), peer_of(2)],
+        maybe_stale: false,
+        serves: true,
+        is_fallback: false,
+    })
+    .expect("held");
     node
 }
 

@@ -509,7 +509,16 @@ impl<'a> Scenario<'a> {
         let everyone = self.nodes.iter().map(Node::peer).chain(self.silent.iter().copied());
         let is_meant = |peer: &Peer| *peer != me && mask >> peer.node & 1 == 1;
         let peers: Vec<Peer> = everyone.filter(is_meant).collect();
-        self.ask(me, &Request::Hold { partition, peers: &peers, maybe_stale: mask & 0x40 != 0, serves: true });
+        self.ask(
+            me,
+            &Request::Hold {
+                partition,
+                peers: &peers,
+                maybe_stale: mask & 0x40 != 0,
+                serves: true,
+                is_fallback: false,
+            },
+        );
         if mask & 0x80 != 0 {
             self.hold_all(at, false);
         }
@@ -519,7 +528,7 @@ impl<'a> Scenario<'a> {
         let me = self.nodes[at].peer();
         let peers: Vec<Peer> = self.nodes.iter().map(Node::peer).filter(|&peer| peer != me).collect();
         for partition in 0..self.partitions {
-            self.ask(me, &Request::Hold { partition, peers: &peers, maybe_stale, serves: true });
+            self.ask(me, &Request::Hold { partition, peers: &peers, maybe_stale, serves: true, is_fallback: false });
         }
     }
 

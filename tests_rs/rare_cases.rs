@@ -36,8 +36,14 @@ fn known(node: &mut Node, name: &str) -> Known {
 fn repeating_a_write_restores_its_evicted_value() {
     let mut node = Node::new(peer_of(1, 0), 16 * 1024, 1);
     // The peer has seen nothing, so an eviction leaves a marker.
-    node.answer(&Request::Hold { partition: 0, peers: &[peer_of(2, 1)], maybe_stale: false, serves: true })
-        .expect("held");
+    node.answer(&Request::Hold {
+        partition: 0,
+        peers: &[peer_of(2, 1)],
+        maybe_stale: false,
+        serves: true,
+        is_fallback: false,
+    })
+    .expect("held");
     let write = |node: &mut Node, write: Write<'_>| match node.answer(&Request::Write { write, force: false }) {
         Ok(Reply::Written(written)) => written,
         other => panic!("{other:?}"),
@@ -167,7 +173,10 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
     assert_eq!((routes.owner(0, 0), routes.owner(0, 1), routes.serving(0, 0)), (Some(new), None, Some(old)));
     let mut nodes = [old, new].map(|peer| Node::new(peer, 16 * 1024, 1));
     let ask = |node: &mut Node, request: &Request<'_>| node.answer(request).expect("answered");
-    ask(&mut nodes[0], &Request::Hold { partition: 0, peers: &[], maybe_stale: false, serves: true });
+    ask(
+        &mut nodes[0],
+        &Request::Hold { partition: 0, peers: &[], maybe_stale: false, serves: true, is_fallback: false },
+    );
     let remove = Write::remove(Key::new(b"key").expect("valid"), Timestamp::new(20).expect("valid"));
     assert!(matches!(
         ask(&mut nodes[0], &Request::Write { write: remove, force: false }),
@@ -175,7 +184,10 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
     ));
     for (at, peer, maybe_stale) in [(0, new, false), (1, old, true)] {
         ask(&mut nodes[at], &Request::Meet { incarnations: view.incarnations(), epoch: view.epoch() });
-        ask(&mut nodes[at], &Request::Hold { partition: 0, peers: &[peer], maybe_stale, serves: true });
+        ask(
+            &mut nodes[at],
+            &Request::Hold { partition: 0, peers: &[peer], maybe_stale, serves: true, is_fallback: false },
+        );
     }
     // Node 0 can coordinate, but updates to it are lost.
     let mut put = Put::new(put("key", b"late", 5), Quorum::One, &routes);
@@ -194,7 +206,8 @@ fn serving_former_owner_coordinates_while_no_owner_is_synced() {
 fn lost_markers_stay_recorded_when_a_node_sheds_metadata() {
     let (mine, peer) = (peer_of(1, 0), peer_of(2, 1));
     let mut node = Node::new(mine, 16 * 1024, 1);
-    node.answer(&Request::Hold { partition: 0, peers: &[peer], maybe_stale: false, serves: true }).expect("held");
+    node.answer(&Request::Hold { partition: 0, peers: &[peer], maybe_stale: false, serves: true, is_fallback: false })
+        .expect("held");
     // The peer sees none of these writes, and their markers exceed the limit.
     for number in 0..400 {
         let name = format!("key {number}");

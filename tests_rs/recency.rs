@@ -1,4 +1,4 @@
-//! Recency hints: reads on one owner keep entries alive on the others, so a replica that takes over has the hot set.
+//! Touches: reads on one owner keep entries alive on the others, so a replica that takes over has the hot set.
 
 use distributed_consistent_cache::NodeId;
 use distributed_consistent_cache::embedded::cluster::Cluster;

@@ -25,7 +25,7 @@ fn dot(of: Peer, counter: u64) -> Dot {
 }
 
 fn hold(node: &mut Node, peers: &[Peer], maybe_stale: bool) {
-    node.answer(&Request::Hold { partition: 0, peers, maybe_stale, serves: true }).expect("held");
+    node.answer(&Request::Hold { partition: 0, peers, maybe_stale, serves: true, is_fallback: false }).expect("held");
 }
 
 /// A synced node that holds its only partition together with `peers`.

@@ -27,7 +27,8 @@ pub(crate) fn peer_of(number: u64, node: u8) -> Peer {
 /// A synced node that holds its only partition together with `peers`.
 fn node(peer: Peer, bytes: u64, peers: &[Peer]) -> Node {
     let mut node = Node::new(peer, bytes, 1);
-    node.answer(&Request::Hold { partition: 0, peers, maybe_stale: false, serves: true }).expect("held");
+    node.answer(&Request::Hold { partition: 0, peers, maybe_stale: false, serves: true, is_fallback: false })
+        .expect("held");
     node
 }
 
@@ -113,7 +114,7 @@ fn delayed_update_does_not_reach_a_restarted_node() {
     let old = Peer { node: 0, incarnation: first };
     runtime.stop(0);
     let new = Peer { node: 0, incarnation: runtime.start(0, SMALL, 1) };
-    let hold = Request::Hold { partition: 0, peers: &[peer], maybe_stale: true, serves: true };
+    let hold = Request::Hold { partition: 0, peers: &[peer], maybe_stale: true, serves: true, is_fallback: false };
     runtime.carry(new, &hold, Wait::Blocking).expect("held");
     let item = put("key", b"value", 1).item(Dot { incarnation: peer.incarnation, counter: 1 });
     let late = Request::Update { from: peer, item, stable_upto: 0, last_use: None, epoch: 0 };
@@ -332,14 +333,28 @@ fn new_holder_triggers_an_audit_of_that_partition_with_every_peer() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut lister = Node::new(first, SMALL, 2);
     for partition in 0..2 {
-        lister.answer(&Request::Hold { partition, peers: &[second], maybe_stale: false, serves: true }).expect("held");
+        lister
+            .answer(&Request::Hold {
+                partition,
+                peers: &[second],
+                maybe_stale: false,
+                serves: true,
+                is_fallback: false,
+            })
+            .expect("held");
     }
     for number in 0..50 {
         write(&mut lister, put(&format!("key {number}"), b"value", 50 - number));
     }
     assert!(due(&mut lister, second).is_empty(), "writes trigger no audit");
     lister
-        .answer(&Request::Hold { partition: 1, peers: &[second, third], maybe_stale: false, serves: true })
+        .answer(&Request::Hold {
+            partition: 1,
+            peers: &[second, third],
+            maybe_stale: false,
+            serves: true,
+            is_fallback: false,
+        })
         .expect("held");
     assert_eq!((due(&mut lister, second), due(&mut lister, third)), (vec![1], vec![1]));
     // An audit for an older trigger does not settle the newer one.

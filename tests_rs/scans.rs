@@ -110,7 +110,8 @@ fn snapshot_has_the_newest_version_of_each_colliding_key() {
 fn chunked_pull_returns_both_colliding_keys_and_terminates() {
     let [asker, answerer] = [0, 1].map(|node| Peer { node, incarnation: Incarnation::new(1 + u64::from(node), node) });
     let mut node = Node::new(answerer, 1 << 20, 1);
-    node.answer(&Request::Hold { partition: 0, peers: &[asker], maybe_stale: false, serves: true }).expect("held");
+    node.answer(&Request::Hold { partition: 0, peers: &[asker], maybe_stale: false, serves: true, is_fallback: false })
+        .expect("held");
     for key in twins() {
         let write = Write::put(Key::new(key.as_bytes()).expect("valid"), at(1), Value::new(b"value").expect("valid"));
         node.answer(&Request::Write { write, force: false }).expect("room");

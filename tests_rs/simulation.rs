@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use distributed_consistent_cache::Config;
 use distributed_consistent_cache::embedded::runtime::simulated::Weather;
-use distributed_consistent_cache::simulation::{Fault, Operation, Options, World, run, run_with, trial};
+use distributed_consistent_cache::simulation::{Fault, Operation, Options, World, full_cache, run, run_with, trial};
 
 /// Seeds that once found a bug in the nodes, the cluster or the simulator itself.
 const ONCE_BROKEN: [u64; 68] = [
@@ -38,6 +38,14 @@ fn every_seed_that_ever_failed_passes() {
         if let Err(violation) = run(seed, Options { nodes: Some(nodes), replicas: Some(replicas) }) {
             panic!("seed {seed} with {nodes} nodes and {replicas} replicas: {violation}");
         }
+    }
+}
+
+#[test]
+fn full_cache_loses_no_recently_used_key_when_nodes_fail_one_at_a_time() {
+    for seed in 0..10 {
+        let loss = full_cache::run(seed).expect("no violation");
+        assert!(loss.recent_keys > 600 && loss.lost_keys == 0, "seed {seed}: {loss:?}");
     }
 }
 

@@ -19,7 +19,13 @@ fn dot_is_not_reused_after_a_partition_was_released() {
     let mut nodes = [0, 1].map(|node| Node::new(peer_of(node), 64 * 1024, 1));
     for (node, peer) in [(0, 1), (1, 0)] {
         nodes[node]
-            .answer(&Request::Hold { partition: 0, peers: &[peer_of(peer)], maybe_stale: false, serves: true })
+            .answer(&Request::Hold {
+                partition: 0,
+                peers: &[peer_of(peer)],
+                maybe_stale: false,
+                serves: true,
+                is_fallback: false,
+            })
             .expect("held");
     }
     let put = |node: &mut Node, key: &'static [u8]| {
@@ -43,7 +49,13 @@ fn dot_is_not_reused_after_a_partition_was_released() {
     assert!(matches!(released, Ok(Reply::Released(true))));
     // The node regains the partition, and pulls first from the peer that has seen only the first write.
     nodes[0]
-        .answer(&Request::Hold { partition: 0, peers: &[peer_of(1)], maybe_stale: true, serves: true })
+        .answer(&Request::Hold {
+            partition: 0,
+            peers: &[peer_of(1)],
+            maybe_stale: true,
+            serves: true,
+            is_fallback: false,
+        })
         .expect("held");
     let mut exchange = AntiEntropy::new(peer_of(0), peer_of(1), &[0]);
     while let Some((to, request)) = exchange.next() {

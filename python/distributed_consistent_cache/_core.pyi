@@ -3016,6 +3016,12 @@ class SimulationReport:
         had dropped the newer version.
         """
     @property
+    def recent_keys(self) -> int:
+        """Recently used keys of full caches that were checked after a fault."""
+    @property
+    def recent_keys_lost(self) -> int:
+        """Those of `recent_keys` that were lost."""
+    @property
     def node_seconds(self) -> float:
         """Virtual seconds, summed over the nodes of all clusters."""
     @property

@@ -418,7 +418,8 @@ fn empty_node(bytes: u64) -> Node {
     let mut node = Node::new(peer, bytes, partitions);
     for partition in 0..partitions {
         // This cannot fail, because the node has no peers.
-        let _ = node.answer(&Request::Hold { partition, peers: &[], maybe_stale: false, serves: true });
+        let _ =
+            node.answer(&Request::Hold { partition, peers: &[], maybe_stale: false, serves: true, is_fallback: false });
     }
     node
 }

@@ -62,6 +62,8 @@ class Report:
     evictions: int = 4
     markers_lost: int = 3
     late_keys: int = 2
+    recent_keys: int = 0
+    recent_keys_lost: int = 0
     node_seconds: float = 86_400.0
     trace: int = 255
 

@@ -136,6 +136,7 @@ def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> s
     """Format the statistics as a table."""
     rounds = " / ".join(map(str, percentiles(report.rounds).values())) if report.rounds else "-"
     convergence = "repairs to converge" if what.fleet else "rounds to converge, p50 / p99 / max"
+    recent_loss = ["recently used keys lost when full", f"{report.recent_keys_lost:,} of {report.recent_keys:,}"]
     rows = [
         ["seeds", f"{report.seeds:,}"],
         ["events", f"{report.events:,}"],
@@ -144,6 +145,7 @@ def summary(what: Run, report: simulation.SimulationReport, seconds: float) -> s
         ["gets", f"{report.reads:,}"],
         ["calls rejected", f"{report.refused:,}"],
         ["evictions", f"{report.evictions:,}"],
+        *([recent_loss] if report.recent_keys else []),
         ["simulated time of servers" if what.flag else "simulated time of nodes", virtual_time(report.node_seconds)],
         ["wall time", _text.duration(seconds)],
         ["seeds per second", f"{report.seeds / seconds:,.0f}"],
@@ -205,6 +207,8 @@ def as_json(what: Run, report: simulation.SimulationReport, seconds: float) -> d
         "evictions": report.evictions,
         "markers_lost": report.markers_lost,
         "late_keys": report.late_keys,
+        "recent_keys": report.recent_keys,
+        "recent_keys_lost": report.recent_keys_lost,
         "node_seconds": report.node_seconds,
         "wall_seconds": seconds,
         "seeds_per_second": report.seeds / seconds,

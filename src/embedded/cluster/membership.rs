@@ -350,11 +350,13 @@ impl<R: Runtime> Cluster<R> {
         }
         for id in 0..next.partitions() {
             let holders = next.all_holders(id);
+            let homes: NodeSet = next.homes(id).collect();
             // A former owner that kept serving has missed no write, and may be the only node with the newest version.
             let was_asked = |before: &View, node| before.asked(id).any(|asked| before.peer(asked) == next.peer(node));
             let unchanged = before.is_some_and(|before| {
                 before.all_holders(id) == holders
                     && before.owners(id) == next.owners(id)
+                    && before.homes(id).eq(next.homes(id))
                     && before.serving(id) == next.serving(id)
                     && holders.iter().all(|node| {
                         // A node that was down did not receive the changes made meanwhile.
@@ -372,7 +374,13 @@ impl<R: Runtime> Cluster<R> {
                 let maybe_stale = owned(next, id, node) && before.is_some_and(|before| !was_asked(before, node));
                 let serves = owned(next, id, node) || next.serving(id).contains(node);
                 // A node that has just failed receives this when it recovers.
-                let hold = Request::Hold { partition: id, peers: &peers, maybe_stale, serves };
+                let hold = Request::Hold {
+                    partition: id,
+                    peers: &peers,
+                    maybe_stale,
+                    serves,
+                    is_fallback: !homes.contains(node),
+                };
                 let _ = self.ask(next.peer(node), &hold);
             }
         }

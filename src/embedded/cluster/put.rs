@@ -14,8 +14,8 @@
 //! Invariant: on success, as many owners as the quorum requires have the write or a newer version.
 
 use super::routes::Routes;
-use crate::embedded::protocol::item::{Held, Items};
-use crate::embedded::protocol::recency::{Reissued, UseTime};
+use crate::embedded::protocol::item::{Held, Items, Reissued};
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::{Dot, Incarnation};
 use crate::embedded::protocol::{Peer, Reply, Request, Written};
 use crate::embedded::runtime::Unreached;

@@ -13,8 +13,8 @@ use crate::embedded::protocol::version_vector::{Incarnation, VersionVector};
 use crate::model::ids::PartitionId;
 
 impl Node {
-    /// Holds a partition together with these peers.
-    pub(super) fn hold(&mut self, id: PartitionId, peers: &[Peer], maybe_stale: bool, serves: bool) {
+    /// Holds a partition together with these peers, and returns its index in `held`.
+    pub(super) fn hold(&mut self, id: PartitionId, peers: &[Peer], maybe_stale: bool, serves: bool) -> usize {
         let place = self.place(id).unwrap_or_else(|| {
             let place = self.held.len();
             self.held.reserve_exact(1);
@@ -47,6 +47,7 @@ impl Node {
         self.schedule_audit(place, to_audit);
         self.weigh_anew();
         self.keep_bound();
+        place
     }
 
     /// Records a node's current incarnation, and discards the state kept about its earlier one.

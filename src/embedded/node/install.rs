@@ -5,8 +5,8 @@
 //! ```
 //! Invariant: every write goes through `install`, which allocates all the memory that it needs before any change.
 
+use super::admission::Admission;
 use super::payload::{Parts, Payload};
-use super::room::Admission;
 use super::slot::{At, Entry, SLOT_BYTES, State};
 use super::{Node, entry_bytes};
 use crate::embedded::protocol::Written;
@@ -103,11 +103,8 @@ impl Node {
         let value_bytes = if let Held::Live(value) = held { value.bytes().len() } else { 0 };
         let bytes = Payload::bytes_for(key.bytes().len() + lifetime_bytes + value_bytes);
         let expires = version.lifetime.expires() && matches!(held, Held::Live(_));
-        let last_use = match admission {
-            Admission::Write => None,
-            // The older version may have been read here since.
-            Admission::Repair(time) => Some(at.map_or(time, |at| time.max(self.memory.last_use(at)))),
-        };
+        // An older version may have been read here since.
+        let last_use = admission.last_use().map(|time| at.map_or(time, |at| time.max(self.memory.last_use(at))));
         let entry = Entry { key, version, dot, held, last_use };
         self.account(place);
         let has_memory = is_reserved || self.reserve(place, at, key, version, held);
@@ -127,10 +124,10 @@ impl Node {
         if !self.memory.has_reserved() && !self.reserve(place, None, key, version, held) {
             return false;
         }
-        let fits = match (last_use, held) {
-            (None, _) => self.make_room(place, bytes, expires),
-            (Some(last_use), Held::Live(_)) => self.make_room_for_repair(place, bytes, expires, last_use),
-            (Some(_), _) => self.make_room_for_marker(place, bytes),
+        let fits = match (admission, held) {
+            (Admission::Write, _) => self.make_room(place, bytes, expires),
+            (_, Held::Live(_)) => self.make_room_for_repair(place, bytes, expires, admission),
+            _ => self.make_room_for_marker(place, bytes, admission),
         };
         let is_in = fits && self.memory.insert(&mut self.held[place].1.table, partition_id, entry);
         self.memory.unreserve();

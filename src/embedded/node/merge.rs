@@ -51,7 +51,8 @@ impl Cursor {
             self.newer = next;
             self.steps += 1;
             if self.steps > self.next_sample_len * STEPS_PER_SAMPLED_SLOT {
-                self.sample(memory);
+                self.shortcuts = memory.sample_by_use(self.next_sample_len);
+                self.next_sample_len *= SAMPLE_GROWTH;
                 self.take_shortcuts(memory, time);
             }
         }
@@ -63,16 +64,6 @@ impl Cursor {
                 self.newer = at;
             }
         }
-    }
-
-    fn sample(&mut self, memory: &Memory) {
-        let stride = (memory.len() as usize).div_ceil(self.next_sample_len);
-        let is_in_list = |&at: &At| memory.state(at) == State::Live && !memory.is_unsorted(at);
-        let sampled = (0..memory.len()).step_by(stride).filter(is_in_list);
-
-        self.shortcuts = sampled.map(|at| (memory.last_use(at), at)).collect();
-        self.shortcuts.sort_unstable();
-        self.next_sample_len *= SAMPLE_GROWTH;
     }
 }
 
@@ -98,6 +89,17 @@ impl Memory {
     /// The most recently used entry among those last used before `time`.
     pub(super) fn newest_before(&self, time: UseTime) -> Option<At> {
         Cursor::at_front().seek(self, time)
+    }
+
+    /// At most `len` entries from all over the list, the least recently used first.
+    pub(super) fn sample_by_use(&self, len: usize) -> Vec<(UseTime, At)> {
+        let stride = (self.len() as usize).div_ceil(len).max(1);
+        let is_in_list = |&at: &At| self.state(at) == State::Live && !self.is_unsorted(at);
+        let slots = (0..self.len()).step_by(stride).filter(is_in_list);
+
+        let mut sample: Vec<_> = slots.map(|at| (self.last_use(at), at)).collect();
+        sample.sort_unstable();
+        sample
     }
 
     fn is_unsorted(&self, at: At) -> bool {

@@ -9,6 +9,7 @@
 //! A node has no clock, thread or connection: time and membership arrive in requests. An eviction is local and sends
 //! nothing; it is not a delete.
 
+mod admission;
 mod audit;
 mod blocks;
 mod dictionaries;
@@ -49,7 +50,6 @@ use crate::telemetry::stats::NodeStats;
 use crate::values::lent::BorrowedValue;
 use memory::Memory;
 use partition::Partition;
-use room::Admission;
 use slot::{At, State};
 use touches::TouchProgress;
 
@@ -195,8 +195,7 @@ impl Node {
         Ok(match request {
             Request::Write { write, force } => Reply::Written(self.write(write, *force)?),
             Request::Update { from, item, stable_upto, last_use, epoch } => {
-                let admission = last_use.map_or(Admission::Write, Admission::Repair);
-                self.update((*from, *epoch), *item, *stable_upto, admission)
+                self.update((*from, *epoch), *item, *stable_upto, *last_use)
             }
             Request::CommitNotice { partition, dot, seen_by } => {
                 self.note_commit(*partition, *dot, *seen_by);
@@ -248,8 +247,9 @@ impl Node {
                 self.keep_bound();
                 Reply::Done
             }
-            Request::Hold { partition, peers, maybe_stale, serves } => {
-                self.hold(*partition, peers, *maybe_stale, *serves);
+            Request::Hold { partition, peers, maybe_stale, serves, is_fallback } => {
+                let place = self.hold(*partition, peers, *maybe_stale, *serves);
+                self.held[place].1.is_fallback = *is_fallback;
                 Reply::Done
             }
             Request::Learn { dictionaries } => Reply::Learned { kept: self.learn(dictionaries) },

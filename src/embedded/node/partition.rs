@@ -39,6 +39,8 @@ pub(super) struct Partition {
     pub(super) synced: bool,
     /// The node receives every write: it owns the partition, or serves it until the new owners have pulled.
     pub(super) serves: bool,
+    /// The node is not one of the partition's home nodes.
+    pub(super) is_fallback: bool,
     /// Markers were lost since the replicas last converged, so a stored marker may be older than a lost one.
     pub(super) maybe_stale: bool,
     /// A pull is partly applied, so the version vector may not cover all stored items.
@@ -102,6 +104,7 @@ impl Partition {
             stable: VersionVector::new(),
             synced,
             serves: true,
+            is_fallback: false,
             maybe_stale: false,
             is_partial: false,
             since: since.try_into().unwrap_or(u32::MAX),

@@ -11,7 +11,7 @@
 use std::cmp::Reverse;
 
 use super::Node;
-use super::room::Admission;
+use super::admission::Admission;
 use super::slot::State;
 use crate::embedded::protocol::anti_entropy::{Begun, Delta, Loss};
 use crate::embedded::protocol::item::{Item, Items};
@@ -137,8 +137,9 @@ impl Node {
         // Outdated items go before all others, which may evict the local versions that reject them.
         unseen.sort_by_cached_key(|(item, last_use)| (is_newer(item), Reverse(*last_use)));
 
+        let threshold = self.eviction_threshold(place);
         for (item, last_use) in unseen {
-            self.receive(place, item, Via::Delta(&delta.vector), Admission::Repair(last_use));
+            self.receive(place, item, Via::Delta(&delta.vector), Admission::of_repair(last_use, threshold));
         }
         self.memory.merge_unsorted();
     }

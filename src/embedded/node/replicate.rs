@@ -10,11 +10,12 @@
 //! have been removed is treated as removed: a miss, never a stale value.
 
 use super::Node;
+use super::admission::Admission;
 use super::install::next_dot;
-use super::room::Admission;
 use super::slot::{At, State};
 use super::unsettled::Sender;
 use crate::embedded::protocol::item::{Held, Item, Items};
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::{Dot, VersionVector};
 use crate::embedded::protocol::{Peer, Reply};
 use crate::model::ids::PartitionId;
@@ -36,7 +37,7 @@ impl Node {
         (from, epoch): Heard,
         item: Item<'_>,
         stable_upto: u64,
-        admission: Admission,
+        last_use: Option<UseTime>,
     ) -> Reply {
         // An incarnation that is not a known peer has ended or is not announced yet. Its writes arrive by gossip.
         let Some(place) = self.place(self.partition_of(item.key)).filter(|&place| self.is_peer(place, from)) else {
@@ -48,6 +49,8 @@ impl Node {
             return Reply::Unknown;
         }
         self.held[place].1.stable.see_upto(from.incarnation, stable_upto);
+        let admission =
+            last_use.map_or(Admission::Write, |time| Admission::of_repair(time, self.eviction_threshold(place)));
         let received = self.receive_update(place, from, item, admission);
         if admission != Admission::Write {
             self.memory.merge_unsorted();
@@ -222,7 +225,7 @@ impl Node {
             let is_unfit = low || item.version.lifetime.is_expired(self.now_ms());
             let held = if matches!(item.held, Held::Live(_)) && is_unfit { Held::Evicted } else { item.held };
             self.stats.fixes += 1;
-            self.install_or_mark(place, item, held, Admission::Repair(last_use));
+            self.install_or_mark(place, item, held, Admission::of_repair(last_use, self.eviction_threshold(place)));
             self.memory.merge_unsorted();
             self.account(place);
         }

@@ -14,7 +14,6 @@ use super::payload::Payload;
 use super::slot::{At, SLOT_BYTES, State};
 use super::{Node, expiry};
 use crate::embedded::protocol::Peer;
-use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::{Incarnation, VersionVector};
 use crate::model::error::{self, Error};
 use crate::model::hash::KeyHash;
@@ -49,15 +48,6 @@ pub const fn entry_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
 /// The size limit of one entry in a node of `bytes_max`: the space left when everything else is evicted.
 pub const fn entry_bytes_max(bytes_max: u64) -> u64 {
     (bytes_max - bytes_max / 8).saturating_sub(2 * PAGE_BYTES as u64)
-}
-
-/// Where an entry goes in the LRU list, and so which entries it may evict.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Admission {
-    /// A client write is the most recent use.
-    Write,
-    /// A repaired entry keeps this last use, and evicts only entries that were used before it.
-    Repair(UseTime),
 }
 
 impl Node {
@@ -132,42 +122,6 @@ impl Node {
                 None if bytes as u64 <= self.fitting_max && self.spare_notes() => {}
                 None => return false,
             }
-        }
-        true
-    }
-
-    /// Makes room for a repaired entry, at the cost of expired entries and of those used before `last_use`.
-    pub(super) fn make_room_for_repair(
-        &mut self,
-        place: usize,
-        bytes: usize,
-        expires: bool,
-        last_use: UseTime,
-    ) -> bool {
-        let can_ever_fit = (SLOT_BYTES + bytes) as u64 <= self.fitting_max;
-
-        while !self.fits_below(self.bytes_for_entries(), place, bytes, expires) {
-            if self.reclaim_first() {
-                continue;
-            }
-            match self.memory.oldest(State::Live) {
-                Some(at) if can_ever_fit && self.memory.last_use(at) < last_use => self.evict(at),
-                _ => return false,
-            }
-        }
-        true
-    }
-
-    /// Makes room for a repaired marker. It may use half of the reserve. Beyond that it evicts, as its write would have.
-    pub(super) fn make_room_for_marker(&mut self, place: usize, bytes: usize) -> bool {
-        while !self.fits_below(self.bytes_max.midpoint(self.bytes_soft()), place, bytes, false) {
-            if self.reclaim_first() {
-                continue;
-            }
-            // The least recently used entry may have come with the same batch.
-            self.memory.merge_unsorted();
-            let Some(at) = self.memory.oldest(State::Live) else { return false };
-            self.evict(at);
         }
         true
     }

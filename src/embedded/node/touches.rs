@@ -8,8 +8,8 @@
 
 use super::Node;
 use super::slot::{At, State, UseKind};
-use crate::embedded::protocol::item::Items;
-use crate::embedded::protocol::recency::{Reissued, Touch, UseTime};
+use crate::embedded::protocol::item::{Items, Reissued};
+use crate::embedded::protocol::recency::{Touch, UseTime};
 use crate::model::hash::KeyHash;
 
 /// How often a node reports its reads while writes turn its memory over once. In between, a replica can evict only

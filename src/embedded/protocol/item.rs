@@ -167,3 +167,14 @@ impl Items {
         self.bytes.len() + 50 * self.rows.len() + LIFETIME_BYTES * self.with_expiry
     }
 }
+
+/// A live entry that was given a new dot, so that replicas which evicted it accept it again.
+#[derive(Clone, Debug)]
+pub struct Reissued {
+    /// The entry, as the only item.
+    pub entry: Items,
+    /// Every dot of the node's incarnation up to this one is stable.
+    pub stable_upto: u64,
+    /// The node's membership epoch.
+    pub epoch: u64,
+}

@@ -46,8 +46,8 @@ use crate::model::node_set::NodeSet;
 use crate::model::version::Version;
 use crate::model::write::Write;
 use anti_entropy::{Begun, Brief, Compared, Delta, Listing, Older};
-use item::{Item, Items};
-use recency::{Reissued, Touch, UseTime};
+use item::{Item, Items, Reissued};
+use recency::{Touch, UseTime};
 
 /// One incarnation of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -229,6 +229,8 @@ pub enum Request<'a> {
         /// The node receives every write, because it owns the partition or serves it until the new owners have pulled.
         /// Without this it is not authoritative.
         serves: bool,
+        /// The node would not own the partition if all nodes were live.
+        is_fallback: bool,
     },
     /// Sets the compression dictionaries that values may need. The node drops all others.
     Learn {

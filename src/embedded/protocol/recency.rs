@@ -1,6 +1,5 @@
 //! Recency between nodes: last-use times that all nodes can compare, and the touches that carry them to replicas.
 
-use super::item::Items;
 use super::version_vector::Dot;
 use crate::model::hash::KeyHash;
 
@@ -48,15 +47,4 @@ pub struct Touch {
     pub dot: Dot,
     /// When it was last read.
     pub last_use: UseTime,
-}
-
-/// A live entry that was given a new dot, so that replicas which evicted it accept it again.
-#[derive(Clone, Debug)]
-pub struct Reissued {
-    /// The entry, as the only item.
-    pub entry: Items,
-    /// Every dot of the node's incarnation up to this one is stable.
-    pub stable_upto: u64,
-    /// The node's membership epoch.
-    pub epoch: u64,
 }

@@ -290,6 +290,10 @@ pub(crate) struct SimulationReport {
     /// Keys with a late write that counted as new, because every reachable node
     /// had dropped the newer version.
     late_keys: u64,
+    /// Recently used keys of full caches that were checked after a fault.
+    recent_keys: u64,
+    /// Those of `recent_keys` that were lost.
+    recent_keys_lost: u64,
     /// Virtual seconds, summed over the nodes of all clusters.
     node_seconds: f64,
     /// Gossip rounds until convergence after the last fault, as a sorted
@@ -317,6 +321,8 @@ impl SimulationReport {
                 self.expired += counts.expired;
                 self.markers_lost += counts.markers_lost;
                 self.late_keys += counts.late_keys;
+                self.recent_keys += counts.recent_keys;
+                self.recent_keys_lost += counts.recent_keys_lost;
                 self.node_seconds += seconds(counts.node_us);
                 *self.rounds.entry(counts.rounds).or_default() += 1;
                 counts.trace

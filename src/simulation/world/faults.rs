@@ -131,10 +131,7 @@ impl World<'_> {
             }
             Fault::Suspect { node } => {
                 if member(node).is_some_and(|member| member.state == State::Live) {
-                    let suspected = self.cluster.fail_node(node.into(), false).is_ok();
-                    self.must(suspected);
-                    // Its last touches may have replicated entries again.
-                    self.observe_writes();
+                    self.suspect(node);
                 }
             }
             Fault::Block { from, to } => self.network.block(from, to),
@@ -177,6 +174,14 @@ impl World<'_> {
                 }
             }
         }
+    }
+
+    /// Makes the cluster treat a live node as unreachable.
+    fn suspect(&mut self, node: NodeId) {
+        let suspected = self.cluster.fail_node(node.into(), false).is_ok();
+        self.must(suspected);
+        // Its last touches may have replicated entries again.
+        self.observe_writes();
     }
 
     /// Clears the cache. From now on no node may hold an earlier write, except those still in progress.

@@ -3,7 +3,7 @@
 
 use super::messages::Carried;
 use super::{Event, World};
-use crate::embedded::protocol::recency::Reissued;
+use crate::embedded::protocol::item::Reissued;
 use crate::embedded::protocol::{Peer, Reply, Request};
 use crate::embedded::runtime::{Runtime, Wait};
 use crate::model::ids::NodeId;

@@ -1,0 +1,99 @@
+//! Admission: which entries a repaired item may evict (rule 4).
+//!
+//! On a home node, repair evicts whatever was used before the item. So a recovering node ends with the most recently
+//! used entries, in whichever order they arrive.
+//!
+//! A fallback is more careful, because what it evicts may be the last copy, and the failed node may be back soon. It
+//! evicts only for the more recently used half of its entries, and only if writes have made it evict before. So a
+//! failure costs a full cache some of its oldest entries, and costs nothing to a cache whose data fits.
+
+use super::Node;
+use super::slot::{SLOT_BYTES, State};
+use crate::embedded::protocol::recency::UseTime;
+
+/// The number of slots from which the median last use is estimated, to within 3 % of the entries.
+const MEDIAN_SAMPLE_LEN: usize = 256;
+
+/// Where an item goes in the LRU list, and whether it may evict.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Admission {
+    /// A client write is the most recent use.
+    Write,
+    /// A repaired item keeps this last use, and may evict entries that were used before it.
+    Repair(UseTime),
+    /// A repaired item keeps this last use, and takes only free space.
+    FreeSpace(UseTime),
+}
+
+impl Admission {
+    /// The admission of a repaired item. `threshold` is the partition's [`Node::eviction_threshold`].
+    pub(super) fn of_repair(last_use: UseTime, threshold: UseTime) -> Self {
+        if last_use >= threshold { Self::Repair(last_use) } else { Self::FreeSpace(last_use) }
+    }
+
+    /// The last use of a repaired item.
+    #[inline]
+    pub(super) const fn last_use(self) -> Option<UseTime> {
+        match self {
+            Self::Write => None,
+            Self::Repair(last_use) | Self::FreeSpace(last_use) => Some(last_use),
+        }
+    }
+}
+
+impl Node {
+    /// The earliest last use for which repair may evict in a partition.
+    pub(super) fn eviction_threshold(&self, place: usize) -> UseTime {
+        if !self.held[place].1.is_fallback {
+            return UseTime::MIN;
+        }
+        if self.stats.evictions == self.stats.evictions_for_clocks {
+            return UseTime::MAX;
+        }
+
+        let sample = self.memory.sample_by_use(MEDIAN_SAMPLE_LEN);
+        sample.get(sample.len() / 2).map_or(UseTime::MIN, |&(last_use, _)| last_use)
+    }
+
+    /// Makes room for a repaired entry. Expired entries go first.
+    pub(super) fn make_room_for_repair(
+        &mut self,
+        place: usize,
+        bytes: usize,
+        expires: bool,
+        admission: Admission,
+    ) -> bool {
+        let can_ever_fit = (SLOT_BYTES + bytes) as u64 <= self.fitting_max;
+        let evicts_before = match admission {
+            Admission::Repair(last_use) if can_ever_fit => last_use,
+            _ => UseTime::MIN,
+        };
+
+        while !self.fits_below(self.bytes_for_entries(), place, bytes, expires) {
+            if self.reclaim_first() {
+                continue;
+            }
+            match self.memory.oldest(State::Live) {
+                Some(at) if self.memory.last_use(at) < evicts_before => self.evict(at),
+                _ => return false,
+            }
+        }
+        true
+    }
+
+    /// Makes room for a repaired marker. It may use half of the reserve. Beyond that it evicts, as its write would have.
+    pub(super) fn make_room_for_marker(&mut self, place: usize, bytes: usize, admission: Admission) -> bool {
+        while !self.fits_below(self.bytes_max.midpoint(self.bytes_soft()), place, bytes, false) {
+            if self.reclaim_first() {
+                continue;
+            }
+            // The least recently used entry may have come with the same batch.
+            self.memory.merge_unsorted();
+            match (self.memory.oldest(State::Live), admission) {
+                (Some(at), Admission::Repair(_)) => self.evict(at),
+                _ => return false,
+            }
+        }
+        true
+    }
+}
