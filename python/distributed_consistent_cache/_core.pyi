@@ -113,7 +113,7 @@ __version__: str
 _Int: TypeAlias = SupportsIndex
 _Seconds: TypeAlias = SupportsFloat | SupportsIndex | timedelta
 
-# How many owners must answer.
+# How many replicas must answer. "all" means every reachable one; an int requires that many.
 _Quorum: TypeAlias = _Int | Literal["one", "majority", "all"]
 _Callback = TypeVar("_Callback", bound=Callable[[Event], object])
 
@@ -522,7 +522,9 @@ class Cache(Generic[_Value]):
 
     write_quorum, read_quorum: how many owners must store a write, or are
     asked by a read: "one", "majority", "all", or an int from 1 to
-    `replicas`.
+    `replicas`. "all" means every reachable replica, so it succeeds with one
+    of three, where "majority" raises QuorumError. To require all three, pass
+    the int 3.
 
     gossip_interval: seconds between background gossip rounds, 0.001 to
     3600. With None, only `gossip` and `sync` run rounds.
@@ -623,6 +625,8 @@ class Cache(Generic[_Value]):
         node.
 
         write_quorum: see the class; None uses the cache's setting.
+        "all" means every reachable replica, even if only one is left. An int
+        requires that many.
 
         Returns True if this is now the newest known write, even if the
         identical write was already there. Returns False, and changes
@@ -839,13 +843,15 @@ class Cache(Generic[_Value]):
             memory://                      in this process: one node of 64 MiB
             memory://?node_capacity=1GiB   also nodes and replicas
             local://name?memory=1GiB       `local`; also near, prefix, timeout
+            local://name?nodes=5           five servers; also replicas
             redis://host:6379/0            any URL or list of URLs of `connect`
 
         memory:// and local:// also take default_ttl and compression, and their
         query overrides the options.
 
         options: keyword arguments of `Cache`, `local` or `connect`. Those that
-        apply only to another kind of URL are ignored.
+        apply only to another kind of URL are ignored. local:// takes nodes only
+        from its query, and then also uses replicas and node_capacity.
 
         Raises TypeError or ValueError for a bad URL or an unknown option, and
         otherwise as the call that it makes.
@@ -966,6 +972,8 @@ class Cache(Generic[_Value]):
         expected: the timestamp that `get` returned. With -1, after a miss,
         it leaves a tombstone if there is still no value.
 
+        write_quorum: as in `put`.
+
         Returns True if it removed the value. Of several callers that expect
         the same timestamp, one gets True, as with `compare_and_put`. Raises
         as `put` does.
@@ -997,7 +1005,7 @@ class Cache(Generic[_Value]):
 
         ttl: applies to a new key; an existing key keeps its expiry time. No
         increment is lost or applied twice while the key's replicas can reach
-        each other. An evicted counter restarts at 0.
+        each other. An evicted counter restarts at 0. write_quorum: as in `put`.
 
         Raises TypeError if the value is not an int, CacheError if other writes
         keep conflicting, and the errors of `put`. After QuorumError the number
@@ -1011,7 +1019,7 @@ class Cache(Generic[_Value]):
         """Remove a key and return its value and timestamp, as `get` does.
 
         Among concurrent calls, one gets the value. Raises the errors of `get`
-        and `remove`.
+        and `remove`. write_quorum: as in `put`.
 
         >>> cache.put("job:1", "paint", timestamp=1)
         True
@@ -1023,6 +1031,8 @@ class Cache(Generic[_Value]):
 
         ttl: as in `touch`. Raises the errors of `get` and `touch`.
         """
+    def _refresh_servers(self) -> None:
+        """Updates the servers' states now, and flushes the near cache."""
     def _cut_off(self, is_cut_off: bool) -> bool | None:
         """Disconnects this cache from all its servers, or reconnects it.
         Returns whether it was disconnected before, or None if it has no
@@ -1296,6 +1306,8 @@ class Cache(Generic[_Value]):
 
         read_quorum: how many owners to ask; the newest answer wins. None
         uses the cache's setting.
+        "all" means every reachable replica, even if only one is left. An int
+        requires that many.
 
         copy: with False, a mutable value may be the same object that other
         reads return, so do not modify it. None uses the cache's setting.
@@ -1346,6 +1358,8 @@ class Cache(Generic[_Value]):
         timestamp. The tombstone then has the clock's timestamp, or the
         entry's if that is in another unit (a version number, say), so that
         the next version is not rejected.
+
+        write_quorum: as in `put`.
 
         Returns True if it removed a value, and False if there was none or a
         newer write is known.
@@ -1457,14 +1471,22 @@ class Cache(Generic[_Value]):
     def __iter__(self) -> Iterator[str]: ...
     def fail_node(self, node: _Int, lose_memory: bool = True) -> None:
         """Takes a node down. It crashes and loses its data or, with
-        lose_memory=False, becomes unreachable and keeps it. The next live
-        nodes on the ring stand in. Raises ValueError if there is no such
-        node.
+        lose_memory=False, becomes unreachable and keeps it. In this process,
+        the next live nodes on the ring stand in.
+
+        On `Cache.local` it kills or disconnects that server, which stays down
+        for all processes until one of them calls `recover_node`.
+
+        Raises ValueError if there is no such node, and CacheError on other
+        servers.
         """
     def recover_node(self, node: _Int) -> None:
         """Brings a node back. On return, it has pulled the writes that it
-        missed from every node it can reach. Raises ValueError if there is
-        no such node.
+        missed from every node it can reach. On `Cache.local` it restarts or
+        reconnects that server.
+
+        Raises ValueError if there is no such node, and CacheError on other
+        servers or if the server does not start.
         """
     def add_node(self, capacity: _Int | str | None = None) -> int:
         """Adds a node and returns its id, the lowest free one. On return, the
@@ -1493,7 +1515,9 @@ class Cache(Generic[_Value]):
         writes that each side missed.
         """
     def owners(self, key: str) -> list[int]:
-        """Returns the live nodes that own a key, in read order."""
+        """Returns the live nodes that own a key, in read order. On servers, none
+        stands in for one that is down, so the list is then shorter.
+        """
     def nodes(self) -> list[NodeStatus | Any]:
         """Returns the current status of each node. On servers it calls
         `servers`.
@@ -1527,8 +1551,8 @@ class Cache(Generic[_Value]):
         otherwise as `add_server` does.
         """
     def node(self, node: _Int) -> Node[_Value]:
-        """Returns a handle that acts like a client connected to one node.
-        Raises ValueError if there is no such node.
+        """Returns a handle that acts like a client connected to one node. On
+        servers it can only read. Raises ValueError if there is no such node.
         """
     def gossip(self) -> SyncReport:
         """Runs one gossip round now: every live node reconciles with one
@@ -1538,6 +1562,9 @@ class Cache(Generic[_Value]):
         """Runs gossip rounds until all live owners have seen the same writes,
         and returns a report. Ctrl-C stops it between two messages, and the
         progress so far is kept.
+
+        On a fleet it compares all replicas. Except on `Cache.local`, the
+        report is not `converged` while a server is down.
         """
     def gauges(self) -> Gauges:
         """Returns the current replication health: the replicas that exist, the
@@ -1789,9 +1816,12 @@ class Cache(Generic[_Value]):
         publishes none. report_keys: with False, they contain hashes in place of
         keys, key prefixes and the names of namespaces.
 
-        write_quorum, read_quorum, default_ttl, serializer, decode, compression,
-        signing_key, clock, copy, guard_sets: see the class; "zstd-dict" means
-        "zstd" here.
+        write_quorum, read_quorum: how many replicas of a fleet must answer.
+        "all" means every reachable replica, even if only one is left. An int
+        requires that many.
+
+        default_ttl, serializer, decode, compression, signing_key, clock, copy,
+        guard_sets: see the class; "zstd-dict" means "zstd" here.
 
         Unpickling a value from a network can run arbitrary code. So pass
         signing_key, decode="plain", a serializer or unsigned=True, unless all
@@ -1802,7 +1832,7 @@ class Cache(Generic[_Value]):
         Unless connect_timeout is None, it also raises what `credentials`
         raises. In all these cases nothing was written.
         """
-    # The options are arguments of `connect`, by keyword.
+    # The options are `nodes`, `node_capacity` and the arguments of `connect`, by keyword.
     @staticmethod
     def local(name: str, memory: _Int | str | None = None, **options: Any) -> Cache[Any]:
         """Open a cache that all of this user's processes on this host share. The
@@ -1815,14 +1845,19 @@ class Cache(Generic[_Value]):
         name: the same name opens the same cache. "local://shop" means "shop",
         and the URL of another kind of cache raises ValueError.
 
-        memory: the server's limit in bytes, or text such as "1GiB", at least 8
+        memory: each server's limit in bytes, or text such as "1GiB", at least 8
         MiB. It also applies to a running server. None keeps a running server's
         limit, or uses 256 MiB.
 
-        options: keyword arguments of `connect`.
+        options: keyword arguments of `connect`, and `nodes`: the number of
+        servers, 1 to 100. Several form a fleet with `replicas` replicas, 2 by
+        default. Without `nodes`, it joins the servers that are running, or
+        starts one. With `nodes`, `node_capacity` stands for `memory`, and is
+        rounded up to 8 MiB.
 
         Returns a Cache. Raises CacheError, with advice, if no server can be
-        started, and otherwise as `connect` does.
+        started or the cache is in use with other nodes or replicas, and
+        otherwise as `connect` does.
         """
     # The overrides are arguments of Cache, by keyword.
     @classmethod
@@ -1879,7 +1914,9 @@ class KeyIterator:
 
 @final
 class Node(Generic[_Value]):
-    """A client of one node of a cache. Its reads return that node's current state."""
+    """A client of one node of a cache. Its reads return that node's current state.
+    On servers, `put` and `remove` raise CacheError.
+    """
     @property
     def id(self) -> int:
         """The node's id."""
@@ -1957,6 +1994,11 @@ class Gauges:
     @property
     def copies(self) -> int:
         """Replicas of the newest values on live owners."""
+    @property
+    def copies_in_use(self) -> float | None:
+        """Average replicas of the keys in use: a sample of the most recently used
+        third. None without keys, or if the servers report no idle times.
+        """
     @property
     def effective_copies(self) -> float:
         """Average replicas per key. It equals `replicas` when none is missing."""
@@ -2319,6 +2361,11 @@ class Stats:
     @property
     def keys(self) -> int:
         """Live keys."""
+    @property
+    def copies_in_use(self) -> float | None:
+        """Average replicas of the keys in use: a sample of the most recently used
+        third. None without keys, or if the servers report no idle times.
+        """
     @property
     def effective_copies(self) -> float:
         """Average replicas of a key's newest value on live owners. It equals

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import operator
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote
 
@@ -12,7 +13,9 @@ from ._text import quoted
 
 # The options that the query of a URL may set. `Cache.connect` parses the URLs of servers itself.
 _MEMORY_QUERY: Final = ("node_capacity", "nodes", "replicas", "default_ttl", "compression")
-_LOCAL_QUERY: Final = ("memory", "near", "prefix", "timeout", "default_ttl", "compression")
+_LOCAL_QUERY: Final = ("memory", "near", "prefix", "timeout", *_MEMORY_QUERY)
+
+_NODES_MAX: Final = 100
 
 
 def from_url(url: str, **options: Any) -> Cache[Any]:
@@ -21,13 +24,15 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
         memory://                      in this process: one node of 64 MiB
         memory://?node_capacity=1GiB   also nodes and replicas
         local://name?memory=1GiB       `local`; also near, prefix, timeout
+        local://name?nodes=5           five servers; also replicas
         redis://host:6379/0            any URL or list of URLs of `connect`
 
     memory:// and local:// also take default_ttl and compression, and their
     query overrides the options.
 
     options: keyword arguments of `Cache`, `local` or `connect`. Those that
-    apply only to another kind of URL are ignored.
+    apply only to another kind of URL are ignored. local:// takes nodes only
+    from its query, and then also uses replicas and node_capacity.
 
     Raises TypeError or ValueError for a bad URL or an unknown option, and
     otherwise as the call that it makes.
@@ -65,9 +70,48 @@ def from_url(url: str, **options: Any) -> Cache[Any]:
             chosen["replicas"] = min(chosen["replicas"], chosen["nodes"])
         return Cache(**chosen)
     if scheme.lower() == "local":
-        chosen = _only(options, on_servers - {"replicas"} | {"memory"}) | _parse_query(query, _LOCAL_QUERY)
-        return Cache.local(local_name(url), **chosen)
+        usable = on_servers - {"replicas"} | {"memory"} | local_fleet_options(url)
+        return Cache.local(local_name(url), **local_options(url, _only(options, usable)))
     return Cache.connect(url, **_only(options, on_servers))
+
+
+def local_query(url: str) -> dict[str, Any]:
+    """Return the options in the query of a `local://` URL."""
+    return _parse_query(trim(url).partition("://")[2].partition("?")[2], _LOCAL_QUERY)
+
+
+def local_fleet_options(url: str) -> set[str]:
+    """Return the options that apply because the URL has `nodes`. Without it, they are meant for other deployments."""
+    return set() if local_query(url).get("nodes") is None else {"replicas", "node_capacity"}
+
+
+def local_options(url: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `Cache.local`: the options, overridden by the URL's query."""
+    from_query = local_query(url)
+    chosen = options | from_query
+
+    if "node_capacity" in from_query:
+        if chosen.get("nodes") is None:
+            raise ValueError("the URL has node_capacity but no nodes; no cache was opened. Add nodes, or use memory")
+        chosen["memory"] = from_query.get("memory")
+
+    if "replicas" not in from_query and type(chosen.get("replicas")) is type(from_query.get("nodes")) is int:
+        # The option may be meant for a larger fleet.
+        chosen["replicas"] = min(chosen["replicas"], chosen["nodes"])
+    return chosen
+
+
+def node_count(nodes: Any) -> int | None:
+    """Check the option `nodes` of a local cache. Raises TypeError or ValueError."""
+    if nodes is None:
+        return None
+    if isinstance(nodes, bool) or not hasattr(nodes, "__index__"):
+        raise TypeError(f"nodes must be int, not {type(nodes).__name__}; nothing was started")
+
+    count = operator.index(nodes)
+    if not 1 <= count <= _NODES_MAX:
+        raise ValueError(f"nodes must be from 1 to {_NODES_MAX}; nothing was started")
+    return count
 
 
 def _normalized(url: str) -> str:

@@ -164,7 +164,7 @@ def incr(
 
     ttl: applies to a new key; an existing key keeps its expiry time. No
     increment is lost or applied twice while the key's replicas can reach
-    each other. An evicted counter restarts at 0.
+    each other. An evicted counter restarts at 0. write_quorum: as in `put`.
 
     Raises TypeError if the value is not an int, CacheError if other writes
     keep conflicting, and the errors of `put`. After QuorumError the number
@@ -181,7 +181,7 @@ def pop(self: Cache[Any], key: str, default: Any = None, *, write_quorum: _Quoru
     """Remove a key and return its value and timestamp, as `get` does.
 
     Among concurrent calls, one gets the value. Raises the errors of `get`
-    and `remove`.
+    and `remove`. write_quorum: as in `put`.
 
     >>> cache.put("job:1", "paint", timestamp=1)
     True

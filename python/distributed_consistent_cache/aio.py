@@ -485,6 +485,18 @@ class AsyncCache(Generic[_Value]):
             for key in some:
                 yield key
 
+    async def owners(self, key: str) -> list[int]:
+        """See `Cache.owners`."""
+        return await _in_thread(self.cache.owners, key)
+
+    async def fail_node(self, node: _Int, lose_memory: bool = True) -> None:
+        """See `Cache.fail_node`."""
+        await _in_thread(self.cache.fail_node, node, lose_memory)
+
+    async def recover_node(self, node: _Int) -> None:
+        """See `Cache.recover_node`."""
+        await _in_thread(self.cache.recover_node, node)
+
     async def sync(self) -> SyncReport:
         """See `Cache.sync`."""
         return await _in_thread(self.cache.sync)

@@ -21,9 +21,10 @@ pub enum Quorum {
     One,
     /// More than half of the replicas.
     Majority,
-    /// Every owner that is live and can be reached.
+    /// Every reachable replica. It succeeds with one of three, where [`Quorum::Majority`] fails. To require all three, use
+    /// [`Quorum::Count`].
     All,
-    /// This many, from 1 to the number of replicas.
+    /// This many, from 1 to the number of replicas. With fewer replies, the call fails.
     Count(u8),
 }
 
@@ -161,7 +162,8 @@ impl Config {
         Ok(self)
     }
 
-    /// How many replicas must acknowledge a write. Defaults to [`Quorum::All`].
+    /// How many replicas must acknowledge a write. Defaults to [`Quorum::All`]: every reachable replica, even if only one
+    /// is left. [`Quorum::Count`] requires a number.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a count that is 0 or above the replicas.
@@ -170,7 +172,8 @@ impl Config {
         Ok(self)
     }
 
-    /// How many replicas a read queries for the newest version. Defaults to [`Quorum::One`].
+    /// How many replicas a read queries for the newest version. Defaults to [`Quorum::One`]. [`Quorum::All`] means every
+    /// reachable replica, and [`Quorum::Count`] requires a number.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a count that is 0 or above the replicas.

@@ -208,8 +208,7 @@ impl Moment {
 
     /// The metrics of the nodes' contents.
     fn nodes(&self, to: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
-        let gauges: [(&str, &str, Read<NodeStats>); 5] = [
-            ("dcc_entries", "Live entries, counting each replica", |holds| holds.entries),
+        let gauges: [(&str, &str, Read<NodeStats>); 4] = [
             ("dcc_markers", "Markers of removed or evicted keys", |holds| holds.markers),
             ("dcc_partitions", "Partitions that the node holds", |holds| holds.partitions),
             (
@@ -230,6 +229,11 @@ impl Moment {
         let limited = nodes.iter().filter(|node| node.server.is_none() || node.holds.bytes_max > 0);
         let capacity = limited.map(|node| (node, node.holds.bytes_max));
         each_node(to, "dcc_capacity", "Capacity of the node, 0 while it has failed", bytes, capacity)?;
+        // The entries of servers are known once the keys have been counted.
+        if self.report.fleet.is_none() || self.gauges.is_some() {
+            let entries = nodes.iter().map(|node| (node, node.holds.entries));
+            each_node(to, "dcc_entries", "Live entries, counting each replica", None, entries)?;
+        }
         for (name, help, read) in gauges.into_iter().filter(|_| self.report.fleet.is_none()) {
             each_node(to, name, help, None, nodes.iter().map(|node| (node, read(&node.holds))))?;
         }
@@ -260,6 +264,9 @@ impl Moment {
         let Some((gauges, counted_ago)) = self.gauges else { return Ok(()) };
         one("dcc_keys", "Live keys", None, gauges.keys as f64)?;
         one("dcc_copies", "Replicas of the newest values on live owners", None, gauges.copies as f64)?;
+        if let Some(mean) = gauges.in_use.mean() {
+            one("dcc_copies_in_use", "Mean replicas of the most recently used third of the keys", None, mean)?;
+        }
         one(
             "dcc_unseen_writes",
             "Entries and markers that not every live owner has seen",

@@ -79,9 +79,10 @@ struct Stats {
     gossip_bytes: u64,
     keys: Option<u64>,
     effective_copies: Option<f64>,
+    copies_in_use: Option<f64>,
     unseen_writes: Option<u64>,
     oldest_unseen: Option<u64>,
-    /// How long ago these four were counted, in seconds.
+    /// How long ago these five were counted, in seconds.
     counted_ago: Option<f64>,
     latency: ByCall<Latency>,
     /// Statistics of compression and signing.
@@ -133,6 +134,7 @@ pub fn stats(engine: &dyn Observe, gauges: Option<(Gauges, Duration)>, values: &
         gossip_bytes: report.gossip_bytes,
         keys: counted.map(|gauges| gauges.keys),
         effective_copies: counted.map(|gauges| gauges.effective_copies()),
+        copies_in_use: counted.and_then(|gauges| gauges.in_use.mean()),
         unseen_writes: counted.map(|gauges| gauges.unseen_writes),
         oldest_unseen: counted.and_then(|gauges| gauges.oldest_unseen).map(|oldest| oldest.get()),
         counted_ago: ago.map(|ago| ago.as_secs_f64()),

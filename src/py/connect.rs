@@ -18,6 +18,7 @@ use super::handle::Cache;
 use super::pickle::format::Format;
 use super::runtime::interrupts::connecting;
 use super::runtime::unwinding::Run;
+use super::settings::parse_settings;
 use super::timestamps;
 use crate::model::config::{Compression, Config, NODE_BYTES_MAX, Quorum};
 use crate::model::error::Error;
@@ -28,6 +29,7 @@ use crate::remote::connect::Options;
 use crate::remote::engine::Servers;
 use crate::remote::publisher::Reporting;
 use crate::remote::targets::{Target, parse_urls};
+use crate::system::warn_once::log_once;
 use crate::values::ValueCodec;
 
 /// An empty server uses 1 to 2 MiB, and each connected process adds to that.
@@ -100,7 +102,7 @@ pub(super) fn connect(py: Python<'_>, urls: &Bound<'_, PyAny>, given: Arguments<
     Ok(cache)
 }
 
-/// `Cache.local`. The Python module `_local` starts the server if none is running.
+/// `Cache.local`. The Python module `_local` starts the servers unless they are running.
 pub(super) fn connect_locally<'py>(
     name: &Bound<'py, PyAny>,
     memory: Option<&Bound<'py, PyAny>>,
@@ -113,13 +115,36 @@ pub(super) fn connect_locally<'py>(
     if !name.is_instance_of::<PyString>() {
         return Err(convert::wrong_type("name", "str", name));
     }
-    let bytes = memory.map(|memory| {
-        let bytes = convert::size("memory", memory)?;
-        let is_fit = (LOCAL_BYTES_MIN..=NODE_BYTES_MAX).contains(&bytes);
-        if is_fit { Ok(bytes) } else { Err(convert::out_of_range("memory", memory, "from 8 MiB to 1 TiB")) }
-    });
-    let options = options.map_or_else(|| PyDict::new(py), Bound::clone);
-    py.import("distributed_consistent_cache._local")?.run_method("connect", (name, bytes.transpose()?, options))
+    let options = options.map_or_else(|| Ok(PyDict::new(py)), |options| options.copy())?;
+    let mut bytes = memory.map(local_memory).transpose()?;
+
+    if options.contains("nodes")?
+        && let Some(capacity) = options.get_item("node_capacity")?
+    {
+        options.del_item("node_capacity")?;
+        let node_capacity = Some(&capacity).filter(|capacity| bytes.is_none() && !capacity.is_none());
+        parse_settings!(optional: node_capacity);
+        bytes = node_capacity.map(local_capacity).transpose()?.or(bytes);
+    }
+
+    py.import("distributed_consistent_cache._local")?.run_method("connect", (name, bytes, options))
+}
+
+fn local_memory(memory: &Bound<'_, PyAny>) -> PyResult<u64> {
+    let bytes = convert::size("memory", memory)?;
+    let is_fit = (LOCAL_BYTES_MIN..=NODE_BYTES_MAX).contains(&bytes);
+    if is_fit { Ok(bytes) } else { Err(convert::out_of_range("memory", memory, "from 8 MiB to 1 TiB")) }
+}
+
+/// A server's memory for a `node_capacity`. It accepts what in-process nodes accept, so that only the URL has to change.
+fn local_capacity(capacity: &Bound<'_, PyAny>) -> PyResult<u64> {
+    let bytes = convert::size("node_capacity", capacity)?;
+    Config::new(1, None).and_then(|config| config.node_bytes(bytes)).map_err(raise)?;
+
+    if bytes < LOCAL_BYTES_MIN {
+        log_once(log::Level::Warn, "node_capacity is too small for a server, so each gets 8 MiB: pass at least that");
+    }
+    Ok(bytes.max(LOCAL_BYTES_MIN))
 }
 
 /// The texts in the `urls` argument. Each may be a list of URLs.

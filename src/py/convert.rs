@@ -20,10 +20,12 @@ use crate::model::config::{
     Compression, NODE_BYTES_MAX, NODE_BYTES_MIN, Quorum, SigningKey, check_signing_key_count, parse_bytes,
 };
 use crate::model::error::Error;
+use crate::model::ids::NodeId;
 use crate::model::key::{KEY_BYTES_MAX, Key};
 use crate::model::lifetime::{Ttl, check_ttl};
 use crate::model::version::Timestamp;
 use crate::model::write::Condition;
+use crate::remote::engine::Servers;
 
 /// A key: a `str` that UTF-8 can encode, at most 64 KiB of it.
 #[inline]
@@ -176,6 +178,14 @@ pub(super) fn node(cluster: &Cluster<Embedded>, node: &Bound<'_, PyAny>) -> PyRe
     let nodes = || view.members().map(|member| member.peer.node).collect();
     view.find(number).map_err(|_| raise(Error::NoSuchNode { node: shown(&node), nodes: nodes() }))?;
     Ok(number)
+}
+
+/// The id of one of the servers.
+pub(super) fn server(servers: &Servers, node: &Bound<'_, PyAny>) -> PyResult<NodeId> {
+    let node = int("node", node)?;
+    let nodes: Vec<_> = servers.status().iter().map(|server| server.id).collect();
+    let id = node.extract::<NodeId>().ok().filter(|id| nodes.contains(id));
+    id.ok_or_else(|| raise(Error::NoSuchNode { node: shown(&node), nodes }))
 }
 
 /// A quorum: `"one"`, `"majority"`, `"all"`, or how many.

@@ -352,6 +352,14 @@ pub(super) fn not_for_servers() -> PyErr {
     })
 }
 
+/// The error for failing or recovering a server that the cache has not started.
+#[cold]
+pub(super) fn not_a_local_server() -> PyErr {
+    let why = "this cache has not started its servers, so it cannot stop or restart them; nothing was done. To try \
+               failures on real servers, open local://NAME?nodes=3";
+    Python::attach(|py| CACHE_ERROR.error(py, why.to_owned()))
+}
+
 /// The error for an operation of servers that was called on in-process nodes.
 #[cold]
 pub(super) fn not_for_nodes() -> PyErr {

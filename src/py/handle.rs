@@ -50,7 +50,9 @@ use crate::values::lent::Entry;
 ///
 /// write_quorum, read_quorum: how many owners must store a write, or are
 /// asked by a read: "one", "majority", "all", or an int from 1 to
-/// `replicas`.
+/// `replicas`. "all" means every reachable replica, so it succeeds with one
+/// of three, where "majority" raises QuorumError. To require all three, pass
+/// the int 3.
 ///
 /// gossip_interval: seconds between background gossip rounds, 0.001 to
 /// 3600. With None, only `gossip` and `sync` run rounds.

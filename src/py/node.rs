@@ -6,13 +6,17 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::calls::nodes::{By, put, remove};
 use super::convert;
+use super::engine::Engine;
 use super::errors::raise;
+use super::green::wait_for;
 use super::handle::{Cache, miss};
 use super::pickle::decode::{FetchedValue, hit};
 use super::runtime::native::WithoutGil;
 use crate::model::ids::NodeId;
+use crate::values::lent::BorrowedValue;
 
 /// A client of one node of a cache. Its reads return that node's current state.
+/// On servers, `put` and `remove` raise CacheError.
 #[pyclass(frozen, weakref, generic, name = "Node", module = "distributed_consistent_cache")]
 pub(super) struct NodeHandle {
     /// Kept, so that whatever ends the cache is in one place.
@@ -62,12 +66,16 @@ impl NodeHandle {
         default: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyTuple>> {
         let cache = self.cache.get();
-        let (cluster, key) = (cache.cluster()?, convert::key(key)?);
+        let key = convert::key(key)?;
+
         let mut taken = FetchedValue::Nothing;
-        let found = py
-            .without_gil(|| cluster.read_at(self.id, key, &mut |read, lent| taken = FetchedValue::keep(read, lent)))
-            .map_err(raise)?;
-        match found {
+        let mut keep = |read, lent: BorrowedValue<'_>| taken = FetchedValue::keep(read, lent);
+        let found = match cache.engine()? {
+            Engine::Nodes(cluster) => py.without_gil(|| cluster.read_at(self.id, key, &mut keep)),
+            Engine::Servers(servers) => wait_for(py, || servers.read_at(self.id, key, &mut keep))?,
+        };
+
+        match found.map_err(raise)? {
             Some(timestamp) => hit(py, cache.format.decode(py, cache.handle()?.unpacker(), taken, key)?, timestamp),
             None => miss(py, default.unwrap_or(py.None().bind(py))),
         }

@@ -35,9 +35,11 @@ pub struct Options {
     pub timeout: Duration,
     /// How long `connect` tries to reach a server. With `None` it succeeds without one.
     pub connect_timeout: Option<Duration>,
-    /// How many replicas must have a write before it is acknowledged.
+    /// How many replicas must have a write before it is acknowledged. [`Quorum::All`] means every reachable replica, and
+    /// [`Quorum::Count`] requires a number.
     pub write_quorum: Quorum,
-    /// How many replicas must answer a read.
+    /// How many replicas must answer a read. [`Quorum::All`] means every reachable replica, and
+    /// [`Quorum::Count`] requires a number.
     pub read_quorum: Quorum,
     /// How long a tombstone rejects older puts. An existing fleet keeps its own time.
     pub remember_removes: Duration,

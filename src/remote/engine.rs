@@ -44,6 +44,8 @@ pub struct Servers {
     pub(super) audits: ArcSwap<Vec<Audit>>,
     /// How many keys each server had evicted when it was last asked.
     pub(super) evictions: ArcSwap<Vec<(NodeId, u64)>>,
+    /// How many values each server held at the last count of keys.
+    pub(super) entries: ArcSwap<Vec<(NodeId, u64)>>,
     pub(super) publisher: Publisher,
     /// The compression dictionaries of a snapshot that is being restored.
     pub(super) snapshot_dictionaries: ArcSwap<Vec<Dictionary>>,
@@ -62,6 +64,7 @@ impl Servers {
             trackers: Trackers::default(),
             audits: ArcSwap::default(),
             evictions: ArcSwap::default(),
+            entries: ArcSwap::default(),
             publisher: Publisher::new(reporting),
             snapshot_dictionaries: ArcSwap::default(),
             reported: Mutex::new(None),

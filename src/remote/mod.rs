@@ -27,6 +27,7 @@ pub mod executor;
 mod explain;
 pub mod fleet;
 mod invalidation;
+mod nodes;
 mod observe;
 pub mod protocol;
 pub mod publisher;

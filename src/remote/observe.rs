@@ -29,7 +29,9 @@ impl Servers {
         let Some(tally) = block_on(self.client.count_keys(steps_max, throttled(go_on)))? else { return Ok(None) };
         let unseen_writes = self.status().iter().filter_map(|server| server.missed).sum();
         let [keys, copies] = [tally.keys, tally.replicas].map(|count| count.round() as u64);
-        Ok(Some(Gauges { keys, copies, unseen_writes, ..Gauges::default() }))
+
+        self.entries.store(tally.entries.into());
+        Ok(Some(Gauges { keys, copies, in_use: tally.in_use, unseen_writes, ..Gauges::default() }))
     }
 
     fn report(&self, status: ServerStatus) -> NodeReport {
@@ -46,11 +48,15 @@ impl Servers {
             connections: health.map_or(0, |health| health.connections),
         };
         // The memory figures of a server that is down are out of date.
-        let holds = memory.filter(|_| is_live).map_or_else(NodeStats::default, |memory| NodeStats {
+        let mut holds = memory.filter(|_| is_live).map_or_else(NodeStats::default, |memory| NodeStats {
             bytes_used: memory.bytes_used,
             bytes_max: memory.bytes_max,
             ..NodeStats::default()
         });
+        if is_live && let Some(&(_, entries)) = self.entries.load().iter().find(|(id, _)| *id == node) {
+            holds.entries = entries;
+        }
+
         let activity = self
             .client
             .counters

@@ -1,9 +1,9 @@
 //! The synchronous methods of `Servers`: the [`Store`] trait. Each runs an operation of the client on the calling thread.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::backend::{Backend, Repaired, WriteOptions};
+use super::backend::{Backend, WriteOptions};
 use super::client::put::VALUE_BYTES_MAX;
 use super::engine::Servers;
 use crate::model::config::Quorum;
@@ -15,12 +15,10 @@ use crate::model::lifetime::{Lifetime, Ttl};
 use crate::model::value::Value;
 use crate::model::version::Timestamp;
 use crate::model::write::Write;
-use crate::store::{
-    Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce, throttled,
-};
-use crate::system::block_on::{block_on, block_on_while};
+use crate::store::{Cleared, Found, Keys, Outcome, RejectReason, ShouldContinue, Store, Visit, VisitMany, WarnOnce};
+use crate::system::block_on::block_on;
 use crate::telemetry::counters::Counters;
-use crate::telemetry::events::{Events, What};
+use crate::telemetry::events::Events;
 use crate::telemetry::stats::SyncReport;
 
 /// Values on servers use no compression dictionaries, because every process would need the same ones. Only a snapshot that is
@@ -134,18 +132,7 @@ impl Store for Servers {
     }
 
     fn sync(&self, go_on: ShouldContinue<'_>) -> Result<SyncReport, Error> {
-        let began = Instant::now();
-        // The caller ignores the result of a cancelled sync.
-        let repaired =
-            block_on_while(self.client.sync(), throttled(go_on)).unwrap_or_else(|| Ok(Repaired::default()))?;
-        self.events.tell(|| What::SyncFinished { items: repaired.hints, converged: repaired.complete });
-        Ok(SyncReport {
-            rounds: 1,
-            items: repaired.hints,
-            bytes: 0,
-            converged: repaired.complete,
-            seconds: began.elapsed().as_secs_f64(),
-        })
+        self.sync_and_report(go_on, |repaired| repaired.complete)
     }
 
     fn check_fits(&self, key: Key<'_>, value_bytes: usize) -> Result<u64, Error> {

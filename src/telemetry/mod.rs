@@ -9,6 +9,7 @@
 
 pub mod counters;
 pub mod events;
+pub mod gauges;
 pub mod miss_ratio;
 pub mod near;
 pub mod profile;

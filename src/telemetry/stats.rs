@@ -4,8 +4,8 @@ use std::fmt;
 
 use crate::model::config::Compression;
 use crate::model::ids::NodeId;
-use crate::model::version::Timestamp;
 use crate::telemetry::counters::declared::{Miss, each_counter};
+pub use crate::telemetry::gauges::Gauges;
 use crate::telemetry::near::{NearReport, ScopeReport};
 use crate::telemetry::servers::{FleetReport, ServerReport};
 
@@ -413,38 +413,4 @@ pub struct RestoreReport {
     pub bytes: u64,
     /// How long it took, in seconds.
     pub seconds: f64,
-}
-
-/// The state of replication at one moment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Gauges {
-    /// Keys of which an owner holds the newest value.
-    pub keys: u64,
-    /// Replicas of these values on live owners.
-    pub copies: u64,
-    /// Markers that live nodes must keep, because an owner may not have seen the write or remove.
-    pub unstable_markers: u64,
-    /// Entries and markers that not every live owner has seen.
-    pub unseen_writes: u64,
-    /// The lowest timestamp among these.
-    pub oldest_unseen: Option<Timestamp>,
-}
-
-impl Gauges {
-    /// The mean number of replicas per key. It equals `replicas` when none is missing, and is 0 without keys.
-    pub fn effective_copies(&self) -> f64 {
-        if self.keys == 0 { 0.0 } else { self.copies as f64 / self.keys as f64 }
-    }
-
-    /// Combines two sets of gauges.
-    #[must_use]
-    pub fn and(self, other: Self) -> Self {
-        Self {
-            keys: self.keys + other.keys,
-            copies: self.copies + other.copies,
-            unstable_markers: self.unstable_markers + other.unstable_markers,
-            unseen_writes: self.unseen_writes + other.unseen_writes,
-            oldest_unseen: self.oldest_unseen.into_iter().chain(other.oldest_unseen).min(),
-        }
-    }
 }

@@ -108,7 +108,8 @@ def example(block: Block) -> Any:
 def test_an_example_of_a_page_runs(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     # Each example has a local server of its own, and a timeout that a busy machine does not reach.
-    source = block.source.replace('"local://shop', f'"local://{tmp_path.name}?timeout=20')
+    source = block.source.replace('"local://shop?', '"local://shop&')
+    source = source.replace('"local://shop', f'"local://{tmp_path.name}?timeout=20')
     monkeypatch.setenv("CACHE_KEY", "a secret of 16 to 64 bytes")
     with ExitStack() as stack:
         urls = {}

@@ -37,6 +37,13 @@ def test_celerys_own_tests_pass(place: str) -> None:
     assert left_out == 12
 
 
+@pytest.mark.parametrize(("query", "is_counted"), [("", True), ("?nodes=1", True), ("?nodes=3&replicas=2", False)])
+def test_chords_are_polled_on_a_local_fleet(query: str, is_counted: bool) -> None:
+    app = Celery("shop", broker="memory://", backend=f"dccache+local://shop{query}", set_as_current=False)
+
+    assert app.backend.implements_incr == is_counted
+
+
 @contextmanager
 def works(folder: Path) -> Iterator[Path]:
     """A real worker with three processes, in this folder."""

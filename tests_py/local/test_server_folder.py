@@ -34,7 +34,16 @@ def test_other_users_cannot_reach_it_and_it_saves_nothing(temporary: Path) -> No
     (home,) = temporary.iterdir()
     (folder,) = home.iterdir()
     assert [stat.S_IMODE(path.stat().st_mode) for path in (home, folder)] == [0o700, 0o700]
-    assert {path.name for path in folder.iterdir()} == {"keeper", "log", "settings", "socket", "users"}
+    assert {path.name for path in folder.iterdir()} == {
+        "change",
+        "ctl",
+        "keeper",
+        "layout",
+        "log",
+        "settings",
+        "socket",
+        "users",
+    }
 
 
 @needs_server

@@ -345,6 +345,8 @@ def test_servers_are_shown_with_what_is_wrong_with_them(open_page: Any) -> None:
         wait_for_text(page, "#summary", "3 servers, 2 copies of each entry")
         wait_for_text(page, "#keys", "500")
         wait_for_text(page, "#verdict", "All servers have what they should")
+        wait_for_text(page, "#gossip", "Copies of keys in use2.00 of 2")
+        assert sum(map(int, page.locator("#nodes td:nth-child(5)").all_text_contents())) == 1000
         three[1].kill()
         (down,) = [server.id for server in cache.servers() if server.address == three[1].url]
         wait_for_text(page, "#verdict", "A server is down")

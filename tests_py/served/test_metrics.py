@@ -208,6 +208,7 @@ def expressions(value: Any) -> Iterator[str]:
 
 def test_the_grafana_dashboard_and_the_alerts_ask_for_metrics_that_there_are() -> None:
     with Cache() as cache:
+        cache.set("in use", 1)
         known = families(cache.metrics())
     dashboard = json.loads((DOCS / "grafana-dashboard.json").read_text(encoding="utf-8"))
     asked = list(expressions(dashboard))

@@ -20,15 +20,15 @@ from .._core import Cache
 from .loopback import process
 
 if sys.platform != "win32":
-    from .._local import program
+    from .._local import folder_of, layout, program, stop
 
 SERVERS: Final = 3
 KILLED: Final = 1
 WORKERS: Final = 4
 # How long the workers run before the kill, and again after it.
 SECONDS: Final = 1.0
-# How long to wait for servers to start, which is slow on a busy machine.
-SECONDS_MAX: Final = 30.0
+# How long to wait for the workers to disconnect.
+SECONDS_MAX: Final = 5.0
 
 NO_SERVER: Final = "  Skipped: there is no Valkey or Redis server on this machine."
 
@@ -60,28 +60,28 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
     if sys.platform == "win32":
         print("  Skipped: the demo starts no servers on Windows.")
         return
-    found = program()
-    if found is None:
+    if program() is None:
         print(NO_SERVER)
         return
     # The demo reports the killed server itself, so suppress the warning.
     logging.getLogger("distributed_consistent_cache").addHandler(logging.NullHandler())
     with contextlib.ExitStack() as stack:
-        sockets = [folder / f"server-{number}" for number in range(SERVERS)]
-        servers = [stack.enter_context(process(found, *_options(socket))) for socket in sockets]
-        urls = [f"unix://{socket}" for socket in sockets]
-        cache = stack.enter_context(_connect(urls))
+        # The folder's name is unique to this run.
+        url = f"local://{folder.name}?nodes={SERVERS}&replicas=2"
+        stack.callback(_remove_servers, folder.name)
+        cache = stack.enter_context(_connect([url]))
+        print(f'  Cache.from_url("{url}")')
         print(f"  {SERVERS} x {cache.servers()[0].version}, {WORKERS} worker processes, 2 replicas of every entry.")
         claim(_are_live(cache), "the servers are live")
         cache.put_many((key, *entry) for key, entry in entries.items())
         claim(len(cache) == len(entries), "every module is on the servers now")
 
-        workers = [stack.enter_context(_worker(urls, number)) for number in range(WORKERS)]
+        workers = [stack.enter_context(_worker([url], number)) for number in range(WORKERS)]
         for worker in workers:
             assert worker.stdout is not None
             worker.stdout.readline()
         time.sleep(SECONDS)
-        servers[KILLED].kill()
+        cache.fail_node(KILLED)
         print(f"  Server {KILLED} is killed while the workers run.", flush=True)
         time.sleep(SECONDS)
         reads, misses, writes, lost, slowest = zip(
@@ -91,8 +91,8 @@ def tell(entries: Mapping[str, tuple[Any, int]], folder: Path, claim: Callable[[
         claim(sum(lost) == 0, f"all {sum(writes):,} writes were read back")
         print(f"  The slowest call took {_text.duration(max(slowest))}.")
 
-        servers[KILLED] = stack.enter_context(process(found, *_options(sockets[KILLED])))
         began = time.perf_counter()
+        cache.recover_node(KILLED)
         claim(_are_live(cache) and cache.sync().converged, "the server restarts empty and is resynced from the others")
         print(f"  That took {_text.duration(time.perf_counter() - began)}.")
 
@@ -119,22 +119,24 @@ def work(urls: list[str], number: int) -> None:
 
 def _connect(urls: list[str]) -> Cache[Any]:
     # Seven processes start at once, so use a long timeout: a slow server must not be marked as down.
-    return Cache.connect(urls, replicas=2, prefix="demo:", timeout=5)
+    return Cache.from_url(",".join(urls), timeout=5)
 
 
 def _are_live(cache: Cache[Any]) -> bool:
-    """Wait until all servers are up and in sync. Returns False on timeout."""
-    began = time.monotonic()
-    while not all(server.state == "live" for server in cache.servers()):
-        if time.monotonic() - began > SECONDS_MAX:
-            return False
-        time.sleep(0.01)
-    return True
+    return all(server.state == "live" for server in cache.servers())
 
 
-def _options(socket: Path) -> list[str]:
-    memory = ["--maxmemory", "256mb", "--maxmemory-policy", "allkeys-lru", "--save", ""]
-    return ["--port", "0", "--unixsocket", str(socket), "--logfile", "/dev/null", *memory]
+def _remove_servers(name: str) -> None:
+    """Stop the servers now, instead of ten seconds after their last user."""
+    folder = folder_of(name)
+    if not folder.exists():
+        return
+
+    with layout.change_lock(folder):
+        stop(folder, SECONDS_MAX)
+
+    # This also ends a supervisor that still has a user, as after Ctrl-C during the start.
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 def _worker(urls: list[str], number: int) -> contextlib.AbstractContextManager[subprocess.Popen[str]]:

@@ -83,7 +83,7 @@ def _server_id(text: str) -> int:
 
 
 def server_url(location: str) -> str:
-    """Return the URL of the socket for `local://NAME`, and a server's URL as it is.
+    """Return the URLs of the sockets for `local://NAME`, and a server's URL as it is.
 
     Raises ValueError for a location that names no server, and CacheError if the local cache is not running.
     """
@@ -95,13 +95,14 @@ def server_url(location: str) -> str:
     if not is_local_url(location) or sys.platform == "win32":
         return location
 
-    from .._local import folder_of, supervisor
+    from .._local import folder_of, layout, supervisor
 
     name = local_name(location)
-    path = folder_of(name) / supervisor.SOCKET
-    if not path.exists():
+    folder = folder_of(name)
+    running = layout.running(folder)
+    if running is None:
         raise CacheError(f"no local cache named {quoted(name)} is running: see `dccache local list`")
-    return f"unix://{path}"
+    return ",".join(supervisor.NodeFiles(folder, node).url for node in range(running.nodes))
 
 
 def start_server_command(arguments: argparse.Namespace) -> list[str]:

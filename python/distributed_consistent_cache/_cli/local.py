@@ -1,8 +1,8 @@
 """The `local` command: manages the servers that `Cache.local` starts for this user on this host.
 
     list     the running servers
-    status   the state of one server
-    start    keep a server running even without users, and set its memory limit
+    status   the state of one cache, and of each of its nodes
+    start    keep the servers running even without users, and set their number and memory limit
     stop     undo `start`, and stop the server if it has no users
 
 Invariant: a server that is in use is never stopped.
@@ -10,9 +10,7 @@ Invariant: a server that is in use is never stopped.
 
 import argparse
 import json
-import os
 import sys
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -22,10 +20,8 @@ from .._options import local_name
 from .._text import all_shown, duration, size, tables, tell_error
 
 if sys.platform != "win32":
-    import fcntl
-
     from .. import _local
-    from .._local import supervisor
+    from .._local import layout, supervisor
 
 # The result of an action: as JSON, as text, and its exit code.
 Said: TypeAlias = tuple[dict[str, Any], str, int]
@@ -35,7 +31,8 @@ HELP: Final = "manage the servers that Cache.local starts on this host"
 EXIT_FAILED: Final = 1
 EXIT_NOT_SO: Final = 3
 
-SECONDS_TO_END: Final = 10.0
+# How long `stop` waits for users that are just closing.
+SECONDS_TO_END: Final = 0.25
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -44,7 +41,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for action, what in (
         ("list", "list the running servers"),
         ("status", "show the state of a server"),
-        ("start", "start a server and keep it running until `stop`, even while it is unused"),
+        ("start", "start a server, or a fleet of them, and keep it running until `stop`, even while it is unused"),
         ("stop", "stop an unused server; one that is in use stops after its last user"),
     ):
         subparser = actions.add_parser(action, help=what, description=what)
@@ -52,12 +49,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             subparser.add_argument("location", metavar="NAME", help="a name as for Cache.local, or local://NAME")
         if action == "start":
             subparser.add_argument(
-                "--memory", metavar="SIZE", help="memory limit, such as 1GiB (default: unchanged, or 256MiB)"
+                "--memory", metavar="SIZE", help="each server's limit, such as 1GiB (default: unchanged, or 256MiB)"
+            )
+            subparser.add_argument(
+                "--nodes", type=int, metavar="N", help="servers, 1 to 100 (default: those running, or 1)"
+            )
+            subparser.add_argument(
+                "--replicas", type=int, metavar="R", help="replicas of each entry, with --nodes (default: 2)"
             )
         subparser.add_argument("--json", action="store_true", help="print one JSON object and nothing else")
         subparser.set_defaults(parser=subparser)
     parser.epilog = (
-        "Exit code: 0 on success, 3 if `status` finds no running server or `stop` finds it in use, 1 on failure, "
+        "Exit code: 0 on success, 3 if `status` finds a server down or `stop` finds it in use, 1 on failure, "
         "2 for wrong usage, 130 if interrupted."
     )
 
@@ -73,7 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.action != "list":
             arguments.name = local_name(arguments.location)
         result, text, code = ACTIONS[arguments.action](arguments)
-    except ValueError as error:
+    except (TypeError, ValueError) as error:
         parser.error(str(error))
     except CacheError as error:
         tell_error(error, as_json=arguments.json)
@@ -83,23 +86,48 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def look(folder: Path) -> dict[str, Any]:
-    """Return the status of a folder's server as plain types, with times in seconds and sizes in bytes."""
+    """Return the status of a folder's cache as plain types. Times are seconds, and sizes are bytes on all servers."""
     settings = supervisor.settings(folder)
-    where = folder / supervisor.SOCKET
-    lines = (supervisor.send_command(where, "INFO") or "").splitlines()
-    info = dict(line.split(":", 1) for line in lines if ":" in line)
-    result = {"name": str(settings.get("name", "")), "runs": bool(info), "stays": settings.get("stays") is True}
+    running = layout.running(folder)
+    result = {"name": str(settings.get("name", "")), "runs": False, "stays": settings.get("stays") is True}
+    if running is None:
+        return result
+
+    nodes = [supervisor.NodeFiles(folder, node) for node in range(running.nodes)]
+    infos = [_info(node.socket) for node in nodes]
+    answers = [info for info in infos if info]
+    if not answers and not supervisor.is_running(folder):
+        return result
+
+    return result | {
+        "runs": True,
+        "url": ",".join(node.url for node in nodes),
+        "version": _version(answers[0]) if answers else "",
+        "seconds": max((int(info["uptime_in_seconds"]) for info in answers), default=0),
+        "caches": max(supervisor.count_clients(node.socket) for node in nodes),
+        "bytes_used": sum(int(info["used_memory"]) for info in answers),
+        "bytes_max": sum(int(info["maxmemory"]) for info in answers),
+        "evicted": sum(int(info["evicted_keys"]) for info in answers),
+        "replicas": running.replicas,
+        "nodes": [_node_status(number, node, infos[number]) for number, node in enumerate(nodes)],
+    }
+
+
+def _info(socket: Path) -> dict[str, str]:
+    lines = (supervisor.send_command(socket, "INFO") or "").splitlines()
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
+def _version(info: dict[str, str]) -> str:
+    return f"{info.get('server_name', 'redis')} {info.get('valkey_version') or info.get('redis_version')}"
+
+
+def _node_status(number: int, node: "supervisor.NodeFiles", info: dict[str, str]) -> dict[str, Any]:
     if info:
-        result |= {
-            "url": f"unix://{where}",
-            "version": f"{info.get('server_name', 'redis')} {info.get('valkey_version') or info.get('redis_version')}",
-            "seconds": int(info["uptime_in_seconds"]),
-            "caches": supervisor.count_clients(where),
-            "bytes_used": int(info["used_memory"]),
-            "bytes_max": int(info["maxmemory"]),
-            "evicted": int(info["evicted_keys"]),
-        }
-    return result
+        return {"id": number, "state": "up", "pid": int(info["process_id"]), "url": node.url}
+
+    states = {supervisor.KILLED: "failed", supervisor.CUT_OFF: "cut off"}
+    return {"id": number, "state": states.get(node.fault() or "", "down"), "pid": None, "url": node.url}
 
 
 def _list(_: argparse.Namespace) -> Said:
@@ -112,7 +140,7 @@ def list_text(servers: list[dict[str, Any]]) -> str:
     """Format a table of the running servers."""
     if not servers:
         return "No Cache.local server is running for this user."
-    headers = ["name", "caches", "used", "limit", "evicted", "uptime", "kept running"]
+    headers = ["name", "caches", "used", "limit", "evicted", "uptime", "kept running", "nodes"]
     rows = [
         [
             server["name"],
@@ -122,32 +150,55 @@ def list_text(servers: list[dict[str, Any]]) -> str:
             f"{server['evicted']:,}",
             duration(server["seconds"]),
             "yes" if server["stays"] else "no",
+            _nodes_up(server),
         ]
         for server in servers
     ]
     return tables(headers, rows)
 
 
+def _nodes_up(cache: dict[str, Any]) -> str:
+    states = [node["state"] for node in cache["nodes"]]
+    return f"{states.count('up')}/{len(states)}"
+
+
 def _status(arguments: argparse.Namespace) -> Said:
     server = look(_local.folder_of(arguments.name))
     if not server["runs"]:
         return server | {"name": arguments.name}, "The server is not running. Cache.local starts it.", EXIT_NOT_SO
-    result = all_shown(server)
-    return server, "\n".join([list_text([result]), "", result["version"], result["url"]]), 0
+
+    is_up = all(node["state"] == "up" for node in server["nodes"])
+    return server, _status_text(all_shown(server)), 0 if is_up else EXIT_NOT_SO
+
+
+def _status_text(cache: dict[str, Any]) -> str:
+    lines = [list_text([cache]), "", cache["version"]]
+    if [node["state"] for node in cache["nodes"]] == ["up"]:
+        return "\n".join([*lines, cache["url"]])
+
+    rows = [[str(node["id"]), node["state"], str(node["pid"] or "-")] for node in cache["nodes"]]
+    nodes = tables(["node", "state", "pid"], rows, left=2)
+    return "\n".join([*lines, f"replicas: {cache['replicas']}", *cache["url"].split(","), "", nodes])
 
 
 def _start(arguments: argparse.Namespace) -> Said:
-    memory = {} if arguments.memory is None else {"memory": arguments.memory}
-    with Cache.local(arguments.location, **memory):
-        _local.update_settings(_local.folder_of(arguments.name), stays=True)
-        return _status(arguments)
+    with Cache.local(arguments.location, arguments.memory, nodes=arguments.nodes, replicas=arguments.replicas):
+        folder = _local.folder_of(arguments.name)
+        with layout.change_lock(folder):
+            _local.update_settings(folder, stays=True)
+
+        # A failed node stays down, which is no failure of this command.
+        status, text, code = _status(arguments)
+        return status, text, 0 if status["runs"] else code
 
 
 def _stop(arguments: argparse.Namespace) -> Said:
     folder = _local.folder_of(arguments.name)
     if (folder / supervisor.SETTINGS).exists():
-        _local.update_settings(folder, stays=False)
-        _shut_down(folder)
+        with layout.change_lock(folder):
+            _local.update_settings(folder, stays=False)
+            _local.stop(folder, SECONDS_TO_END)
+
     server = look(folder)
     if server["runs"]:
         return (
@@ -156,24 +207,6 @@ def _stop(arguments: argparse.Namespace) -> Said:
             EXIT_NOT_SO,
         )
     return server | {"name": arguments.name}, "The server is not running.", 0
-
-
-def _shut_down(folder: Path) -> None:
-    """Stop a server, unless it is in use."""
-    users = supervisor.open_lock(folder / supervisor.USERS_LOCK)
-    try:
-        is_used = (
-            not supervisor.try_lock(users, fcntl.LOCK_EX) or supervisor.count_clients(folder / supervisor.SOCKET) > 0
-        )
-    finally:
-        # The supervisor checks for users again before it exits.
-        os.close(users)
-    if is_used:
-        return
-    supervisor.send_command(folder / supervisor.SOCKET, "SHUTDOWN NOSAVE")
-    began = time.monotonic()
-    while supervisor.is_ready(folder / supervisor.SOCKET) and time.monotonic() - began < SECONDS_TO_END:
-        time.sleep(0.01)
 
 
 ACTIONS: Final[Mapping[str, Callable[[argparse.Namespace], Said]]] = {

@@ -114,13 +114,26 @@ def nodes_table(nodes: list[dict[str, Any]]) -> str:
 
 
 def _servers_table(servers: list[dict[str, Any]]) -> str:
-    headers = ["server", "state", "hits", "misses", "evictions", "round trip", "missed", "used", "limit", "address"]
+    headers = [
+        "server",
+        "state",
+        "hits",
+        "misses",
+        "entries",
+        "evictions",
+        "round trip",
+        "missed",
+        "used",
+        "limit",
+        "address",
+    ]
     rows = [
         [
             str(server["id"]),
             server["state"],
             f"{server['hits']:,}",
             f"{server['misses']:,}",
+            f"{server['entries']:,}",
             f"{server['evictions']:,}",
             "-" if server["round_trip"] is None else duration(server["round_trip"]),
             counted(server, "missed"),

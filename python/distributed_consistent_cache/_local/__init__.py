@@ -1,12 +1,12 @@
-"""`Cache.local`: the processes of one host share a server that is started on demand. Rust calls `connect`.
+"""`Cache.local`: the processes of one host share servers that are started on demand. Rust calls `connect`.
 
-  <temporary folder>/dccache-<user>/<hash of the name>/    `users`  `keeper`  `settings`  `socket`  `log`
+  <temporary folder>/dccache-<user>/<hash of the name>/    the locks, sockets and settings of supervisor.py
 
-  Cache.local("shop")  ->  lock `users`  ->  does a server respond?  ->  Cache.connect("unix://../socket")
-                                                no: start its supervisor (supervisor.py)
+  Cache.local("shop")  ->  lock `users`, agree on the layout  ->  does a server respond?  ->  Cache.connect("unix://..")
+                                                                     no: start the supervisor
 
-Invariant: only this user can reach the server. It keeps running, and is restarted if it dies, while any process has the
-cache open. That includes a forked child that has not used the cache yet.
+Invariant: only this user can reach the servers. They keep running, and are restarted if they die, while any process has
+the cache open. That includes a forked child that has not used the cache yet.
 """
 
 import contextlib
@@ -15,6 +15,7 @@ import hashlib
 import importlib.util
 import json
 import logging
+import operator
 import os
 import re
 import shutil
@@ -28,12 +29,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from .._core import Cache, CacheError
-from .._from_url import from_url
+from .._from_url import local_options, node_count
 from .._green import sleep, unpatched
-from .._options import is_local_url, local_name
-from .._text import shown
+from .._options import is_local_url, local_name, parse_values
+from .._text import quoted, shown
 from .._threads import start_thread
-from . import supervisor
+from . import layout, supervisor
+from .layout import Layout, change_lock
+from .nodes import LocalNodes
 
 if TYPE_CHECKING:
     from .._core import Event
@@ -41,6 +44,9 @@ if TYPE_CHECKING:
 TIMEOUT_SECONDS: Final = 30.0
 RETRY_SECONDS: Final = 1.0
 RETRY_SECONDS_MAX: Final = 60.0
+# A cache that has just been closed keeps its connections for a moment.
+CLOSING_SECONDS: Final = 1.0
+DEFAULT_REPLICAS: Final = 2
 
 # Some systems limit a socket path to 103 bytes, and 24 of them follow this folder. Characters that a URL would
 # percent-encode are excluded too.
@@ -80,54 +86,126 @@ def _digest(text: str) -> str:
 
 
 def connect(name: str, bytes_max: int | None, options: dict[str, Any]) -> Cache[Any]:
-    """Implement `Cache.local`: start the server if needed, and connect to it."""
-    _check_options(options)
+    """Implement `Cache.local`: start the servers if needed, and connect to them."""
     if is_local_url(name):
         # Its query may have options.
-        return from_url(name, memory=bytes_max, **options)
+        return Cache.local(local_name(name), **local_options(name, {"memory": bytes_max, **options}))
 
     name = local_name(name)
+    options = parse_values(options)
+    nodes = node_count(options.pop("nodes", None))
+    _check_options(options, nodes)
+
+    replicas = options.pop("replicas", None)
     try:
-        user = User(name)
-        update_settings(user.folder, name=name, **({} if bytes_max is None else {"bytes_max": bytes_max}))
-        start(user.folder)
-        if bytes_max is not None:
-            # The server may already be running with another limit.
-            supervisor.send_command(user.folder / supervisor.SOCKET, f"CONFIG SET maxmemory {bytes_max}")
-        # The memory may have changed, and a supervisor of an older release sets no limit.
-        supervisor.limit_clients(user.folder / supervisor.SOCKET, supervisor.memory_limit(user.folder))
+        user = _open(name, nodes, None if replicas is None else operator.index(replicas), bytes_max)
     except OSError as error:
         raise _error(str(error)) from error
-    cache = Cache.connect(f"unix://{user.folder / supervisor.SOCKET}", **options)
-    # The cache holds the callback, and so the lock, until it is closed or collected.
+
+    files = [supervisor.NodeFiles(user.folder, node) for node in range(user.layout.nodes)]
+    if all(node.fault() for node in files):
+        # The caller may want to recover them.
+        options["connect_timeout"] = None
+
+    cache = Cache.connect([node.url for node in files], replicas=user.layout.replicas, **options)
+    # The cache holds the callback, and so the locks, until it is closed or collected.
     cache.on_event(user)
+    vars(cache)["_local_nodes"] = LocalNodes(user.folder, start)
+
+    if all(server.state == "cold" for server in cache.servers()):
+        # A new fleet gets in sync only while all servers are up, so that must precede any `fail_node`.
+        cache.sync()
     return cache
 
 
-def _check_options(options: dict[str, Any]) -> None:
+def _check_options(options: dict[str, Any], nodes: int | None) -> None:
     """Raise the errors of `Cache.connect` for invalid options, before anything is started."""
-    if wrong := sorted(options.keys() & {"nodes", "node_capacity"}):
-        raise TypeError(f'Cache.local has one server and no {wrong[0]}: pass memory="256MiB"; nothing was started')
+    if "node_capacity" in options:
+        raise TypeError('node_capacity needs nodes; nothing was started. Pass nodes=3 too, or memory="256MiB" instead')
+
     try:
-        Cache.connect("unix://", **options)
+        Cache.connect(["unix://"] * (nodes or 1), **options)
     except ValueError as error:
+        if nodes is None and str(error).startswith(("replicas", "write_quorum", "read_quorum")):
+            error.add_note("For several servers, pass nodes too, as in local://shop?nodes=5&replicas=3")
         # Options are validated before the URL, which is invalid on purpose.
         if "unix://" not in str(error):
             raise
 
 
+def _open(name: str, nodes: int | None, replicas: int | None, bytes_max: int | None) -> "User":
+    """Join the running servers, or start them. An argument that is None accepts what is running."""
+    folder = folder_of(name)
+    _make_private_folder(folder)
+
+    with change_lock(folder):
+        if nodes is not None:
+            _stop_other_layout(name, nodes, replicas)
+
+        user = User(folder)
+        # From here on, an idle supervisor cannot end.
+        user.hold_users_lock()
+        nodes = nodes or 1
+        user.layout = layout.current(folder) or Layout(nodes, replicas or min(DEFAULT_REPLICAS, nodes))
+
+        if user.layout.nodes != len(supervisor.nodes_of(folder)):
+            # The last limit was meant for another number of servers.
+            update_settings(folder, bytes_max=supervisor.BYTES_MAX)
+        update_settings(folder, name=name, **({} if bytes_max is None else {"bytes_max": bytes_max}))
+
+        user.hold_layout()
+        start(folder)
+
+    # A single server may have the supervisor of an earlier release, which does not limit its clients.
+    if bytes_max is not None or user.layout.nodes == 1:
+        _apply_limits(folder, bytes_max)
+    return user
+
+
+def _stop_other_layout(name: str, nodes: int, replicas: int | None) -> None:
+    """Stop idle servers of another layout, which would soon end anyway. Raises CacheError if they are in use."""
+    folder = folder_of(name)
+    found = layout.current(folder)
+    if found is None or found == Layout(nodes, replicas or found.replicas):
+        return
+
+    if supervisor.settings(folder).get("stays") is True or not stop(folder, CLOSING_SECONDS):
+        raise CacheError(
+            f"the local cache {quoted(name)} is in use with {found}; it is unchanged, and was not opened. Use those "
+            "numbers or another name, or close it in all processes and run `dccache local stop NAME`"
+        )
+
+
+def _apply_limits(folder: Path, bytes_max: int | None) -> None:
+    """Update the limits of servers that may have been running already."""
+    for node in supervisor.nodes_of(folder):
+        socket = node.hidden_socket if node.fault() else node.socket
+        if bytes_max is not None:
+            supervisor.send_command(socket, f"CONFIG SET maxmemory {bytes_max}")
+        supervisor.limit_clients(socket, supervisor.memory_limit(folder))
+
+
 class User:
-    """Keeps a server running for as long as this object, or a copy of it in a forked child, exists."""
+    """Keeps the servers running for as long as this object, or a copy of it in a forked child, exists."""
 
-    def __init__(self, name: str) -> None:
-        """Raises `CacheError` if other users can access the folder of this user's servers."""
-        self.folder = folder_of(name)
+    def __init__(self, folder: Path) -> None:
+        """Takes no lock yet."""
+        self.folder = folder
+        self.layout = Layout()
         self.lock: int | None = None
-        self.hold()
+        self.layout_lock: int | None = None
+        # The process in which a thread is restarting the servers. A forked child lacks that thread.
+        self.restarting_pid: int | None = None
 
-    def hold(self) -> None:
+    def hold_layout(self) -> None:
+        """Take the shared lock on `layout`, again if the file was deleted. The caller holds the change lock."""
+        path = self.folder / supervisor.LAYOUT
+        if self.layout_lock is None or supervisor.file_id(self.layout_lock) != supervisor.file_id(path):
+            self.layout_lock = layout.hold(self.folder, self.layout)
+            weakref.finalize(self, os.close, self.layout_lock).atexit = False
+
+    def hold_users_lock(self) -> None:
         """Take the shared lock on `users`, again if the file was deleted since it was last taken."""
-        _make_private_folder(self.folder)
         path = self.folder / supervisor.USERS_LOCK
         if self.lock is not None and supervisor.file_id(self.lock) == supervisor.file_id(path):
             return
@@ -143,9 +221,18 @@ class User:
         os.utime(self.lock)
 
     def __call__(self, event: "Event") -> None:
-        """Handle an event of the cache: restart the server if it is down."""
-        if event.kind == "server_down":
-            start_thread("cache-local", _restart, weakref.ref(self))
+        """Handle an event of the cache: if a server is down but was not failed, the supervisor may have died."""
+        if event.kind != "server_down" or self.restarting_pid == os.getpid():
+            return
+
+        failed = [node.url for node in supervisor.nodes_of(self.folder) if node.fault()]
+        if event.details["address"] not in failed:
+            self.restarting_pid = os.getpid()
+            try:
+                start_thread("cache-local", _restart, weakref.ref(self))
+            except RuntimeError:
+                self.restarting_pid = None
+                raise
 
 
 def update_settings(folder: Path, **changes: Any) -> None:
@@ -159,18 +246,54 @@ def update_settings(folder: Path, **changes: Any) -> None:
 
 
 def start(folder: Path) -> None:
-    """Start the server unless it is running. Raises `CacheError` if it cannot be started."""
-    if not supervisor.is_ready(folder / supervisor.SOCKET):
+    """Start the servers unless they are running. Raises `CacheError` if they cannot be started."""
+    if not supervisor.is_running(folder):
         _supervise(folder)
 
 
+def stop(folder: Path, wait_seconds: float = 0.0) -> bool:
+    """Stop the servers, unless they are still in use after `wait_seconds`. Returns whether they have stopped.
+
+    The caller holds the change lock.
+    """
+    deadline = time.monotonic() + wait_seconds
+    while _has_users(folder):
+        if time.monotonic() >= deadline:
+            return False
+        sleep(0.02)
+
+    # The supervisor checks for users again.
+    reply = supervisor.send_command(folder / supervisor.CONTROL, "STOP", seconds=TIMEOUT_SECONDS)
+    if reply == "+OK":
+        return False
+    if reply is None:
+        # It is from an earlier release, or its servers have outlived it.
+        for node in supervisor.nodes_of(folder):
+            for socket in (node.socket, node.hidden_socket):
+                supervisor.send_command(socket, "SHUTDOWN NOSAVE")
+
+    # Until the supervisor has ended, a new user would make it restart the old servers.
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while layout.is_locked(folder / supervisor.SUPERVISOR_LOCK):
+        if time.monotonic() > deadline:
+            return False
+        sleep(0.01)
+    return True
+
+
+def _has_users(folder: Path) -> bool:
+    return layout.is_locked(folder / supervisor.USERS_LOCK) or any(
+        supervisor.count_clients(node.socket) for node in supervisor.nodes_of(folder)
+    )
+
+
 def _supervise(folder: Path) -> None:
-    """Start a supervisor unless there is one, and wait until its server is ready."""
+    """Start a supervisor unless there is one, and wait until its servers are ready."""
     server = program()
     if server is None:
         raise _error(HOW_TO_INSTALL)
     is_ready = _run([_python(), "-I", "-S", supervisor.__file__, str(folder), server])
-    if not (is_ready or supervisor.is_ready(folder / supervisor.SOCKET)):
+    if not (is_ready or supervisor.is_running(folder)):
         raise _error(f"{server} failed to start; its log is {folder / supervisor.LOG}")
 
 
@@ -179,8 +302,13 @@ def _restart(user: "weakref.ref[User]") -> None:
     pause = RETRY_SECONDS
     while (one := user()) is not None:
         try:
-            one.hold()
+            _make_private_folder(one.folder)
+            with change_lock(one.folder):
+                one.hold_users_lock()
+                one.hold_layout()
+
             _supervise(one.folder)
+            one.restarting_pid = None
             break
         except (CacheError, OSError) as error:
             logger = logging.getLogger("distributed_consistent_cache")

@@ -1,12 +1,15 @@
-"""The supervisor of a `Cache.local` server: starts it, restarts it when it dies, and stops it after 10 idle seconds.
+"""The supervisor of a `Cache.local`: starts its servers, restarts one that dies, and stops them after 10 idle seconds.
 
-It is a separate process because the server must outlive its first user. It runs as a script, with only the standard
+It is a separate process because the servers must outlive their first user. It runs as a script, with only the standard
 library. File locks show who is alive, because the system releases them however a process ends:
 
   `users`    a shared lock, held by every process that has the cache open
-  `keeper`   an exclusive lock, held by the supervisor and inherited by the server
+  `keeper`   an exclusive lock, held by the supervisor and inherited by the servers
+  `layout`   the numbers of nodes and replicas, valid while any of these processes holds its shared lock
 
-Invariant: a folder has at most one server. On Linux, killing the supervisor also kills the server.
+`fail_node` leaves a fault file, which tells a failed server from a crashed one and survives the supervisor.
+
+Invariant: a node has at most one server. On Linux, killing the supervisor also kills the servers.
 """
 
 import contextlib
@@ -29,6 +32,14 @@ SUPERVISOR_LOCK: Final = "keeper"
 SETTINGS: Final = "settings"
 SOCKET: Final = "socket"
 LOG: Final = "log"
+LAYOUT: Final = "layout"
+CHANGE_LOCK: Final = "change"
+# The supervisor's socket. It answers any line once the servers match the fault files. STOP ends it, if it is unused.
+CONTROL: Final = "ctl"
+
+# The contents of a fault file.
+KILLED: Final = "killed"
+CUT_OFF: Final = "cut off"
 
 BYTES_MAX: Final = 256 << 20
 LOG_BYTES_MAX: Final = 1 << 20
@@ -98,13 +109,18 @@ def open_lock(path: Path) -> int:
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
-def settings(folder: Path) -> dict[str, Any]:
-    """Read a server's settings: `name`, `bytes_max`, and `stays` (keep running without users)."""
+def read_json(path: Path) -> dict[str, Any]:
+    """Read a JSON object. It is empty if the file is missing or damaged."""
     with contextlib.suppress(OSError, ValueError):
-        found = json.loads((folder / SETTINGS).read_text(encoding="utf-8"))
+        found = json.loads(path.read_text(encoding="utf-8"))
         if isinstance(found, dict):
             return found
     return {}
+
+
+def settings(folder: Path) -> dict[str, Any]:
+    """Read a cache's settings: `name`, `bytes_max` of each server, and `stays` (keep running without users)."""
+    return read_json(folder / SETTINGS)
 
 
 def memory_limit(folder: Path) -> int:
@@ -112,85 +128,249 @@ def memory_limit(folder: Path) -> int:
     return int(settings(folder).get("bytes_max", BYTES_MAX))
 
 
+class NodeFiles:
+    """The files of one node. The name of a socket has at most six characters, because its path is limited."""
+
+    def __init__(self, folder: Path, node: int) -> None:
+        """node: its id. A fleet numbers its servers in the order of their sockets' names."""
+        self.folder = folder
+        # Earlier releases know only the first socket, and find the rest of a fleet through it.
+        self.socket = folder / (f"srv-{node:02}" if node else SOCKET)
+        self.url = f"unix://{self.socket}"
+        # Where the socket is while the node is cut off.
+        self.hidden_socket = folder / f"off-{node:02}"
+        self.fault_file = folder / f"fault-{node:02}"
+
+    def fault(self) -> str | None:
+        """Return KILLED or CUT_OFF from `fail_node` until `recover_node`, and otherwise None."""
+        try:
+            return self.fault_file.read_text(encoding="utf-8")
+        except FileNotFoundError:
+            return None
+
+    def set_fault(self, fault: str | None) -> None:
+        """Replace the fault file atomically. The caller holds CHANGE_LOCK."""
+        if fault is None:
+            self.fault_file.unlink(missing_ok=True)
+            return
+
+        draft = self.fault_file.with_suffix(".new")
+        draft.write_text(fault, encoding="utf-8")
+        draft.replace(self.fault_file)
+
+
+def nodes_of(folder: Path) -> list[NodeFiles]:
+    """Return the nodes of the cache that runs in a folder, or that last ran there."""
+    return [NodeFiles(folder, node) for node in range(read_json(folder / LAYOUT).get("nodes", 1))]
+
+
+def apply_faults(folder: Path) -> bool:
+    """Wait until the supervisor has acted on the fault files. Returns False if no supervisor answers."""
+    return send_command(folder / CONTROL, "APPLY", seconds=START_TIMEOUT_SECONDS) == "+OK"
+
+
+def is_running(folder: Path) -> bool:
+    """Return whether a server answers, or the supervisor does if all nodes have been failed."""
+    wanted = [node for node in nodes_of(folder) if node.fault() is None]
+    return any(is_ready(node.socket) for node in wanted) if wanted else apply_faults(folder)
+
+
+class Server:
+    """The server process of one node."""
+
+    def __init__(self, files: NodeFiles, program: str, locks: list[int]) -> None:
+        """Start the process, which inherits `locks`."""
+        self.files = files
+        self.socket = files.socket
+        self.socket_id: tuple[int, int] | None = None
+
+        location = ["--port", "0", "--unixsocket", str(self.socket), "--unixsocketperm", "700"]
+        memory = ["--maxmemory", str(memory_limit(files.folder)), "--maxmemory-policy", "allkeys-lru"]
+        storage = ["--dir", str(files.folder), "--save", "", "--appendonly", "no"]
+
+        with (files.folder / LOG).open("ab") as log:
+            if log.tell() > LOG_BYTES_MAX:
+                log.truncate(0)
+
+            # The pipe becomes readable when the server exits.
+            self.exit_pipe, server_end = os.pipe()
+            try:
+                self.process = subprocess.Popen(
+                    [program, *location, *memory, *storage, "--daemonize", "no"],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    pass_fds=(*locks, server_end),
+                    preexec_fn=_dies_with_parent(),  # noqa: PLW1509 - this process has one thread
+                )
+            except OSError:
+                os.close(self.exit_pipe)
+                raise
+            finally:
+                os.close(server_end)
+
+    def wait_until_ready(self, deadline: float) -> bool:
+        """Wait until the new server accepts commands, and configure it. Returns False if it never does."""
+        while not is_ready(self.socket):
+            if self.process.poll() is not None or time.monotonic() > deadline:
+                return False
+            time.sleep(0.005)
+
+        # An option on the command line would stop a server that does not know it from starting.
+        limit_clients(self.socket, memory_limit(self.files.folder))
+        self.socket_id = file_id(self.socket)
+        return True
+
+    def is_lost(self) -> bool:
+        """Return whether it has exited, or clients cannot find it because its socket file was deleted or replaced."""
+        has_exited = bool(select.select([self.exit_pipe], [], [], 0)[0])
+        return has_exited or file_id(self.socket) != self.socket_id
+
+    def set_reachable(self, *, is_reachable: bool) -> None:
+        """Cut the server off from its clients, or undo that. Unlike SIGSTOP, this makes no call wait for a timeout."""
+        wanted = self.files.socket if is_reachable else self.files.hidden_socket
+        if self.socket == wanted:
+            return
+
+        self.socket = self.socket.replace(wanted)
+        if not is_reachable:
+            for kind in ("normal", "pubsub"):
+                send_command(self.socket, f"CLIENT KILL TYPE {kind}", seconds=START_TIMEOUT_SECONDS)
+
+    def kill(self) -> None:
+        """End the process. It has nothing to persist."""
+        self.process.kill()
+        self.process.wait()
+        os.close(self.exit_pipe)
+
+
 class Supervisor:
-    """Supervises the server of one folder."""
+    """Supervises the servers of one folder."""
 
     def __init__(self, folder: Path, program: str, lock: int) -> None:
         """lock: the supervisor's lock, which the caller has taken. Starts nothing."""
-        self.folder, self.program, self.lock = folder, program, lock
-        self.socket = folder / SOCKET
+        self.folder = folder
+        self.program = program
+        self.lock = lock
         self.users = open_lock(folder / USERS_LOCK)
         self.last_users_mtime = 0
         self.last_used = self.last_touched = time.monotonic()
 
+        self.layout_lock = open_lock(folder / LAYOUT)
+        fcntl.flock(self.layout_lock, fcntl.LOCK_SH)
+        self.nodes = nodes_of(folder)
+        self.servers: dict[NodeFiles, Server] = {}
+        # The earliest time at which each node's server may start again.
+        self.next_start = dict.fromkeys(self.nodes, 0.0)
+
+        self._listen()
+
     def run(self) -> int:
-        """Keep the server running until it is unused. Returns the exit code: 1 if the server does not start."""
-        while True:
-            started = time.monotonic()
-            server, exit_pipe = self._start()
-            try:
-                was_ready = self._watch(server, exit_pipe)
-            finally:
-                # The server has nothing to persist.
-                server.kill()
-                server.wait()
-                os.close(exit_pipe)
-            if not was_ready:
+        """Keep the servers running until they are unused. Returns the exit code: 1 if one does not start at first."""
+        try:
+            if not self._start_missing():
                 return 1
-            if not self._is_used():
-                return 0
-            time.sleep(max(0.0, started + RESTART_INTERVAL_SECONDS - time.monotonic()))
+            while self._step():
+                self._touch_files()
+            return 0
+        finally:
+            for server in self.servers.values():
+                server.kill()
 
-    def _start(self) -> tuple["subprocess.Popen[bytes]", int]:
-        """Start the server. Returns it, and a pipe that becomes readable when it exits."""
-        wanted = memory_limit(self.folder)
-        location = [
-            "--port",
-            "0",
-            "--unixsocket",
-            str(self.socket),
-            "--unixsocketperm",
-            "700",
-            "--dir",
-            str(self.folder),
-        ]
-        memory = ["--maxmemory", str(wanted), "--maxmemory-policy", "allkeys-lru", "--save", "", "--appendonly", "no"]
-        exit_pipe, server_end = os.pipe()
-        log_file = self.folder / LOG
-        is_long = log_file.exists() and log_file.stat().st_size > LOG_BYTES_MAX
-        with log_file.open("wb" if is_long else "ab") as log:
-            server = subprocess.Popen(
-                [self.program, *location, *memory, "--daemonize", "no"],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                pass_fds=(self.lock, server_end),
-                preexec_fn=_dies_with_parent(),  # noqa: PLW1509 - this process has one thread
-            )
-        os.close(server_end)
-        return server, exit_pipe
+            # A new user waits for the `users` lock, and must then find the layout free.
+            self.control.close()
+            os.close(self.layout_lock)
 
-    def _watch(self, server: "subprocess.Popen[bytes]", exit_pipe: int) -> bool:
-        """Wait until the server exits or should be stopped. Returns whether it ever became ready."""
-        started = time.monotonic()
-        while not is_ready(self.socket):
-            if server.poll() is not None or time.monotonic() - started > START_TIMEOUT_SECONDS:
-                return False
-            time.sleep(0.005)
-        # An option on the command line would stop a server that does not know it from starting.
-        limit_clients(self.socket, memory_limit(self.folder))
-        file = file_id(self.socket)
-        while not select.select([exit_pipe], [], [], POLL_SECONDS)[0]:
-            # Clients cannot find a server whose socket file was deleted or replaced.
-            if file_id(self.socket) != file or not self._was_used_recently():
-                break
-            if time.monotonic() - self.last_touched > TOUCH_INTERVAL_SECONDS:
-                self.last_touched = time.monotonic()
-                # The settings file may be replaced concurrently.
-                with contextlib.suppress(OSError):
-                    for path in (self.folder.parent, self.folder, *self.folder.iterdir()):
-                        os.utime(path)
-        return True
+    def _listen(self) -> None:
+        path = self.folder / CONTROL
+        path.unlink(missing_ok=True)
+
+        self.control = socket.socket(socket.AF_UNIX)
+        self.control.bind(str(path))
+        path.chmod(0o700)
+        self.control.listen()
+
+    def _step(self) -> bool:
+        """Wait for a command, a server's exit or a timer, and react. Returns whether to keep running."""
+        restarts = [self.next_start[node] - time.monotonic() for node in self._missing()]
+        seconds = max(0.0, min([POLL_SECONDS, *restarts]))
+        exit_pipes = [server.exit_pipe for server in self.servers.values()]
+        readable = select.select([self.control.fileno(), *exit_pipes], [], [], seconds)[0]
+
+        if file_id(self.folder / SUPERVISOR_LOCK) != file_id(self.lock):
+            # The folder was deleted. A new one may exist, with other servers.
+            return False
+
+        if self.control.fileno() in readable:
+            return self._handle_command() and self._was_used_recently()
+
+        if not (self.folder / CONTROL).exists():
+            self.control.close()
+            self._listen()
+        return self._reconcile() and self._was_used_recently()
+
+    def _handle_command(self) -> bool:
+        """Answer one client of the control socket. Returns whether to keep running."""
+        with self.control.accept()[0] as connection:
+            connection.settimeout(POLL_SECONDS)
+            command = b""
+            with contextlib.suppress(OSError):
+                command = connection.recv(64).strip()
+
+            is_stopped = command == b"STOP" and not self._is_used()
+            keeps_running = not is_stopped and self._reconcile()
+
+            with contextlib.suppress(OSError):
+                connection.sendall(b"+OK\r\n" if keeps_running else b"+STOPPING\r\n")
+        return keeps_running
+
+    def _reconcile(self) -> bool:
+        """Make the servers match the fault files. Returns whether to keep running."""
+        for node, server in list(self.servers.items()):
+            fault = node.fault()
+            if fault == KILLED:
+                # It has not crashed, so `recover_node` need not wait.
+                self.next_start[node] = 0.0
+
+            if fault == KILLED or server.is_lost():
+                self.servers.pop(node).kill()
+            else:
+                server.set_reachable(is_reachable=fault is None)
+
+        if not self.servers and not self._is_used():
+            return False
+
+        # A server that does not start must not cost the others their entries. With none left, the users try again.
+        return self._start_missing() or bool(self.servers)
+
+    def _missing(self) -> list[NodeFiles]:
+        return [node for node in self.nodes if node not in self.servers and node.fault() is None]
+
+    def _start_missing(self) -> bool:
+        """Start the servers that are due, all at once. Returns False if one does not start."""
+        now = time.monotonic()
+        due = [node for node in self._missing() if self.next_start[node] <= now]
+
+        for node in due:
+            self.next_start[node] = now + RESTART_INTERVAL_SECONDS
+            with contextlib.suppress(OSError):
+                self.servers[node] = Server(node, self.program, [self.lock, self.layout_lock])
+
+        for node in due:
+            if node in self.servers and not self.servers[node].wait_until_ready(now + START_TIMEOUT_SECONDS):
+                self.servers.pop(node).kill()
+
+        return all(node in self.servers for node in due)
+
+    def _touch_files(self) -> None:
+        if time.monotonic() - self.last_touched < TOUCH_INTERVAL_SECONDS:
+            return
+
+        self.last_touched = time.monotonic()
+        # The settings file may be replaced concurrently.
+        with contextlib.suppress(OSError):
+            for path in (self.folder.parent, self.folder, *self.folder.iterdir()):
+                os.utime(path)
 
     def _was_used_recently(self) -> bool:
         """Return whether the server is in use, or was within the last IDLE_SECONDS."""
@@ -207,12 +387,9 @@ class Supervisor:
 
         If not, this process keeps the lock. A new user then waits until it has exited, and starts a new server.
         """
-        if file_id(self.folder / SUPERVISOR_LOCK) != file_id(self.lock):
-            # The folder was deleted. A new one may exist, with another server.
-            return False
         if not try_lock(self.users, fcntl.LOCK_EX):
             return True
-        if settings(self.folder).get("stays") is True or count_clients(self.socket) > 0:
+        if settings(self.folder).get("stays") is True or any(count_clients(node.socket) for node in self.servers):
             fcntl.flock(self.users, fcntl.LOCK_UN)
             return True
         return False
@@ -248,11 +425,11 @@ def _dies_with_parent() -> Callable[[], None] | None:
 
 
 def main(folder: Path, program: str) -> int:
-    """Start a supervisor in the background. Returns the exit code once the server is ready or has failed to start."""
+    """Start a supervisor in the background. Returns the exit code once its servers are ready or one has failed."""
     lock = open_lock(folder / SUPERVISOR_LOCK)
     while not try_lock(lock, fcntl.LOCK_EX):
-        # Another supervisor is starting the server, or has started it.
-        if is_ready(folder / SOCKET):
+        # Another supervisor is starting the servers, or has started them.
+        if is_running(folder):
             return 0
         time.sleep(0.005)
     child = os.fork()
@@ -261,7 +438,7 @@ def main(folder: Path, program: str) -> int:
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
         return Supervisor(folder, program, lock).run()
-    while not is_ready(folder / SOCKET):
+    while not apply_faults(folder):
         if os.waitpid(child, os.WNOHANG) != (0, 0):
             return 1
         time.sleep(0.005)

@@ -25,7 +25,8 @@ from kombu.utils.functional import retry_over_time
 from .. import _core
 from .._compute.sync_driver import SyncDriver, run_sync
 from .._core import QuorumError
-from .._options import parse_options, trim
+from .._from_url import local_query
+from .._options import is_local_url, parse_options, trim
 from ._chord import Chord
 from ._misses import UNREACHABLE, confirm_misses
 from ._redis_settings import credentials_of, is_sentinel_url, mentions_tls, security_query, sentinel_query, with_query
@@ -94,8 +95,9 @@ class Backend(KeyValueStoreBackend):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         if not url:
             raise ImproperlyConfigured("the result backend needs a URL, such as dccache+local://NAME")
+        is_local_fleet = is_local_url(url) and local_query(url).get("nodes") not in {None, 1}
         # With several servers, one that dies may lose the latest count. Celery then polls the results instead.
-        self.implements_incr = len(_core.split_urls(url)) == 1
+        self.implements_incr = len(_core.split_urls(url)) == 1 and not is_local_fleet
         super().__init__(app, url=url, **kwargs)
         scheme, _, name = trim(url).partition("://")
         # `Cache.from_url` reads the options in a query.

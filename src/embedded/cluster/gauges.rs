@@ -9,16 +9,21 @@ use std::collections::HashMap;
 
 use super::Cluster;
 use super::scan::{Alike, Whom};
+use super::view::View;
 use crate::embedded::node::Node;
 use crate::embedded::protocol::version_vector::{Dot, VersionVector};
 use crate::embedded::runtime::{Runtime, Wait};
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
-use crate::model::ids::PartitionId;
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::key::Key;
 use crate::model::known::Known;
 use crate::model::version::{Timestamp, Version};
 use crate::store::ShouldContinue;
-use crate::telemetry::stats::Gauges;
+use crate::telemetry::gauges::{Gauges, ReplicaSample};
+
+/// The sample of keys in use, over all nodes. Each key costs about two visits to a node.
+const SAMPLED_KEYS_MAX: usize = 2048;
 
 /// One node's contents and version vector of a partition.
 struct Asked {
@@ -57,7 +62,54 @@ impl<R: Runtime> Cluster<R> {
                 view.live().iter().all(|node| self.runtime.visit(view.peer(node), Wait::Blocking, &mut count).is_ok());
             (markers, is_whole)
         });
+        gauges.in_use = self.sample_in_use(now_ms);
         Ok(is_over.then_some(gauges))
+    }
+
+    /// Counts the replicas of a sample of each node's most recently used keys.
+    fn sample_in_use(&self, now_ms: u64) -> ReplicaSample {
+        let view = self.view();
+        let keys_per_node = SAMPLED_KEYS_MAX / view.live().len().max(1);
+        let mut sample = ReplicaSample::default();
+
+        for id in view.live().iter() {
+            let mut keys = Vec::new();
+            // A node that has just failed adds no keys.
+            let _ =
+                self.runtime.visit(view.peer(id), Wait::Blocking, &mut |node| keys = node.sample_in_use(keys_per_node));
+
+            for key in keys {
+                if let Some(copies) = self.copies_if_read_from(id, Key::stored(&key), &view, now_ms) {
+                    sample.add_key(copies);
+                }
+            }
+        }
+        sample
+    }
+
+    /// The replicas of a key's newest value, if `node` is the first owner with a value. Counting a key on every node that
+    /// has it would favour the keys with many replicas.
+    fn copies_if_read_from(&self, node: NodeId, key: Key<'_>, view: &View, now_ms: u64) -> Option<usize> {
+        let mut held: Vec<Known> = Vec::new();
+
+        for &owner in view.owners(key.hash().partition(view.partitions())) {
+            let mut known = Known::Nothing;
+            // An owner that has just failed has no replica.
+            let _ = self.runtime.visit(view.peer(owner), Wait::Blocking, &mut |replica| {
+                if let Some(stored) = replica.stored(key.hash()).find(|stored| stored.key() == key.bytes()) {
+                    known = stored.known().at(now_ms);
+                }
+            });
+
+            let is_first_value = known.is_live() && !held.iter().any(|earlier| earlier.is_live());
+            if is_first_value && owner != node {
+                return None;
+            }
+            held.push(known);
+        }
+
+        let newest = held.iter().max_by_key(|known| known.rank())?;
+        newest.is_live().then(|| held.iter().filter(|&known| known == newest).count())
     }
 
     fn gauges_of(&self, id: PartitionId, now_ms: u64) -> Gauges {
@@ -120,9 +172,9 @@ impl<R: Runtime> Cluster<R> {
         Gauges {
             keys: live.clone().count() as u64,
             copies: live.map(|(_, copies)| copies).sum(),
-            unstable_markers: 0,
             unseen_writes: unseen.len() as u64,
             oldest_unseen: unseen.into_values().min(),
+            ..Gauges::default()
         }
     }
 }

@@ -8,13 +8,14 @@
 //! Invariant: a survey misses no key, whatever happens to the node between two calls. A walk may miss keys, which then
 //! rank as most recently used: an inexact order is acceptable, a missing key is not.
 
-use super::slot::{At, State};
+use super::slot::{At, NONE, State};
 use super::{Node, Tally};
 use crate::embedded::protocol::version_vector::Dot;
 use crate::model::hash::{KeyHash, KeyPrint};
 use crate::model::ids::PartitionId;
 use crate::model::key::Key;
 use crate::model::known::Known;
+use crate::telemetry::gauges::in_use_len;
 use crate::values::lent::BorrowedValue;
 
 /// The number of keys prefetched at a time.
@@ -115,7 +116,7 @@ pub struct Described {
 /// With more expired but unreclaimed entries than this, `tally` gives up instead of checking their partitions.
 const ENDED_MAX: usize = 256;
 
-/// Bounds the LRU walk of `describe`, during which other callers wait for the node.
+/// Bounds the LRU walks of `describe` and `sample_in_use`, during which other callers wait for the node.
 const USED_SINCE_MAX: u32 = 4096;
 
 impl Node {
@@ -179,6 +180,17 @@ impl Node {
         let mut keys: Vec<_> = oldest_first.map(|at| self.memory.key(at).to_vec()).collect();
         keys.reverse();
         keys
+    }
+
+    /// At most `count_max` keys, spread evenly over the entries in use, or over the newest 4,096 of them.
+    pub fn sample_in_use(&self, count_max: usize) -> Vec<Vec<u8>> {
+        let walked = in_use_len(self.memory.count(State::Live)).min(USED_SINCE_MAX as usize);
+        let step = walked.div_ceil(count_max.max(1)).max(1);
+
+        let linked = |at: At| (at != NONE).then_some(at);
+        let newest = linked(self.memory.lists[State::Live as usize].newest);
+        let newest_first = std::iter::successors(newest, |&at| linked(self.memory.slot(at).older));
+        newest_first.take(walked).step_by(step).map(|at| self.memory.key(at).to_vec()).collect()
     }
 
     /// Describes a key's state. Does not affect LRU order.

@@ -161,9 +161,12 @@ impl Cache {
     /// publishes none. report_keys: with False, they contain hashes in place of
     /// keys, key prefixes and the names of namespaces.
     ///
-    /// write_quorum, read_quorum, default_ttl, serializer, decode, compression,
-    /// signing_key, clock, copy, guard_sets: see the class; "zstd-dict" means
-    /// "zstd" here.
+    /// write_quorum, read_quorum: how many replicas of a fleet must answer.
+    /// "all" means every reachable replica, even if only one is left. An int
+    /// requires that many.
+    ///
+    /// default_ttl, serializer, decode, compression, signing_key, clock, copy,
+    /// guard_sets: see the class; "zstd-dict" means "zstd" here.
     ///
     /// Unpickling a value from a network can run arbitrary code. So pass
     /// signing_key, decode="plain", a serializer or unsigned=True, unless all
@@ -252,14 +255,19 @@ impl Cache {
     /// name: the same name opens the same cache. "local://shop" means "shop",
     /// and the URL of another kind of cache raises ValueError.
     ///
-    /// memory: the server's limit in bytes, or text such as "1GiB", at least 8
+    /// memory: each server's limit in bytes, or text such as "1GiB", at least 8
     /// MiB. It also applies to a running server. None keeps a running server's
     /// limit, or uses 256 MiB.
     ///
-    /// options: keyword arguments of `connect`.
+    /// options: keyword arguments of `connect`, and `nodes`: the number of
+    /// servers, 1 to 100. Several form a fleet with `replicas` replicas, 2 by
+    /// default. Without `nodes`, it joins the servers that are running, or
+    /// starts one. With `nodes`, `node_capacity` stands for `memory`, and is
+    /// rounded up to 8 MiB.
     ///
     /// Returns a Cache. Raises CacheError, with advice, if no server can be
-    /// started, and otherwise as `connect` does.
+    /// started or the cache is in use with other nodes or replicas, and
+    /// otherwise as `connect` does.
     #[staticmethod]
     #[pyo3(signature = (name, memory=None, **options))]
     fn local<'py>(

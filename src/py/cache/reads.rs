@@ -22,6 +22,8 @@ impl Cache {
     ///
     /// read_quorum: how many owners to ask; the newest answer wins. None
     /// uses the cache's setting.
+    /// "all" means every reachable replica, even if only one is left. An int
+    /// requires that many.
     ///
     /// copy: with False, a mutable value may be the same object that other
     /// reads return, so do not modify it. None uses the cache's setting.

@@ -8,7 +8,8 @@ use crate::embedded::runtime::embedded::Embedded;
 use crate::model::ids::NodeId;
 use crate::py::convert::{self, Given};
 use crate::py::engine::Engine;
-use crate::py::errors::{noted, raise};
+use crate::py::errors::{not_a_local_server, noted, raise};
+use crate::py::green::wait_for;
 use crate::py::handle::Cache;
 use crate::py::node::NodeHandle;
 use crate::py::runtime::interrupts::{interruptible, with_signals};
@@ -16,7 +17,15 @@ use crate::py::runtime::native::WithoutGil;
 use crate::py::runtime::unwinding::Run;
 use crate::py::views::reports::{NodeStatus, ServerStatus, SyncReport};
 
+/// The attribute in which `Cache.local` leaves the Python object that stops and starts its servers.
+const LOCAL_NODES: &str = "_local_nodes";
+
 impl Cache {
+    /// The object behind [`LOCAL_NODES`], or an error if the cache has none.
+    fn local_nodes<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyAny>> {
+        slf.getattr_opt(LOCAL_NODES)?.ok_or_else(not_a_local_server)
+    }
+
     /// Runs a long operation on the cluster with the GIL released.
     fn detached<T: Send>(&self, py: Python<'_>, run: impl FnOnce(&Cluster<Embedded>) -> T + Send) -> PyResult<T> {
         let cluster = self.cluster()?;
@@ -27,22 +36,47 @@ impl Cache {
 #[pymethods]
 impl Cache {
     /// Takes a node down. It crashes and loses its data or, with
-    /// lose_memory=False, becomes unreachable and keeps it. The next live
-    /// nodes on the ring stand in. Raises ValueError if there is no such
-    /// node.
+    /// lose_memory=False, becomes unreachable and keeps it. In this process,
+    /// the next live nodes on the ring stand in.
+    ///
+    /// On `Cache.local` it kills or disconnects that server, which stays down
+    /// for all processes until one of them calls `recover_node`.
+    ///
+    /// Raises ValueError if there is no such node, and CacheError on other
+    /// servers.
     #[pyo3(signature = (node, lose_memory=Given(None)))]
     #[pyo3(text_signature = "($self, node, lose_memory=True)")]
-    fn fail_node(&self, py: Python<'_>, node: &Bound<'_, PyAny>, lose_memory: Given<'_>) -> PyResult<()> {
-        let node = convert::node(self.cluster()?, node)?;
+    fn fail_node(slf: &Bound<'_, Self>, node: &Bound<'_, PyAny>, lose_memory: Given<'_>) -> PyResult<()> {
+        let cache = slf.get();
         let lose_memory = lose_memory.0.map_or(Ok(true), |given| convert::truth("lose_memory", &given))?;
-        self.detached(py, |cluster| cluster.fail_node(node, lose_memory))?.map_err(raise)
+
+        if let Engine::Servers(_) = cache.engine()? {
+            let servers = cache.on_servers()?;
+            let nodes = Self::local_nodes(slf)?;
+            return nodes.run_method("fail", (slf, convert::server(servers, node)?, lose_memory)).map(drop);
+        }
+
+        let node = convert::node(cache.cluster()?, node)?;
+        cache.detached(slf.py(), |cluster| cluster.fail_node(node, lose_memory))?.map_err(raise)
     }
 
     /// Brings a node back. On return, it has pulled the writes that it
-    /// missed from every node it can reach. Raises ValueError if there is
-    /// no such node.
-    fn recover_node(&self, py: Python<'_>, node: &Bound<'_, PyAny>) -> PyResult<()> {
-        let cluster = self.cluster()?;
+    /// missed from every node it can reach. On `Cache.local` it restarts or
+    /// reconnects that server.
+    ///
+    /// Raises ValueError if there is no such node, and CacheError on other
+    /// servers or if the server does not start.
+    fn recover_node(slf: &Bound<'_, Self>, node: &Bound<'_, PyAny>) -> PyResult<()> {
+        let py = slf.py();
+        let cache = slf.get();
+
+        if let Engine::Servers(_) = cache.engine()? {
+            let servers = cache.on_servers()?;
+            let nodes = Self::local_nodes(slf)?;
+            return nodes.run_method("recover", (slf, convert::server(servers, node)?)).map(drop);
+        }
+
+        let cluster = cache.cluster()?;
         let node = convert::node(cluster, node)?;
         let (done, raised) = with_signals(py, |go_on| cluster.recover_node_while(node, go_on));
         done.map_err(raise)?;
@@ -121,10 +155,22 @@ impl Cache {
         Ok(Some(py.without_gil(|| servers.cut_off(is_cut_off))))
     }
 
-    /// Returns the live nodes that own a key, in read order.
-    fn owners(&self, key: &Bound<'_, PyAny>) -> PyResult<Vec<usize>> {
-        let owners = self.cluster()?.owners(convert::key(key)?).map_err(raise)?;
-        Ok(owners.into_iter().map(usize::from).collect())
+    /// Updates the servers' states now, and flushes the near cache.
+    fn _refresh_servers(&self, py: Python<'_>) -> PyResult<()> {
+        let servers = self.on_servers()?;
+        py.without_gil(|| servers.refresh());
+        Ok(())
+    }
+
+    /// Returns the live nodes that own a key, in read order. On servers, none
+    /// stands in for one that is down, so the list is then shorter.
+    fn owners(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Vec<usize>> {
+        let key = convert::key(key)?;
+        let owners = match self.engine()? {
+            Engine::Nodes(cluster) => cluster.owners(key),
+            Engine::Servers(servers) => wait_for(py, || servers.owners(key))?,
+        };
+        Ok(owners.map_err(raise)?.into_iter().map(usize::from).collect())
     }
 
     /// Returns the current status of each node. On servers it calls
@@ -174,9 +220,14 @@ impl Cache {
         py.without_gil(|| servers.remove(server)).map_err(raise)
     }
 
-    /// Returns a handle that acts like a client connected to one node.
-    /// Raises ValueError if there is no such node.
+    /// Returns a handle that acts like a client connected to one node. On
+    /// servers it can only read. Raises ValueError if there is no such node.
     fn node(slf: Bound<'_, Self>, node: &Bound<'_, PyAny>) -> PyResult<NodeHandle> {
+        if let Engine::Servers(_) = slf.get().engine()? {
+            let id = convert::server(slf.get().on_servers()?, node)?;
+            return Ok(NodeHandle { cache: slf.unbind(), id });
+        }
+
         let cluster = slf.get().cluster()?;
         cluster.check_open().map_err(raise)?;
         let id = cluster.view().find(convert::node(cluster, node)?).map_err(raise)?.peer.node;
@@ -194,9 +245,17 @@ impl Cache {
     /// Runs gossip rounds until all live owners have seen the same writes,
     /// and returns a report. Ctrl-C stops it between two messages, and the
     /// progress so far is kept.
-    fn sync(&self, py: Python<'_>) -> PyResult<SyncReport> {
-        let store = self.engine()?.store();
-        interruptible(py, |go_on| store.sync(go_on))?.map(SyncReport::from).map_err(raise)
+    ///
+    /// On a fleet it compares all replicas. Except on `Cache.local`, the
+    /// report is not `converged` while a server is down.
+    fn sync(slf: &Bound<'_, Self>) -> PyResult<SyncReport> {
+        let report = match slf.get().engine()? {
+            Engine::Servers(servers) if slf.hasattr(LOCAL_NODES)? => {
+                interruptible(slf.py(), |should_continue| servers.sync_reachable(should_continue))?
+            }
+            engine => interruptible(slf.py(), |should_continue| engine.store().sync(should_continue))?,
+        };
+        report.map(SyncReport::from).map_err(raise)
     }
 
     /// The number of replicas of each entry.
@@ -209,6 +268,9 @@ impl Cache {
     /// placement.
     #[getter]
     fn partitions(&self) -> PyResult<u16> {
-        Ok(self.cluster()?.view().partitions())
+        match self.engine()? {
+            Engine::Nodes(cluster) => Ok(cluster.view().partitions()),
+            Engine::Servers(_) => Ok(self.on_servers()?.partitions()),
+        }
     }
 }

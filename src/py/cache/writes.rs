@@ -27,6 +27,8 @@ impl Cache {
     /// node.
     ///
     /// write_quorum: see the class; None uses the cache's setting.
+    /// "all" means every reachable replica, even if only one is left. An int
+    /// requires that many.
     ///
     /// Returns True if this is now the newest known write, even if the
     /// identical write was already there. Returns False, and changes
@@ -101,6 +103,8 @@ impl Cache {
     /// entry's if that is in another unit (a version number, say), so that
     /// the next version is not rejected.
     ///
+    /// write_quorum: as in `put`.
+    ///
     /// Returns True if it removed a value, and False if there was none or a
     /// newer write is known.
     ///
@@ -156,6 +160,8 @@ impl Cache {
     ///
     /// expected: the timestamp that `get` returned. With -1, after a miss,
     /// it leaves a tombstone if there is still no value.
+    ///
+    /// write_quorum: as in `put`.
     ///
     /// Returns True if it removed the value. Of several callers that expect
     /// the same timestamp, one gets True, as with `compare_and_put`. Raises

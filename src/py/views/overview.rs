@@ -76,6 +76,7 @@ fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
         row("contents", String::new()),
         row("keys", number(gauges.keys)),
         row("replicas per key", format!("{:.2}", gauges.effective_copies())),
+        row("  per key in use", gauges.in_use.mean().map_or_else(|| "-".to_owned(), |mean| format!("{mean:.2}"))),
         row("entries", number(holds.entries)),
         row("markers", number(holds.markers)),
         row("unseen writes", number(gauges.unseen_writes)),
@@ -85,7 +86,7 @@ fn held(report: &Statistics, gauges: &Gauges) -> Vec<Vec<String>> {
     ];
     if report.fleet.is_some() {
         // The size of each entry there is unknown.
-        rows.retain(|row| !["entries", "markers", "unsynced partitions"].contains(&&*row[0]));
+        rows.retain(|row| !["markers", "unsynced partitions"].contains(&&*row[0]));
     } else {
         let kinds = KINDS.iter().zip(holds.bytes_by_kind());
         rows.extend(kinds.map(|(kind, bytes)| row(&format!("    {kind}"), size(bytes))));
@@ -125,13 +126,13 @@ fn nodes(report: &Statistics) -> Vec<Vec<String>> {
 }
 
 fn servers(report: &Statistics) -> Vec<Vec<String>> {
-    let names = ["server", "state", "hits", "misses", "evictions", "answers in", "missed writes", "used", "of"];
+    let names = ["server", "state", "hits", "misses", "entries", "evictions", "ping", "missed", "used", "of"];
     let mut rows = vec![names.map(str::to_owned).to_vec()];
     let or_dash = |known: Option<String>| known.unwrap_or_else(|| "-".to_owned());
     for (node, server) in report.nodes.iter().filter_map(|node| Some((node, node.server.as_ref()?))) {
         let (done, holds) = (&node.activity, &node.holds);
         let mut row = vec![node.node.to_string(), node.state.to_owned()];
-        row.extend([done.hits, done.misses_in_all(), done.evictions].map(number));
+        row.extend([done.hits, done.misses_in_all(), holds.entries, done.evictions].map(number));
         row.extend([or_dash(server.round_trip.map(duration)), or_dash(server.missed.map(number))]);
         row.extend([holds.bytes_used, holds.bytes_max].map(|bytes| or_dash((bytes > 0).then(|| size(bytes)))));
         rows.push(row);

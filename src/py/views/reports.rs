@@ -264,6 +264,9 @@ pub(crate) struct Gauges {
     copies: u64,
     /// Average replicas per key. It equals `replicas` when none is missing.
     effective_copies: f64,
+    /// Average replicas of the keys in use: a sample of the most recently used
+    /// third. None without keys, or if the servers report no idle times.
+    copies_in_use: Option<f64>,
     /// Markers that must be kept, because an owner may not have seen their
     /// write.
     unstable_markers: u64,
@@ -275,19 +278,27 @@ pub(crate) struct Gauges {
 
 impl From<stats::Gauges> for Gauges {
     fn from(gauges: stats::Gauges) -> Self {
-        let stats::Gauges { keys, copies, unstable_markers, unseen_writes, oldest_unseen } = gauges;
-        let (effective_copies, oldest_unseen) = (gauges.effective_copies(), oldest_unseen.map(|oldest| oldest.get()));
-        Self { keys, copies, effective_copies, unstable_markers, unseen_writes, oldest_unseen }
+        Self {
+            keys: gauges.keys,
+            copies: gauges.copies,
+            effective_copies: gauges.effective_copies(),
+            copies_in_use: gauges.in_use.mean(),
+            unstable_markers: gauges.unstable_markers,
+            unseen_writes: gauges.unseen_writes,
+            oldest_unseen: gauges.oldest_unseen.map(|oldest| oldest.get()),
+        }
     }
 }
 
 #[pymethods]
 impl Gauges {
     fn __repr__(&self) -> String {
-        let Self { keys, copies, effective_copies, unstable_markers, unseen_writes, oldest_unseen } = self;
+        let Self { keys, copies, effective_copies, copies_in_use, unstable_markers, unseen_writes, oldest_unseen } =
+            self;
+        let in_use = copies_in_use.map_or_else(|| "None".to_owned(), |mean| format!("{mean:.3}"));
         let oldest = oldest_unseen.map_or_else(|| "None".to_owned(), |oldest| oldest.to_string());
         format!(
-            "Gauges(keys={keys}, copies={copies}, effective_copies={effective_copies:.3}, \
+            "Gauges(keys={keys}, copies={copies}, effective_copies={effective_copies:.3}, copies_in_use={in_use}, \
              unstable_markers={unstable_markers}, unseen_writes={unseen_writes}, oldest_unseen={oldest})"
         )
     }

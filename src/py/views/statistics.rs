@@ -224,7 +224,7 @@ pub(crate) struct Stats {
 }
 
 /// What a cache has beside what its nodes have.
-const OF_ALL: [&str; 15] = [
+const OF_ALL: [&str; 16] = [
     "values",
     "nodes",
     "bytes_to_free",
@@ -233,6 +233,7 @@ const OF_ALL: [&str; 15] = [
     "gossip_bytes",
     "keys",
     "effective_copies",
+    "copies_in_use",
     "unseen_writes",
     "oldest_unseen",
     "latency",
@@ -304,6 +305,13 @@ each_counter! { methods! { Stats {
     #[getter]
     fn effective_copies(&self) -> f64 {
         self.gauges.effective_copies()
+    }
+
+    /// Average replicas of the keys in use: a sample of the most recently used
+    /// third. None without keys, or if the servers report no idle times.
+    #[getter]
+    fn copies_in_use(&self) -> Option<f64> {
+        self.gauges.in_use.mean()
     }
 
     /// Entries and markers that not every live owner has seen.

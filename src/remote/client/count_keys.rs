@@ -1,6 +1,7 @@
 //! Counts keys and their replicas, exactly or from a sample. Used by `gauges()`, `stats()` and the metrics.
 //!
-//! Each key is counted at the lowest-numbered server that has its newest version, so it is counted once.
+//! Each key is counted at the first owner that has its newest version, so it is counted once. That server answers its
+//! reads, so its idle time says whether the key is in use.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -13,25 +14,63 @@ use crate::model::key::Key;
 use crate::model::marker;
 use crate::remote::backend::scan::cursor_progress;
 use crate::remote::backend::{Backend, ServerState};
+use crate::remote::protocol::monitoring::Monitoring;
+use crate::remote::protocol::request::{Request, Response};
 use crate::remote::protocol::slot::{SLOTS, Slot};
+use crate::remote::protocol::transport::{ServerBatch, Transport};
+use crate::telemetry::gauges::{ReplicaSample, in_use_len};
+
+/// Each server is asked for the idle times of about this many keys. Fewer than half of them end up in the sample.
+const IDLE_TIMES_PER_SERVER: usize = 1000;
 
 /// So many keys are not in the order of their slots by chance.
 const ORDERED_KEYS_MIN: usize = 10;
 
 /// The number of keys that have a value, and of their up-to-date replicas.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct KeyCount {
     /// Distinct keys.
     pub keys: f64,
     /// Replicas on servers that answer.
     pub replicas: f64,
+    /// The values on each server that answers, including outdated ones.
+    pub entries: Vec<(NodeId, u64)>,
+    /// A sample of the keys in use.
+    pub in_use: ReplicaSample,
+}
+
+/// The counts of the pages that were scanned on one server.
+#[derive(Default)]
+struct ServerCount {
+    entries: u64,
+    /// The keys that are counted at this server.
+    own: ReplicaSample,
+    /// Those of them whose idle time is known.
+    timed: Vec<TimedKey>,
+}
+
+struct TimedKey {
+    idle_seconds: u64,
+    copies: usize,
 }
 
 impl KeyCount {
-    fn add(&mut self, other: Self, times: f64) {
-        self.keys += other.keys * times;
-        self.replicas += other.replicas * times;
+    /// Adds a server, of whose keys `scanned_part` were counted.
+    fn add(&mut self, server: NodeId, mut count: ServerCount, scanned_part: f64) {
+        self.keys += count.own.keys as f64 / scanned_part;
+        self.replicas += count.own.copies as f64 / scanned_part;
+        self.entries.push((server, (count.entries as f64 / scanned_part).round() as u64));
+
+        count.timed.sort_by_key(|key| key.idle_seconds);
+        for key in count.timed.iter().take(in_use_len(count.timed.len())) {
+            self.in_use.add_key(key.copies);
+        }
     }
+}
+
+fn parse_seconds(response: &Response) -> Option<u64> {
+    let Response::Words(words) = response else { return None };
+    std::str::from_utf8(words.first()?).ok()?.parse().ok()
 }
 
 impl<B: Backend> Client<B> {
@@ -46,25 +85,40 @@ impl<B: Backend> Client<B> {
         mut should_continue: impl FnMut() -> bool,
     ) -> Result<Option<KeyCount>, Error> {
         self.backend.ready().await?;
-        let (roster, mut total) = (self.backend.roster(), KeyCount::default());
-        for server in roster.up().map(ServerState::id) {
-            let (mut count, mut seen, mut cursor) = (KeyCount::default(), HashSet::new(), 0);
+        let roster = self.backend.roster();
+        let mut total = KeyCount::default();
+
+        for state in roster.up() {
+            let server = state.id();
+            let mut count = ServerCount::default();
+            let mut seen = HashSet::new();
+            let mut cursor = 0;
             let mut slots = Vec::new();
+
             for _ in 0..pages_max {
                 if !should_continue() {
                     return Ok(None);
                 }
                 let Some((mut names, next)) = self.backend.scan(server, cursor).await else { break };
+                let idle_times_wanted = IDLE_TIMES_PER_SERVER.saturating_sub(seen.len());
+
                 // SCAN may return a key twice.
                 names.retain(|name| !marker::is_hidden(name) && seen.insert(KeyPrint::of(name)));
-                slots.extend(names.iter().filter_map(|name| Some(self.backend.partition_of(Key::new(name).ok()?))));
-                count.add(self.count_page(server, &names).await, 1.0);
+                let keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
+                slots.extend(keys.iter().map(|&key| self.backend.partition_of(key)));
+
+                // Before Redis 7.2, reading a header resets the idle time.
+                let idle_times = self.idle_seconds(state, &keys[..keys.len().min(idle_times_wanted)]).await;
+                self.count_page(server, &keys, &idle_times, &mut count).await;
+
                 cursor = next;
                 if cursor == 0 {
                     break;
                 }
             }
-            total.add(count, if cursor == 0 { 1.0 } else { 1.0 / self.scanned_part(server, cursor, &slots) });
+
+            let scanned_part = if cursor == 0 { 1.0 } else { self.scanned_part(server, cursor, &slots) };
+            total.add(server, count, scanned_part);
         }
         Ok(Some(total))
     }
@@ -91,19 +145,49 @@ impl<B: Backend> Client<B> {
         if part > 0.0 { part.min(1.0) } else { 1.0 }
     }
 
-    /// Counts the keys of a page for which `server` is the first with the newest value.
-    async fn count_page(&self, server: NodeId, names: &[Vec<u8>]) -> KeyCount {
-        let keys: Vec<_> = names.iter().filter_map(|name| Key::new(name).ok()).collect();
-        let all = self.backend.inspect(&keys).await;
-        let (now_ms, mut count) = (self.backend.now_ms(), KeyCount::default());
-        for replicas in all {
+    /// The idle time of each key on a server. Empty if the server does not report them.
+    async fn idle_seconds(&self, server: &ServerState, keys: &[Key<'_>]) -> Vec<Option<u64>> {
+        // With one replica, any keys give the same result.
+        if self.backend.replicas() == 1 {
+            return vec![Some(0); keys.len()];
+        }
+
+        let is_lfu = server.memory.as_ref().is_some_and(|memory| memory.policy.ends_with("lfu"));
+        if is_lfu || keys.is_empty() {
+            return Vec::new();
+        }
+
+        let requests = keys.iter().map(|key| Request::Monitor(Monitoring::IdleSeconds(key.bytes().to_vec())));
+        let batch = ServerBatch::new(server.id(), requests.collect());
+        let reply = self.backend.transport().execute(vec![batch]).await.pop().and_then(|batch| batch.reply.ok());
+        reply.iter().flat_map(|reply| &reply.responses).map(parse_seconds).collect()
+    }
+
+    /// Adds a page of a server's keys to `count`. `idle_times` are those of its first keys.
+    async fn count_page(&self, server: NodeId, keys: &[Key<'_>], idle_times: &[Option<u64>], count: &mut ServerCount) {
+        let all = match *keys {
+            // A backend takes the inspection of a single key for a call, which counts as a use.
+            [only] => self.backend.inspect(&[only, only]).await,
+            _ => self.backend.inspect(keys).await,
+        };
+        let now_ms = self.backend.now_ms();
+
+        for (index, replicas) in all.iter().take(keys.len()).enumerate() {
             let held = || replicas.iter().filter_map(|replica| Some((replica.server, replica.held.flatten()?)));
+            let values = || held().filter(|(_, header)| !header.is_over(now_ms));
+            count.entries += u64::from(values().any(|(id, _)| id == server));
+
             let newest = held().map(|(_, header)| header.version).max();
-            let holders = || held().filter(|(_, header)| Some(header.version) == newest && !header.is_over(now_ms));
-            if holders().map(|(id, _)| id).min() == Some(server) {
-                count.add(KeyCount { keys: 1.0, replicas: holders().count() as f64 }, 1.0);
+            let holders = || values().filter(|(_, header)| Some(header.version) == newest);
+            if holders().next().is_none_or(|(first, _)| first != server) {
+                continue;
+            }
+
+            let copies = holders().count();
+            count.own.add_key(copies);
+            if let Some(&Some(idle_seconds)) = idle_times.get(index) {
+                count.timed.push(TimedKey { idle_seconds, copies });
             }
         }
-        count
     }
 }

@@ -23,6 +23,8 @@ pub enum Monitoring {
     Info(&'static str),
     /// The size of a key's record.
     RecordBytes(Vec<u8>),
+    /// The seconds since a key's last use. Does not count as a use.
+    IdleSeconds(Vec<u8>),
 }
 
 impl Monitoring {

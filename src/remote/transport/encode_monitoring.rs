@@ -32,6 +32,9 @@ impl Encoder<'_> {
             }
             Monitoring::Info(section) => into.command(b"INFO", 1).argument(section.as_bytes()),
             Monitoring::RecordBytes(key) => into.command(b"STRLEN", 1).argument_of(&keyspace.of(key)),
+            Monitoring::IdleSeconds(key) => {
+                into.command(b"OBJECT", 2).argument(b"IDLETIME").argument_of(&keyspace.of(key))
+            }
         };
     }
 }

@@ -19,8 +19,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import SystemCheckError
 
 from ... import Cache, _core
-from ..._from_url import _LOCAL_QUERY, _parse_query
-from ..._options import local_name, parse_options, trim
+from ..._from_url import local_fleet_options, local_options, node_count
+from ..._options import local_name, parse_options
 from ..._text import quoted
 from ..._transactions.tracked import parse_lag
 from .._shared import Kind, Shared, check_guard_sets, kind_of, signing_keys, wants_key
@@ -139,7 +139,8 @@ def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> 
     translation = Translation(urls, given)
     _refuse_unknown(translation.options)
     # Options for another kind of LOCATION are left out, so that an environment variable alone can switch.
-    options = {option: value for option, value in translation.options.items() if option in _OPTIONS[kind]}
+    usable = _OPTIONS[kind] | (local_fleet_options(str(location)) if kind == "host" else set())
+    options = {option: value for option, value in translation.options.items() if option in usable}
     if kind == "servers":
         location = translation.urls
         # Another backend's serializer may run code when it loads, so its values are signed too.
@@ -149,7 +150,7 @@ def _resolve(location: str | list[str], given: Mapping[str, Any], name: str) -> 
         _check_urls(location)
         _check_options(options, servers=len(location))
     elif kind == "host":
-        _check_options(options | _options_in_local_url(str(location)), servers=1)
+        _check_local(str(location), options)
     shared = (Shared if lag_us is None else TrackedShared).of(location, options)
     if isinstance(shared, TrackedShared) and lag_us:
         shared.lag_us = max(shared.lag_us, lag_us)
@@ -169,12 +170,13 @@ def _refuse_unknown(options: Iterable[str]) -> None:
         raise TypeError("; ".join(problems))
 
 
-def _options_in_local_url(location: str) -> dict[str, Any]:
+def _check_local(location: str, options: dict[str, Any]) -> None:
     # This raises if the name is missing.
     local_name(location)
 
-    query = trim(location).partition("://")[2].partition("?")[2]
-    return _parse_query(query, _LOCAL_QUERY)
+    chosen = local_options(location, options)
+    nodes = node_count(chosen.pop("nodes", None))
+    _check_options(chosen, servers=nodes or 1)
 
 
 def _check_urls(urls: list[str]) -> None:
@@ -186,7 +188,7 @@ def _check_urls(urls: list[str]) -> None:
 
 def _check_options(options: Mapping[str, Any], servers: int) -> None:
     """Raise what `Cache.connect` would raise for these options. It checks them before it refuses the URLs."""
-    checked = {name: value for name, value in options.items() if name not in {"memory", "credentials"}}
+    checked = {name: value for name, value in options.items() if name not in {"memory", "node_capacity", "credentials"}}
     try:
         Cache.connect(["invalid://"] * servers, **checked)
     except ValueError as error:

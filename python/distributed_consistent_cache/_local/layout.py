@@ -1,0 +1,116 @@
+"""The numbers of nodes and replicas of a local cache, on which all its processes must agree.
+
+Invariant: the layout file is written only under the change lock, and only while no process holds its shared lock.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from .._core import CacheError
+from .._green import sleep
+from . import supervisor
+
+# The holder of the change lock may wait for servers to stop, and then for others to start.
+LOCK_TIMEOUT_SECONDS: Final = 2 * supervisor.START_TIMEOUT_SECONDS
+
+_open_change_locks: set[int] = set()
+
+
+class Layout(NamedTuple):
+    """The size of a local cache."""
+
+    nodes: int = 1
+    replicas: int = 1
+
+    def __str__(self) -> str:
+        return f"nodes={self.nodes}&replicas={self.replicas}"
+
+
+@contextlib.contextmanager
+def change_lock(folder: Path) -> Iterator[None]:
+    """Keep all other threads and processes from opening or stopping the cache, and from changing its faults."""
+    lock = supervisor.open_lock(folder / supervisor.CHANGE_LOCK)
+    _open_change_locks.add(lock)
+    try:
+        deadline = time.monotonic() + LOCK_TIMEOUT_SECONDS
+        while not supervisor.try_lock(lock, fcntl.LOCK_EX):
+            if time.monotonic() > deadline:
+                raise CacheError(
+                    f"another process holds {folder / supervisor.CHANGE_LOCK}; nothing was done. Resume or end it"
+                )
+            sleep(0.005)
+        yield
+    finally:
+        if lock in _open_change_locks:
+            _open_change_locks.remove(lock)
+            _release(lock)
+
+
+def _release(lock: int) -> None:
+    # Closing is not enough if another thread has just forked.
+    fcntl.flock(lock, fcntl.LOCK_UN)
+    os.close(lock)
+
+
+def _close_change_locks() -> None:
+    """A forked child would keep the lock after the death of its parent."""
+    while _open_change_locks:
+        os.close(_open_change_locks.pop())
+
+
+os.register_at_fork(after_in_child=_close_change_locks)
+
+
+def is_locked(path: Path) -> bool:
+    """Return whether a process has locked a file. The caller holds the change lock, or two checks could collide."""
+    lock = supervisor.open_lock(path)
+    try:
+        return not supervisor.try_lock(lock, fcntl.LOCK_EX)
+    finally:
+        _release(lock)
+
+
+def current(folder: Path) -> Layout | None:
+    """Return the layout of a cache that is running or open, or None. The caller holds the change lock."""
+    if is_locked(folder / supervisor.LAYOUT):
+        return _read(folder)
+
+    # An earlier release runs one server, and knows no layout.
+    return Layout() if supervisor.is_ready(folder / supervisor.SOCKET) else None
+
+
+def _read(folder: Path) -> Layout:
+    stored = supervisor.read_json(folder / supervisor.LAYOUT)
+    return Layout(stored.get("nodes", 1), stored.get("replicas", 1))
+
+
+def hold(folder: Path, layout: Layout) -> int:
+    """Return a shared lock on the layout file. The first holder stores its layout, and starts without faults."""
+    if not is_locked(folder / supervisor.LAYOUT):
+        (folder / supervisor.LAYOUT).write_text(json.dumps(layout._asdict()), encoding="utf-8")
+        for node in supervisor.nodes_of(folder):
+            node.set_fault(None)
+
+    lock = supervisor.open_lock(folder / supervisor.LAYOUT)
+    fcntl.flock(lock, fcntl.LOCK_SH)
+    return lock
+
+
+def running(folder: Path) -> Layout | None:
+    """Like `current`, for a caller that only looks."""
+    try:
+        is_ours = folder.parent.lstat().st_uid == folder.lstat().st_uid == os.geteuid()
+    except OSError:
+        return None
+
+    if not is_ours:
+        return None
+
+    with change_lock(folder):
+        return current(folder)
