@@ -279,6 +279,59 @@ fn full_server_stays_cold_until_it_has_stored_its_resync() {
     }
 }
 
+/// A pair of full LRU servers with "old" under "key", and the server that reads do not ask.
+fn full_lru_pair() -> (Direct, Client<Fleet<Direct>>, usize) {
+    let (servers, client) = pair();
+    put(&client, "key", "old", 5).expect("written");
+
+    for server in servers.servers.borrow_mut().iter_mut() {
+        server.is_evicting = true;
+        server.reports_lru = true;
+    }
+    block_on(client.backend.heartbeat());
+
+    let unread = 1 - usize::from(client.backend.first_owner(key("key")));
+    (servers, client, unread)
+}
+
+#[test]
+fn evicted_replica_is_restored_only_once_its_key_is_read() {
+    let (servers, client, unread) = full_lru_pair();
+    evict(&servers, unread);
+
+    block_on(client.sync()).expect("open");
+    assert_eq!(held(&servers, unread), None);
+
+    get(&client, "key").expect("a hit");
+    assert_eq!(held(&servers, unread), None, "the read itself asks one server");
+
+    block_on(client.send_touches());
+    assert!(held(&servers, unread).is_some());
+}
+
+#[test]
+fn touch_does_not_restore_a_removed_value_from_a_restarted_server() {
+    let (servers, client, unread) = full_lru_pair();
+    let snapshot = servers.servers.borrow()[1 - unread].memory.clone();
+    get(&client, "key").expect("a hit");
+
+    block_on(client.write(Write::remove(key("key"), at(9)), &WriteOptions::default())).expect("written");
+    evict(&servers, unread);
+    servers.restart(1 - unread, |server| server.memory = snapshot);
+
+    block_on(client.send_touches());
+    assert_eq!(held(&servers, unread), None);
+}
+
+#[test]
+fn resync_sends_records_to_a_full_server_that_evicts_the_least_used() {
+    let (servers, client, restarted) = full_lru_pair();
+    servers.restart(restarted, |server| server.memory = Memory::default());
+
+    second(&client);
+    assert!(held(&servers, restarted).is_some());
+}
+
 #[test]
 fn resync_does_not_push_records_into_a_server_that_evicts() {
     for (servers, client, full) in either() {

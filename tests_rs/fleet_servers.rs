@@ -73,6 +73,7 @@ fn ask(chance: &mut Chance) -> Request<'static> {
         16 if chance.permille(300) => Request::Mark(number),
         16 if chance.permille(300) => Request::ReadEpoch(number),
         0 => Request::Read(key.into()),
+        1 if number == 0 => Request::Touch(names.iter().map(|name| name.to_vec()).collect()),
         1 => Request::Head(key.into()),
         2 => Request::Forget(key.into(), header),
         3 => Request::Heartbeat(Arc::new([MemberId { id: 1, since: 1 }, MemberId { id: 2, since: 1 }])),

@@ -49,7 +49,7 @@ use payoff::Payoff;
 
 pub use meter::Sample;
 pub use policy::Pace;
-pub use recency::Recency;
+pub use recency::{Recency, UsedKey};
 pub use scope::Scope;
 
 /// The number of invalidation counters. Keys that share one cause an occasional extra fetch.
@@ -101,7 +101,7 @@ pub struct Near {
     uncounted: Striped<AtomicU64>,
     invalidated: AtomicU64,
     meter: Meter,
-    recency: Recency,
+    recency: Arc<Recency>,
 }
 
 /// What a lookup counts as.
@@ -159,7 +159,7 @@ impl Near {
             uncounted: Striped::default(),
             invalidated: AtomicU64::new(0),
             meter: Meter::default(),
-            recency: Recency::default(),
+            recency: Arc::default(),
         }
     }
 
@@ -208,7 +208,7 @@ impl Near {
         match read.known {
             Known::Live(version) if !version.lifetime.expires() || !version.lifetime.is_expired(now_ms()) => {
                 if promote {
-                    self.recency.note_hit(key, now_us);
+                    self.recency.note_near_hit(key, now_us);
                     let is_counted = usage == Usage::Counted;
                     let number = if is_counted { &self.hits } else { &self.uncounted }.increment();
                     self.payoff.note_hit(number, key);
@@ -378,7 +378,7 @@ impl Near {
 
     /// The keys to touch on their servers.
     #[inline]
-    pub const fn recency(&self) -> &Recency {
+    pub const fn recency(&self) -> &Arc<Recency> {
         &self.recency
     }
 
@@ -393,7 +393,6 @@ impl Near {
         self.node.locks(each);
         each(self.payoff.lock());
         each(self.meter.lock());
-        each(self.recency.lock());
     }
 
     /// Stops hits in a forked child, which receives no invalidations yet. It has its own workload, so it starts with all keys.

@@ -18,6 +18,9 @@ const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 /// The shortest time between two heartbeats when failing calls ask for early ones.
 pub(crate) const EARLY_HEARTBEAT: Duration = Duration::from_millis(200);
 
+/// How often a fleet's touches are sent. A server's LRU clock counts seconds, and each message costs it as much as a read.
+const TOUCH_EVERY: Duration = Duration::from_millis(250);
+
 const AUDIT_EVERY: Duration = Duration::from_secs(3);
 
 /// After `close`, calls in flight have this long to finish before the connections are dropped.
@@ -91,13 +94,30 @@ pub(crate) fn heartbeat_pause(settings: &Settings) -> Duration {
     settings.near.map_or(HEARTBEAT, |near| HEARTBEAT.min(near.staleness / 2))
 }
 
+/// Waits for a wake-up until the next heartbeat is due. Meanwhile it sends the touches of a fleet that may evict.
+fn wait_and_touch(weak: &Weak<Servers>, woken: &Receiver<()>, until: Instant) -> Result<(), RecvTimeoutError> {
+    let left = || until.saturating_duration_since(Instant::now());
+    let has_touches = || open(weak).is_some_and(|servers| servers.backend().shared().recency.covers_replicas());
+
+    while left() > TOUCH_EVERY && has_touches() {
+        match woken.recv_timeout(TOUCH_EVERY) {
+            Err(RecvTimeoutError::Timeout) => {}
+            other => return other,
+        }
+        if let Some(servers) = open(weak) {
+            block_on(servers.client.send_touches());
+        }
+    }
+    woken.recv_timeout(left())
+}
+
 fn run(weak: &Weak<Servers>, initial: &[(NodeId, State)], woken: &Receiver<()>) {
     let (mut last_repair_us, mut last_audit) = (None, Instant::now());
     while let Some(servers) = open(weak) {
         servers.tick(initial, &mut last_repair_us, &mut last_audit);
         let (ticked, pause) = (Instant::now(), heartbeat_pause(&servers.backend().shared().settings));
         drop(servers);
-        match woken.recv_timeout(pause) {
+        match wait_and_touch(weak, woken, ticked + pause) {
             Ok(()) => std::thread::sleep(EARLY_HEARTBEAT.min(pause).saturating_sub(ticked.elapsed())),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,

@@ -319,6 +319,10 @@ impl Backend for Selection {
         chosen!(self, backend => backend.repair_tick().await);
     }
 
+    async fn refresh_replicas(&self) {
+        chosen!(self, backend => backend.refresh_replicas().await);
+    }
+
     async fn sync(&self) -> Repaired {
         chosen!(self, backend => backend.sync().await)
     }

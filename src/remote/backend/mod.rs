@@ -217,6 +217,11 @@ pub trait Backend {
     /// One step of background maintenance. Call it every [`HEARTBEAT_MS`].
     fn repair_tick(&self) -> impl Future<Output = ()>;
 
+    /// Touches the keys in [`Shared::recency`] on all their replicas, for a backend that replicates by itself.
+    fn refresh_replicas(&self) -> impl Future<Output = ()> {
+        async {}
+    }
+
     /// Brings all reachable replicas in sync now.
     fn sync(&self) -> impl Future<Output = Repaired>;
 

@@ -15,7 +15,7 @@ use super::observation::Observation;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hybrid_clock::ManualClock;
-use crate::near::{self, Near};
+use crate::near::{self, Near, Recency};
 use crate::system::lock::Mutex;
 
 /// What a client does when a server may have lost writes, by a failover or a restart from a snapshot.
@@ -69,6 +69,8 @@ pub struct Shared {
     pub counts: Counts,
     /// The near cache, if it is enabled.
     pub near: Option<Arc<Near>>,
+    /// The keys to touch on their servers.
+    pub recency: Arc<Recency>,
     /// This client's recent and pending invalidations.
     pub journal: Journal,
     /// Which servers may hold stale records.
@@ -89,9 +91,12 @@ pub struct Shared {
 impl Shared {
     /// The state of a new client.
     pub fn new(settings: Settings) -> Arc<Self> {
+        let near = settings.near.map(|near| Arc::new(Near::with_pace(near, settings.near_pace)));
+
         Arc::new(Self {
             counts: Counts::default(),
-            near: settings.near.map(|near| Arc::new(Near::with_pace(near, settings.near_pace))),
+            recency: near.as_ref().map(|near| Arc::clone(near.recency())).unwrap_or_default(),
+            near,
             clock: Clock::new(settings.clock.clone()),
             journal: Journal::default(),
             history: History::default(),

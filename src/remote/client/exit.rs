@@ -27,6 +27,10 @@ impl<B: Backend> Client<B> {
         if shared.journal.has_new_work() && !self.retry_until(began_us + DELIVERY_US).await {
             return false;
         }
+        if shared.recency.covers_replicas() {
+            // A short-lived process would otherwise keep its keys in use on one replica only.
+            self.send_touches().await;
+        }
         // Processes that end before a decision is due would never make it.
         self.update_epoch(u64::MAX, |_| true).await;
         !shared.journal.take_unconfirmed()

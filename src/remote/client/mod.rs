@@ -124,14 +124,14 @@ impl<B: Backend> Client<B> {
         let tokens: Vec<_> = near.iter().flat_map(|near| keys.iter().map(|key| near.begin(*key))).collect();
         self.send_due_touches();
         let outcomes = self.read_checked(keys, read).await;
+        self.note_server_hits(keys, &outcomes);
         if let Some(near) = near {
-            let (now_ms, now_us) = (self.backend.now_ms(), self.backend.now_us());
+            let now_ms = self.backend.now_ms();
             for ((&key, token), outcome) in keys.iter().zip(tokens).zip(&outcomes) {
                 let Ok(ReadOutcome { lookup, is_cacheable: true }) = outcome else { continue };
                 match lookup {
                     Lookup::Hit(Record { header, value }) => {
                         near.insert(token, key, header.version, Value::stored(value, header.form), now_ms);
-                        near.recency().note_read(key, now_us);
                     }
                     Lookup::Miss(why) => near.insert_miss(token, key, *why, now_ms),
                 }

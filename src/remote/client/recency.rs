@@ -1,10 +1,12 @@
-//! Keeps the keys of near-cache hits recently used on their servers, by reading their headers: see `near/recency.rs`.
+//! Keeps the keys of hits recently used on the servers that have not seen them: see `near/recency.rs`. Reading a header
+//! counts as a use. A fleet that may evict sends most of its touches itself, in `fleet/recency.rs`.
 
 use std::borrow::Cow;
 
 use super::Client;
+use crate::model::error::Error;
 use crate::model::key::Key;
-use crate::remote::backend::Backend;
+use crate::remote::backend::{Backend, Lookup, ReadOutcome, ServerState};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::request::Request;
 use crate::remote::protocol::transport::{ServerBatch, Transport};
@@ -16,21 +18,43 @@ const KEYS_PER_CALL: usize = 200;
 const PLENTY_BYTES: u64 = 1 << 30;
 
 impl<B: Backend> Client<B> {
+    /// Whether any hit can need a touch.
+    #[inline]
+    fn tracks_hits(&self) -> bool {
+        self.near().is_some() || self.backend.shared().recency.covers_replicas()
+    }
+
+    /// Records the hits of a read from the servers.
+    #[inline]
+    pub(super) fn note_server_hits(&self, keys: &[Key<'_>], outcomes: &[Result<ReadOutcome, Error>]) {
+        if !self.tracks_hits() {
+            return;
+        }
+
+        let now_us = self.backend.now_us();
+        for (&key, outcome) in keys.iter().zip(outcomes) {
+            if let Ok(ReadOutcome { lookup: Lookup::Hit(_), .. }) = outcome {
+                self.backend.shared().recency.note_server_hit(key, now_us);
+            }
+        }
+    }
+
     /// Sends due touches without waiting for replies. A busy process may fill a small server between two heartbeats.
     #[inline]
     pub(super) fn send_due_touches(&self) {
-        if self.near().is_some_and(|near| near.recency().is_due(self.backend.now_us())) {
+        if self.tracks_hits() && self.backend.shared().recency.is_due(self.backend.now_us()) {
             self.backend.transport().send_no_reply(self.take_touches(KEYS_PER_CALL));
         }
     }
 
-    /// Sends all queued touches, and adapts their rate to the servers' memory. Call it after each heartbeat.
+    /// Sends the queued touches, and adapts their rate to the servers' memory. Call it after each heartbeat, or more often.
     pub async fn send_touches(&self) {
-        let Some(near) = self.near() else { return };
-        let memories = self.backend.roster().servers.into_iter().map(|server| server.memory);
-        let mut free =
-            memories.map(|memory| memory.map(|of| (of.bytes_max, of.bytes_max.saturating_sub(of.bytes_used))));
-        near.recency().set_evicting(free.any(|of| of.is_none_or(|(limit, free)| limit > 0 && free < PLENTY_BYTES)));
+        let recency = &self.backend.shared().recency;
+        if recency.covers_replicas() {
+            return self.backend.refresh_replicas().await;
+        }
+
+        recency.set_short_periods(self.backend.roster().servers.iter().any(lacks_plenty));
         let batches = self.take_touches(usize::MAX);
         if !batches.is_empty() {
             self.backend.transport().execute(batches).await;
@@ -39,15 +63,29 @@ impl<B: Backend> Client<B> {
 
     #[cold]
     fn take_touches(&self, count_max: usize) -> Vec<ServerBatch<'static>> {
+        let recency = &self.backend.shared().recency;
         let live = self.backend.roster().servers.into_iter().filter(|server| server.state == State::Live);
         let mut batches: Vec<_> = live.map(|server| ServerBatch::new(server.id(), Vec::new())).collect();
-        for name in self.near().map(|near| near.recency().take(count_max)).unwrap_or_default() {
-            let owner = Key::new(&name).ok().map(|key| self.backend.first_owner(key));
-            if let Some(batch) = batches.iter_mut().find(|batch| Some(batch.server) == owner) {
-                batch.requests.push(Request::Head(Cow::Owned(name.into())));
+
+        for used in recency.take(count_max) {
+            let mut owners = self.backend.owners_of(self.backend.partition_of(Key::stored(&used.name)));
+            owners.retain(|&owner| batches.iter().any(|batch| batch.server == owner));
+            if !recency.covers_replicas() {
+                owners.truncate(1);
+            }
+
+            let unaware = owners.get(usize::from(used.is_served)..).unwrap_or_default();
+            for batch in batches.iter_mut().filter(|batch| unaware.contains(&batch.server)) {
+                batch.requests.push(Request::Head(Cow::Owned(used.name.to_vec())));
             }
         }
+
         batches.retain(|batch| !batch.requests.is_empty());
         batches
     }
+}
+
+fn lacks_plenty(server: &ServerState) -> bool {
+    let Some(memory) = &server.memory else { return true };
+    memory.bytes_max > 0 && memory.bytes_max.saturating_sub(memory.bytes_used) < PLENTY_BYTES
 }

@@ -88,6 +88,7 @@ impl<T: Transport> Fleet<T> {
             Some(topology) => self.adopt(topology),
             None => self.spread_topology(&ranks).await,
         }
+        self.review_eviction_risk();
         // Mark the view fresh only now. Until then other threads send their own heartbeat, and so do not use an older
         // membership record.
         self.view.rcu(|view| {

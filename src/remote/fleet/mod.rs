@@ -4,17 +4,20 @@
 //! ```text
 //!   read.rs, write.rs, operations.rs     calls        heartbeat.rs, repair.rs, reconcile.rs     every second
 //!   view.rs          the membership record (topology.rs, membership.rs, discovery.rs) and each member's last heartbeat
+//!   recency.rs       keeps keys in use on all replicas; eviction_order.rs keeps their order through a repair
 //!   batch.rs         one message per server
 //! ```
 
 mod batch;
 mod discovery;
+mod eviction_order;
 mod heartbeat;
 mod history;
 mod markers;
 mod membership;
 mod operations;
 mod read;
+mod recency;
 mod reconcile;
 mod repair;
 pub mod topology;
@@ -41,6 +44,7 @@ use crate::model::ids::{NodeId, PartitionId};
 use crate::model::key::Key;
 use crate::model::write::Write;
 use discovery::ForeignRecord;
+use recency::Turnover;
 use repair::RepairState;
 use topology::Topology;
 use view::View;
@@ -57,8 +61,9 @@ pub struct Fleet<T> {
     /// The given addresses that are not members.
     unused: ArcSwap<Vec<String>>,
     repair: RepairState,
-    /// How many keys are reconciled at once. Adapts to the size of the values.
-    reconcile_batch_len: AtomicUsize,
+    turnover: Turnover,
+    /// How many values a repair copies at once. Adapts to their size.
+    values_per_copy: AtomicUsize,
 }
 
 impl<T: Transport> Fleet<T> {
@@ -75,7 +80,8 @@ impl<T: Transport> Fleet<T> {
             foreign: ArcSwapOption::empty(),
             unused: ArcSwap::default(),
             repair: RepairState::default(),
-            reconcile_batch_len: AtomicUsize::new(1),
+            turnover: Turnover::default(),
+            values_per_copy: AtomicUsize::new(1),
         }
     }
 
@@ -181,6 +187,7 @@ impl<T: Transport> Backend for Fleet<T> {
         options: &WriteOptions,
         unsettled: &mut Unsettled,
     ) -> impl Future<Output = Vec<Result<WriteOutcome, Error>>> {
+        self.turnover.note_used(writes.len());
         self.write_replicas(writes, options, Some(unsettled))
     }
 
@@ -219,6 +226,10 @@ impl<T: Transport> Backend for Fleet<T> {
 
     fn repair_tick(&self) -> impl Future<Output = ()> {
         self.repair_or_scrub()
+    }
+
+    fn refresh_replicas(&self) -> impl Future<Output = ()> {
+        self.refresh_used_keys()
     }
 
     fn sync(&self) -> impl Future<Output = Repaired> {

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use super::Fleet;
 use super::batch::FanOut;
+use super::reconcile::newest;
 use super::view::View;
-use super::write::newest;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;

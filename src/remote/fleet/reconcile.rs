@@ -4,32 +4,55 @@
 //! ```text
 //!   Head    the owners, and the server where the key was found: which version is the newest?
 //!   Read    one server that has it
-//!   Put     owners that have an older version or none
+//!   Put     owners that have an older version or none, which then rank it for eviction as its source does
 //!   Forget  a server that has the key but does not own it
 //! ```
 //!
 //! Invariant: safe with concurrent writes, because each write and delete is conditional on the version.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::view::View;
-use super::write::newest;
 use crate::model::hash::KeyHash;
 use crate::model::ids::NodeId;
 use crate::model::node_set::NodeSet;
 use crate::remote::backend::Backend;
+use crate::remote::protocol::eviction::{KeyUsage, UsageMetric};
 use crate::remote::protocol::member::State;
 use crate::remote::protocol::record::{Header, Record};
-use crate::remote::protocol::request::{PutRequest, PutResult, Request, Response};
+use crate::remote::protocol::request::{Memory, PutRequest, PutResult, Request, Response};
 use crate::remote::protocol::transport::Transport;
 
 /// Limits of one batch, in keys and (approximately) in value bytes. The values pass through this process, and other
 /// clients of the servers wait behind them.
 const BATCH_KEYS_MAX: usize = 1_000;
-const BATCH_BYTES: usize = 4 << 20;
+const BATCH_BYTES: u64 = 4 << 20;
+
+/// A batch takes at most one part in this many of a server's memory. A full server evicts entries to buffer it.
+const BATCH_MEMORY_PART: u64 = 256;
+
+/// The records in one [`Request::SetUsage`]. The server does nothing else meanwhile.
+const USAGES_PER_REQUEST: usize = 32;
+
+/// A longer value counts as just used after a copy. Setting its usage would block the server for milliseconds.
+const RANKED_BYTES_MAX: usize = 1 << 20;
+
+/// Which missing records are copied to a server that must evict others for them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    /// Tombstones, missed writes, and records that move to a new owner.
+    IfRoom,
+    /// Also the records of a resync. They arrive in their order or with their usage, so the server evicts the right ones.
+    Ranked,
+    /// All, because they were just read. Only servers that are in sync take part.
+    InUse,
+    /// Only tombstones and missed writes. The records are old, and would displace more recent ones.
+    Idle,
+}
 
 /// A key whose replicas may differ, and the header of a known write to it, if any.
 pub(super) type Candidate = (Vec<u8>, Option<Header>);
@@ -47,6 +70,11 @@ pub(super) struct Reconciled {
     pub(super) refuses: NodeSet,
 }
 
+/// The header with the higher version.
+pub(super) fn newest(one: Option<Header>, other: Header) -> Option<Header> {
+    Some(one.filter(|one| one.version >= other.version).unwrap_or(other))
+}
+
 /// The state of one key's reconciliation.
 struct Reconciliation {
     key: Vec<u8>,
@@ -58,14 +86,31 @@ struct Reconciliation {
     was_missed: bool,
     /// The server that had the key, or a hint for it.
     found_on: Option<NodeId>,
+    admission: Admission,
     record: Option<Record<'static>>,
+    /// The record's place in the eviction order, on the holder that ranks it highest.
+    usage: Option<(UsageMetric, u64)>,
     done: Reconciled,
 }
 
 impl Reconciliation {
+    /// Whether a reply counts. A server that has just restarted may have a value whose tombstone the others have evicted.
+    fn trusts(&self, reply: &ReplicaReply) -> bool {
+        self.admission != Admission::InUse || reply.state == State::Live
+    }
+
+    fn on_usage_reply(&mut self, metric: Option<UsageMetric>, usage: Option<u64>) {
+        self.usage = match (self.usage, metric.zip(usage)) {
+            (Some((known_metric, known)), Some((metric, usage))) if metric == known_metric => {
+                Some((metric, if metric == UsageMetric::Frequency { known.max(usage) } else { known.min(usage) }))
+            }
+            (known, reported) => known.or(reported),
+        };
+    }
+
     fn on_head_reply(&mut self, reply: &ReplicaReply) {
         match reply.response {
-            Some(Response::Head(header)) => {
+            Some(Response::Head(header)) if self.trusts(reply) => {
                 let header = header.filter(|header| !header.is_placeholder());
                 self.headers.push((reply.from, header));
                 self.newest = header.map_or(self.newest, |header| newest(self.newest, header));
@@ -114,8 +159,25 @@ impl Reconciliation {
         // A full server that does not evict refuses the record, and so stays out of sync. If it counted as in sync without the
         // record, it would accept an older write, and readers would trust that.
         let must_have = view.may_be_old(id) && !view.is_evicting(id);
-        let may_add = self.was_missed || is_moved || newest.is_remove() || has_room || must_have;
+        let makes_room = view.memory(id).is_some_and(Memory::evicts_least_used);
+        let may_displace = match self.admission {
+            Admission::IfRoom => is_moved,
+            Admission::Ranked => is_moved || makes_room && view.may_be_old(id),
+            Admission::InUse => view.is_evicting(id),
+            Admission::Idle => is_moved && !makes_room,
+        };
+        let may_add = self.was_missed || may_displace || newest.is_remove() || has_room || must_have;
         self.owners.contains(id) && held.map_or(may_add, |held| held.version < newest.version)
+    }
+
+    /// The server from which to read the newest value, if a replica is to be sent it.
+    fn source(&self, view: &View, now_ms: u64) -> Option<NodeId> {
+        let newest = self.newest.filter(|newest| !newest.is_remove())?;
+        let is_wanted = self.headers.iter().any(|&replica| self.wants_copy(replica, newest, view))
+            && newest.keep_ms(now_ms, view.topology.remember_ms) != Some(0)
+            && !self.is_deleted(view, now_ms);
+
+        self.holders().next().filter(|_| is_wanted)
     }
 
     /// Queues a put or a delete for each server that needs one, and marks the others as done.
@@ -158,22 +220,28 @@ impl Reconciliation {
 
 impl<T: Transport> Fleet<T> {
     /// Reconciles keys and returns one result for each. `found_on` is the server whose scan or hints named them.
-    pub(super) async fn reconcile(&self, mut candidates: Vec<Candidate>, found_on: Option<NodeId>) -> Vec<Reconciled> {
+    pub(super) async fn reconcile(
+        &self,
+        mut candidates: Vec<Candidate>,
+        found_on: Option<NodeId>,
+        admission: Admission,
+    ) -> Vec<Reconciled> {
         let mut items = Vec::with_capacity(candidates.len());
         while !candidates.is_empty() {
-            let count = self.reconcile_batch_len.load(Ordering::Relaxed);
-            let later = candidates.split_off(candidates.len().min(count));
-            let (reconciled, bytes) = self.reconcile_batch(candidates, found_on).await;
-            let next = if bytes > BATCH_BYTES { reconciled.len() * BATCH_BYTES / bytes } else { count * 2 };
-            self.reconcile_batch_len.store(next.clamp(1, BATCH_KEYS_MAX), Ordering::Relaxed);
-            items.extend(reconciled);
+            let later = candidates.split_off(candidates.len().min(BATCH_KEYS_MAX));
+            items.extend(self.reconcile_batch(candidates, found_on, admission).await);
             candidates = later;
         }
         items
     }
 
-    /// Reconciles one batch. Also returns the number of value bytes read.
-    async fn reconcile_batch(&self, candidates: Vec<Candidate>, found_on: Option<NodeId>) -> (Vec<Reconciled>, usize) {
+    /// Reconciles one batch.
+    async fn reconcile_batch(
+        &self,
+        candidates: Vec<Candidate>,
+        found_on: Option<NodeId>,
+        admission: Admission,
+    ) -> Vec<Reconciled> {
         let view = self.view();
         let (mut items, mut fan_out) = (Vec::with_capacity(candidates.len()), FanOut::new(true));
         for (index, (key, known)) in candidates.into_iter().enumerate() {
@@ -195,21 +263,80 @@ impl<T: Transport> Fleet<T> {
                 newest: known,
                 was_missed,
                 found_on,
+                admission,
                 record: None,
+                usage: None,
                 done,
             });
         }
         self.execute(fan_out).await.iter().for_each(|reply| items[reply.index].on_head_reply(reply));
-        self.fetch(&mut items, &view).await;
-        let bytes = items.iter().filter_map(|item| item.record.as_ref()).map(|record| record.value.len()).sum();
 
-        let (now_ms, mut fan_out) = (self.now_ms(), FanOut::new(true));
-        items.iter_mut().enumerate().for_each(|(index, item)| item.queue_repairs(index, &view, now_ms, &mut fan_out));
+        // Headers are small, but the values are copied in parts.
+        let mut rest = &mut items[..];
+        while !rest.is_empty() {
+            let now_ms = self.now_ms();
+            let mut copies = rest.iter().enumerate().filter(|(_, item)| item.source(&view, now_ms).is_some());
+            let end = copies.nth(self.values_per_copy.load(Ordering::Relaxed)).map_or(rest.len(), |(index, _)| index);
+
+            let (part, later) = rest.split_at_mut(end);
+            self.copy(part, &view).await;
+            rest = later;
+        }
+
+        self.delete_strays(&items, found_on, &view).await;
+        items.into_iter().map(|item| Reconciled { newest: item.newest, ..item.done }).collect()
+    }
+
+    /// Reads the records that replicas lack, and repairs those replicas.
+    async fn copy(&self, items: &mut [Reconciliation], view: &View) {
+        self.fetch(items, view).await;
+        self.adapt_copy_size(items, view);
+
+        let now_ms = self.now_ms();
+        let mut fan_out = FanOut::new(true);
+        items.iter_mut().enumerate().for_each(|(index, item)| item.queue_repairs(index, view, now_ms, &mut fan_out));
         let done = self.execute(fan_out).await;
         self.shared.counts.repaired(items.len(), done.len());
         done.iter().for_each(|reply| items[reply.index].on_repair_reply(reply));
-        self.delete_strays(&items, found_on, &view).await;
-        (items.into_iter().map(|item| Reconciled { newest: item.newest, ..item.done }).collect(), bytes)
+
+        self.rank_copies(items, &done, view).await;
+    }
+
+    /// Sets how many values the next copy takes, by the size of those that were just read.
+    fn adapt_copy_size(&self, items: &[Reconciliation], view: &View) {
+        let sizes = items.iter().filter_map(|item| Some(item.record.as_ref()?.value.len())).filter(|&bytes| bytes > 0);
+        let Some(average_bytes) = sizes.clone().sum::<usize>().checked_div(sizes.count()) else { return };
+
+        let limits = view.up().filter_map(|id| Some(view.memory(id)?.bytes_max)).filter(|&limit| limit > 0);
+        let bytes_max = limits.map(|limit| limit / BATCH_MEMORY_PART).fold(BATCH_BYTES, u64::min) as usize;
+        let next = (bytes_max / average_bytes).min(2 * self.values_per_copy.load(Ordering::Relaxed));
+        self.values_per_copy.store(next.clamp(1, BATCH_KEYS_MAX), Ordering::Relaxed);
+    }
+
+    /// Gives the records that were just stored the usage of their source.
+    async fn rank_copies(&self, items: &[Reconciliation], replies: &[ReplicaReply], view: &View) {
+        let mut usages_by_server = BTreeMap::<_, Vec<_>>::new();
+        for reply in replies {
+            let item = &items[reply.index];
+            if let Some(Response::Put(PutResult::Before(_))) = reply.response
+                && let Some(header) = item.newest
+                && let Some((metric, usage)) = item.usage
+                && view.usage_metric(reply.from) == Some(metric)
+            {
+                usages_by_server.entry(reply.from).or_default().push(KeyUsage { key: item.key.clone(), header, usage });
+            }
+        }
+
+        let mut fan_out = FanOut::new(true);
+        for (server, usages) in usages_by_server {
+            let Some(metric) = view.usage_metric(server) else { continue };
+            for part in usages.chunks(USAGES_PER_REQUEST) {
+                fan_out.add(server, 0, Request::SetUsage(metric, part.to_vec()));
+            }
+        }
+        if !fan_out.is_empty() {
+            self.execute(fan_out).await;
+        }
     }
 
     /// Reads the newest record of each key that is to be sent to a server. A tombstone is rebuilt from its header.
@@ -218,21 +345,38 @@ impl<T: Transport> Fleet<T> {
         let mut fan_out = FanOut::new(true);
         for (index, item) in items.iter_mut().enumerate() {
             let Some(newest) = item.newest else { continue };
-            let is_wanted = item.headers.iter().any(|&replica| item.wants_copy(replica, newest, view))
-                && newest.keep_ms(now_ms, view.topology.remember_ms) != Some(0)
-                && !item.is_deleted(view, now_ms);
             if newest.is_remove() {
                 item.record = Some(Record::without_value(newest));
-            } else if let Some(holder) = item.holders().next().filter(|_| is_wanted) {
+            } else if let Some(holder) = item.source(view, now_ms) {
                 fan_out.add(holder, index, Request::Read(Cow::Owned(item.key.clone())));
             }
         }
-        for reply in self.execute(fan_out).await {
+
+        // These follow all reads, which can then share one command.
+        for (index, item) in items.iter().enumerate().filter(|(_, item)| item.source(view, now_ms).is_some()) {
+            for holder in item.holders() {
+                if let Some(metric) = view.usage_metric(holder).filter(|_| view.has_no_touch(holder)) {
+                    fan_out.add(holder, items.len() + index, Request::Usage(metric, Cow::Owned(item.key.clone())));
+                }
+            }
+        }
+
+        let replies = self.execute(fan_out).await.into_iter();
+        let (reads, usages): (Vec<_>, Vec<_>) = replies.partition(|reply| reply.index < items.len());
+        for reply in usages {
+            if let Some(Response::Number(usage)) = reply.response {
+                items[reply.index - items.len()].on_usage_reply(view.usage_metric(reply.from), usage);
+            }
+        }
+
+        for reply in reads {
             let item = &mut items[reply.index];
-            match reply.response {
+            let is_trusted = item.trusts(&reply);
+            match reply.response.filter(|_| is_trusted) {
                 // The key may have been overwritten since its header was read.
                 Some(Response::Record(Some(record))) if !record.header.is_placeholder() => {
                     item.newest = newest(item.newest, record.header);
+                    item.usage = item.usage.filter(|_| record.value.len() <= RANKED_BYTES_MAX);
                     item.record = Some(record);
                 }
                 // It was evicted, so older versions are deleted too.

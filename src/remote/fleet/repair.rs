@@ -16,6 +16,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use super::Fleet;
 use super::batch::FanOut;
+use super::eviction_order::{Backlog, CopyOrder, ScannedKey, halves};
+use super::recency::KEYS_PER_TRIP;
+use super::reconcile::Admission;
 use super::topology::Topology;
 use super::view::{MemberState, View};
 use crate::model::hash::{KeyHash, point};
@@ -40,6 +43,12 @@ const SETTLED_MS: u64 = 2 * HEARTBEAT_AGE_MAX_MS;
 
 /// How often a full repair starts again when the topology changes or another client's repair interferes.
 const SYNC_TRIES: u32 = 4;
+
+/// After this long, a server's LRU clock has advanced. It counts seconds, and is updated ten times a second.
+const LRU_TICK_MS: u64 = 1_100;
+
+/// How many sorted keys are reconciled between two looks at the servers' memory.
+const ORDERED_KEYS: usize = 500;
 
 /// What the background repair remembers between two ticks.
 #[derive(Default)]
@@ -138,7 +147,8 @@ impl<T: Transport> Fleet<T> {
             fan_out.add(member.member_id.id, 0, Request::Sweep(keys.clone()));
             self.execute(fan_out).await;
         }
-        self.reconcile(keys.into_iter().map(|key| (key, None)).collect(), Some(member.member_id.id)).await;
+        self.reconcile(keys.into_iter().map(|key| (key, None)).collect(), Some(member.member_id.id), Admission::IfRoom)
+            .await;
         self.repair.set_scrubbed(index + usize::from(next == 0), next);
     }
 
@@ -167,7 +177,8 @@ impl<T: Transport> Fleet<T> {
         let matters = |id, key: &[u8]| {
             all || suspects.contains(id) || current.owners(KeyHash::of(key)).any(|owner| suspects.contains(owner))
         };
-        self.reconcile_all(Scan::beginning_with(suspects, &current.roster()), matters, &mut repaired).await;
+        let order = self.choose_copy_order(suspects).await;
+        self.reconcile_all(Scan::beginning_with(suspects, &current.roster()), order, matters, &mut repaired).await;
         // Do not wait for a leaving server that is down: that may be why it was removed. Keys that only it holds are
         // lost.
         let stays = |id: NodeId| {
@@ -236,21 +247,94 @@ impl<T: Transport> Fleet<T> {
     }
 
     /// Scans all servers and reconciles the keys that `matters` selects.
-    async fn reconcile_all(&self, mut scan: Scan, matters: impl Fn(NodeId, &[u8]) -> bool, repaired: &mut Repaired) {
+    async fn reconcile_all(
+        &self,
+        mut scan: Scan,
+        mut order: CopyOrder,
+        matters: impl Fn(NodeId, &[u8]) -> bool,
+        repaired: &mut Repaired,
+    ) {
         self.shared.counts.set_progress(0.0);
+
         while let Some((id, mut keys)) = scan.scan_next(self).await {
-            keys.retain(|key| matters(id, key));
-            repaired.keys += keys.len() as u64;
-            if self.transport.now_us().saturating_sub(self.repair.leased_us.load(Relaxed)) > LEASE_MS * 1000 / 3 {
-                self.take_repair_lease().await;
-            }
-            for reconciled in self.reconcile(keys.into_iter().map(|key| (key, None)).collect(), Some(id)).await {
-                repaired.lacking = repaired.lacking.union(reconciled.lacks);
-                repaired.refusing = repaired.refusing.union(reconciled.refuses);
+            self.renew_repair_lease().await;
+            match &mut order {
+                CopyOrder::AsScanned(admission) => {
+                    keys.retain(|key| matters(id, key));
+                    self.reconcile_page(id, keys, *admission, repaired).await;
+                }
+                CopyOrder::OldestFirst(backlog) => {
+                    self.add_to_backlog(backlog, id, keys, &matters).await;
+                    if backlog.is_full() {
+                        self.reconcile_backlog(backlog, repaired).await;
+                    }
+                }
             }
             self.shared.counts.set_progress(scan.progress());
         }
+
+        if let CopyOrder::OldestFirst(backlog) = &mut order {
+            self.reconcile_backlog(backlog, repaired).await;
+        }
         repaired.scanned = scan.scanned;
+    }
+
+    async fn reconcile_page(
+        &self,
+        found_on: NodeId,
+        keys: Vec<Vec<u8>>,
+        admission: Admission,
+        repaired: &mut Repaired,
+    ) {
+        repaired.keys += keys.len() as u64;
+        let candidates = keys.into_iter().map(|key| (key, None)).collect();
+
+        for reconciled in self.reconcile(candidates, Some(found_on), admission).await {
+            repaired.lacking = repaired.lacking.union(reconciled.lacks);
+            repaired.refusing = repaired.refusing.union(reconciled.refuses);
+        }
+    }
+
+    /// Reconciles the older half of a backlog, then the next quarter, then the rest. The servers evict them in that order.
+    async fn reconcile_backlog(&self, backlog: &mut Backlog, repaired: &mut Repaired) {
+        let keys = backlog.take_sorted();
+        let mut recent = &keys[..];
+
+        for admission in [Admission::Idle, Admission::Ranked] {
+            let (older, rest) = halves(recent);
+            if older.is_empty() {
+                break;
+            }
+            recent = rest;
+            self.reconcile_in_order(older, admission, repaired).await;
+            self.transport.sleep(LRU_TICK_MS).await;
+
+            // The copies that follow must evict older keys, and not the recent ones that a server already has.
+            for part in recent.chunks(KEYS_PER_TRIP) {
+                self.renew_repair_lease().await;
+                self.promote(backlog, part).await;
+            }
+        }
+        self.reconcile_in_order(recent, Admission::Ranked, repaired).await;
+    }
+
+    async fn reconcile_in_order(&self, keys: &[ScannedKey], admission: Admission, repaired: &mut Repaired) {
+        for part in keys.chunks(ORDERED_KEYS) {
+            self.renew_repair_lease().await;
+            // A server that has filled up meanwhile gets no more old records.
+            self.heartbeat().await;
+
+            for server in part.iter().map(|key| key.found_on).collect::<NodeSet>() {
+                let page = part.iter().filter(|key| key.matters && key.found_on == server);
+                self.reconcile_page(server, page.map(|key| key.name.clone()).collect(), admission, repaired).await;
+            }
+        }
+    }
+
+    async fn renew_repair_lease(&self) {
+        if self.transport.now_us().saturating_sub(self.repair.leased_us.load(Relaxed)) > LEASE_MS * 1000 / 3 {
+            self.take_repair_lease().await;
+        }
     }
 
     /// The members for which server `by` holds hints that can be processed now.
@@ -284,7 +368,7 @@ impl<T: Transport> Fleet<T> {
                 {
                     before.clone_from(&hints);
                     let candidates = hints.iter().map(|(key, header)| (key.clone(), Some(*header))).collect();
-                    let reconciled = self.reconcile(candidates, Some(by)).await;
+                    let reconciled = self.reconcile(candidates, Some(by), Admission::IfRoom).await;
                     // A former owner no longer needs the key.
                     let needs = |key: &[u8]| view.owners(KeyHash::of(key)).any(|id| id == member_id.id);
                     let delivered = hints.into_iter().zip(reconciled).filter_map(|((key, header), reconciled)| {

@@ -15,9 +15,10 @@ use crate::model::hash::KeyHash;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::remote::backend::skew::{self, ClockOffset};
 use crate::remote::backend::{Roster, ServerState};
+use crate::remote::protocol::eviction::UsageMetric;
 use crate::remote::protocol::member::{Member, MemberId, State};
 use crate::remote::protocol::record::Header;
-use crate::remote::protocol::request::{Heartbeat, Response};
+use crate::remote::protocol::request::{Heartbeat, Memory, Response};
 use crate::remote::protocol::transport::BatchReply;
 use crate::ring::Ring;
 
@@ -171,6 +172,31 @@ impl View {
         self.member(id).is_some_and(|MemberState { heartbeat, .. }| {
             !heartbeat.has_room && heartbeat.memory.as_ref().is_none_or(|memory| memory.policy != "noeviction")
         })
+    }
+
+    /// The servers that are not known to be down.
+    pub(super) fn up(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.members.iter().filter(|member| member.state > State::Down).map(|member| member.member_id.id)
+    }
+
+    /// A server's memory, if it has reported that.
+    pub(super) fn memory(&self, id: NodeId) -> Option<&Memory> {
+        self.member(id)?.heartbeat.memory.as_ref()
+    }
+
+    /// Whether a server can be read without affecting its eviction order.
+    pub(super) fn has_no_touch(&self, id: NodeId) -> bool {
+        self.member(id).is_some_and(|member| member.heartbeat.has_no_touch)
+    }
+
+    /// What a server evicts by, if the use of a key makes a difference.
+    pub(super) fn usage_metric(&self, id: NodeId) -> Option<UsageMetric> {
+        self.memory(id)?.usage_metric()
+    }
+
+    /// Whether the use of a key can decide its eviction on some server.
+    pub(super) fn is_filling(&self) -> bool {
+        self.up().any(|id| self.memory(id).is_some_and(Memory::is_filling))
     }
 
     /// The members and their state, in the form that all backends report.

@@ -17,6 +17,7 @@ use smallvec::SmallVec;
 use super::Fleet;
 use super::batch::{FanOut, ReplicaReply};
 use super::markers::MarkerSearch;
+use super::reconcile::{Admission, newest};
 use super::view::View;
 use crate::model::error::Error;
 use crate::model::ids::NodeId;
@@ -297,11 +298,6 @@ impl<'a> PendingWrite<'a> {
     }
 }
 
-/// The header with the higher version.
-pub(super) fn newest(one: Option<Header>, other: Header) -> Option<Header> {
-    Some(one.filter(|one| one.version >= other.version).unwrap_or(other))
-}
-
 impl<T: Transport> Fleet<T> {
     /// Sends each write to all its owners, and leaves hints for those that miss it. With `unsettled`, the first round also
     /// looks for the markers of the keys.
@@ -359,7 +355,7 @@ impl<T: Transport> Fleet<T> {
         let split = batch.iter().filter(|pending| is_split(pending) && !pending.is_cancelled);
         let split: Vec<_> = split.map(|pending| (pending.write.key.bytes().to_vec(), pending.newer)).collect();
         if !split.is_empty() {
-            self.reconcile(split, None).await;
+            Box::pin(self.reconcile(split, None, Admission::IfRoom)).await;
         }
         let quorum = options.quorum.unwrap_or(self.shared.settings.write_quorum);
         let required = quorum.required(self.view().topology.copies).unwrap_or(1);

@@ -5,6 +5,7 @@
 
 pub mod durability;
 pub mod edit;
+pub mod eviction;
 pub mod keyspace;
 pub mod member;
 pub mod monitoring;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::durability::{EpochReport, Persistence, Replication, StoredEpoch};
 use super::edit::{Change, Edit, Edited};
+use super::eviction::{KeyUsage, UsageMetric};
 use super::member::MemberId;
 use super::monitoring::Monitoring;
 pub use super::put::{PutRequest, PutResult};
@@ -124,6 +125,14 @@ pub enum Request<'a> {
     End(Subject, u64),
     /// Fleet: stores a membership record if it is newer. [`Response::Topology`] with the one that is stored afterwards.
     StoreTopology(Arc<str>),
+    /// Fleet: the number of keys, of all programs. [`Response::Number`].
+    KeyCount,
+    /// Fleet: marks keys as used. [`Response::Number`] with how many of them exist.
+    Touch(Vec<Vec<u8>>),
+    /// Fleet: a key's place in the eviction order, which this does not change. [`Response::Number`].
+    Usage(UsageMetric, Bytes<'a>),
+    /// Fleet: sets the place of records in the eviction order. [`Response::Number`] with 1, or 0 if that is not allowed.
+    SetUsage(UsageMetric, Vec<KeyUsage>),
 
     /// Changes a record in place. [`Response::Edited`].
     Edit(Bytes<'a>, Box<Edit>),
@@ -268,7 +277,7 @@ impl Request<'_> {
         match self {
             Self::Put(put) => !put.only.is_condition() && put.guard.is_none() && !put.record.header.is_remove(),
             Self::Clear(..) | Self::Sweep(_) | Self::Purge(..) | Self::SetSweep(..) | Self::ProbeWrite(_) => true,
-            Self::Guard(..) | Self::SetHistory(..) | Self::SetEpoch(..) | Self::Delete(_) => true,
+            Self::Guard(..) | Self::SetHistory(..) | Self::SetEpoch(..) | Self::Delete(_) | Self::SetUsage(..) => true,
             Self::Edit(_, edit) => !matches!(edit.change, Change::Increment { .. }),
             other => !other.is_write(),
         }
@@ -312,6 +321,9 @@ impl Request<'_> {
                 | Self::ClientLimit
                 | Self::KeysWithoutTtl
                 | Self::Evictions
+                | Self::KeyCount
+                | Self::Touch(_)
+                | Self::Usage(..)
                 | Self::ReadClear(_)
                 | Self::ReadMarker(_)
                 | Self::Slots
@@ -355,6 +367,10 @@ impl Request<'_> {
             Self::Begin(subject, ticket) => Request::Begin(subject, ticket),
             Self::End(subject, ticket) => Request::End(subject, ticket),
             Self::StoreTopology(text) => Request::StoreTopology(text),
+            Self::KeyCount => Request::KeyCount,
+            Self::Touch(keys) => Request::Touch(keys),
+            Self::Usage(metric, key) => Request::Usage(metric, own(key)),
+            Self::SetUsage(metric, usages) => Request::SetUsage(metric, usages),
             Self::Hello => Request::Hello,
             Self::Time => Request::Time,
             Self::Memory => Request::Memory,

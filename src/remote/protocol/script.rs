@@ -44,6 +44,8 @@ pub(in crate::remote) enum Script {
     Touch,
     /// Adds to a counter.
     Increment,
+    /// Sets the place of records in the eviction order.
+    SetUsage,
 }
 
 /// The text of each script, as it is sent to a server.
@@ -52,7 +54,7 @@ pub(in crate::remote) fn texts() -> impl Iterator<Item = String> {
     SOURCES.into_iter().map(move |source| assembler.assemble(source))
 }
 
-const SOURCES: [&str; 15] = [
+const SOURCES: [&str; 16] = [
     include_str!("scripts/put.lua"),
     include_str!("scripts/forget.lua"),
     include_str!("scripts/heartbeat.lua"),
@@ -68,6 +70,7 @@ const SOURCES: [&str; 15] = [
     include_str!("scripts/claim.lua"),
     include_str!("scripts/touch.lua"),
     include_str!("scripts/increment.lua"),
+    include_str!("scripts/set_usage.lua"),
 ];
 
 const LIBRARY: [&str; 7] = [

@@ -96,7 +96,9 @@ impl Decoder<'_> {
                 Ok(Response::Failed(Arc::new(error)))
             }
             _ if matches!(request, Request::ClusterInfo | Request::NodeName) => Ok(Response::Failed(Arc::new(error))),
-            _ if is_optional(request) => Ok(Response::Failed(Arc::new(error))),
+            _ if is_optional(request) && error.kind != ServerErrorKind::NoScript => {
+                Ok(Response::Failed(Arc::new(error)))
+            }
             _ if error.kind.trouble() == Trouble::Writes || is_denied && is_deployment && is_about_entries => {
                 let error = Arc::new(error);
                 // Keeps it for the server's advice.
@@ -153,14 +155,8 @@ impl Decoder<'_> {
                 Response::Replication(text(&reply).and_then(|text| info::replication(text, self.info.started_empty)))
             }
             (Request::Persistence, reply) => Response::Persistence(text(&reply).and_then(info::persistence)),
-            (Request::Evictions, reply) => Response::Number(text(&reply).and_then(info::evictions)),
-            (Request::KeysWithoutTtl, reply) => Response::Number(text(&reply).map(info::keys_without_ttl)),
-            (Request::ClientLimit, reply) => {
-                Response::Number(field(reply, b"maxmemory-clients").and_then(|of| number(&of)))
-            }
             (Request::Monitor(_), reply) => Response::Words(words(reply, 2)),
             (Request::ReadEpoch(_), Reply::List(fields)) => Response::Epoch(self.epoch(fields)?),
-            (Request::Wait { .. }, reply) => Response::Number(number(&reply)),
             (Request::ReadHistory(_), reply) => Response::History(number(&reply)),
             (Request::ReadClear(_) | Request::ReadMarker(_), Reply::List(mut fields)) => {
                 let cleared = fields.next()?.bytes().and_then(|bytes| Header::parse(bytes).ok());
@@ -175,7 +171,7 @@ impl Decoder<'_> {
             (Request::PrimaryEpoch(_), reply) => primary_epoch(reply),
             (Request::PrimaryAddress(_), Reply::Null) => Response::PrimaryAddress(None),
             (Request::PrimaryAddress(_), reply) => Response::PrimaryAddress(Some(self.node(reply)?.address)),
-            _ => return None,
+            (_, reply) => return number_response(request, reply),
         })
     }
 
@@ -227,6 +223,18 @@ impl Decoder<'_> {
     }
 }
 
+/// The response to a request for a setting or a count. `None` for any other request.
+fn number_response(request: &Request<'_>, reply: Reply<'_>) -> Option<Response> {
+    Some(Response::Number(match request {
+        Request::Evictions => text(&reply).and_then(info::evictions),
+        Request::KeysWithoutTtl => text(&reply).map(info::keys_without_ttl),
+        Request::KeyCount => text(&reply).map(info::keys),
+        Request::ClientLimit => field(reply, b"maxmemory-clients").and_then(|limit| number(&limit)),
+        Request::Wait { .. } | Request::Touch(_) | Request::Usage(..) | Request::SetUsage(..) => number(&reply),
+        _ => return None,
+    }))
+}
+
 /// `CLUSTER INFO`. The client can do without it, so any other reply is no error.
 fn cluster_info(reply: &Reply<'_>) -> Response {
     text(reply).and_then(info::cluster).map_or(Response::Done, |info| Response::ClusterInfo(info.into()))
@@ -247,7 +255,7 @@ pub(super) const fn is_optional(request: &Request<'_>) -> bool {
     matches!(
         request,
         Memory | Replication | Persistence | ClientLimit | Evictions | KeysWithoutTtl | PrimaryEpoch(_) | Monitor(_)
-    )
+    ) || matches!(request, Request::KeyCount | Request::Touch(_) | Request::Usage(..) | Request::SetUsage(..))
 }
 
 fn unexpected() -> ServerError {

@@ -33,16 +33,20 @@ enum Command {
 impl Command {
     /// `None` for a request that a call may send.
     fn of(request: &Request<'_>) -> Option<Self> {
-        use Request::{Evictions, KeysWithoutTtl, Memory, Monitor, Persistence, Replication};
+        use Request::{Evictions, KeyCount, KeysWithoutTtl, Memory, Monitor, Persistence, Replication};
         match request {
             Request::Read(_) | Request::Head(_) | Request::ReadMarker(_) | Request::Scan(_) | Request::Delete(_) => {
                 None
             }
             Request::Put(_) | Request::Edit(..) | Request::Guard(..) | Request::Renew { .. } => None,
             Request::Clear(..) | Request::Lease { .. } | Request::Forget(..) | Request::StoreTopology(_) => None,
-            Memory | Replication | Persistence | Evictions | KeysWithoutTtl | Monitor(Monitoring::Info(_)) => {
-                Some(Self::Info)
-            }
+            Memory
+            | Replication
+            | Persistence
+            | Evictions
+            | KeysWithoutTtl
+            | KeyCount
+            | Monitor(Monitoring::Info(_)) => Some(Self::Info),
             Monitor(request) => Some(Self::Monitoring(discriminant(request))),
             other => Some(Self::Other(BuildHasherDefault::<DefaultHasher>::new().hash_one(discriminant(other)))),
         }

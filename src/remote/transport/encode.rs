@@ -6,6 +6,7 @@ use smallvec::SmallVec;
 
 use super::plan::{Encoding, Plan};
 use crate::remote::protocol::edit::{Change, Claim, Edit};
+use crate::remote::protocol::eviction::{KeyUsage, UsageMetric};
 use crate::remote::protocol::keyspace::Keyspace;
 use crate::remote::protocol::member::MemberId;
 use crate::remote::protocol::record::{HEADER_BYTES, Header};
@@ -225,7 +226,7 @@ impl Encoder<'_> {
             Request::Replication => _ = self.into.command(b"INFO", 1).argument(b"replication"),
             Request::Persistence => _ = self.into.command(b"INFO", 1).argument(b"persistence"),
             Request::Evictions => _ = self.into.command(b"INFO", 1).argument(b"stats"),
-            Request::KeysWithoutTtl => _ = self.into.command(b"INFO", 1).argument(b"keyspace"),
+            Request::KeysWithoutTtl | Request::KeyCount => _ = self.into.command(b"INFO", 1).argument(b"keyspace"),
             Request::ClientLimit => _ = self.into.command(b"CONFIG", 2).argument(b"GET").argument(b"maxmemory-clients"),
             Request::Hello => _ = self.into.command(b"HELLO", 1).argument(b"3"),
             Request::Time => _ = self.into.command(b"TIME", 0),
@@ -345,7 +346,30 @@ impl Encoder<'_> {
             Request::StoreTopology(text) => {
                 self.call(Script::StoreTopology, &[&keyspace.ring()], 1).argument(text.as_bytes());
             }
+            Request::Touch(keys) => {
+                self.into.command(b"TOUCH", keys.len());
+                for key in keys {
+                    self.into.argument_of(&keyspace.of(key));
+                }
+            }
+            Request::Usage(metric, key) => {
+                self.into.command(b"OBJECT", 2).argument(metric.keyword()).argument_of(&keyspace.of(key));
+            }
+            Request::SetUsage(metric, usages) => self.set_usage(*metric, usages),
             other => debug_assert!(false, "{other:?} has no encoding"),
+        }
+    }
+
+    fn set_usage(&mut self, metric: UsageMetric, usages: &[KeyUsage]) {
+        self.begin(Script::SetUsage, 1 + usages.len(), 1 + 2 * usages.len());
+        self.into.argument(&self.keyspace.metadata(0));
+        for KeyUsage { key, .. } in usages {
+            self.into.argument_of(&self.keyspace.of(key));
+        }
+
+        self.into.argument(metric.keyword());
+        for KeyUsage { header, usage, .. } in usages {
+            self.into.argument(&header.to_bytes()).number(usage.cast_signed());
         }
     }
 

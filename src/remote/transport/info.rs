@@ -56,9 +56,18 @@ pub(super) fn cluster(info: &str) -> Option<ClusterInfo> {
     })
 }
 
-/// Sums lines such as `db0:keys=12,expires=7,avg_ttl=0`.
+/// A number in a line such as `db0:keys=12,expires=7,avg_ttl=0`.
+fn count(line: &str, name: &str) -> Option<u64> {
+    line.split([':', ',']).find_map(|part| part.strip_prefix(name)?.parse().ok())
+}
+
+/// The keys of all databases.
+pub(super) fn keys(info: &str) -> u64 {
+    info.lines().filter_map(|line| count(line, "keys=")).fold(0, u64::saturating_add)
+}
+
+/// The keys of all databases that have no TTL.
 pub(super) fn keys_without_ttl(info: &str) -> u64 {
-    let count = |line: &str, name| line.split([':', ',']).find_map(|part| part.strip_prefix(name)?.parse::<u64>().ok());
     info.lines()
         .filter_map(|line| count(line, "keys=")?.checked_sub(count(line, "expires=")?))
         .fold(0, u64::saturating_add)

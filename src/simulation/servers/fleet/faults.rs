@@ -77,6 +77,8 @@ impl Network<Nodes> {
             Fault::Full(_, is_full) => server.is_full = is_full,
             Fault::Evicting(_, is_evicting) => {
                 server.is_evicting = is_evicting;
+                // The first server stands for the policies that ignore the use of keys.
+                server.reports_lru = node > 0;
                 oracle.evicting_us.insert(node, if is_evicting { u64::MAX } else { now_us });
             }
             Fault::Slow(_, by_us) => _ = self.slow.insert(node, (by_us, u64::MAX)),

@@ -7,6 +7,7 @@
 mod edits;
 mod migration;
 pub mod recovery;
+mod usage;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ use crate::remote::protocol::durability::{EpochReport, Persistence, Replication}
 use crate::remote::protocol::member::{MemberId, Rank};
 use crate::remote::protocol::record::{Header, Record};
 use crate::remote::protocol::request::{
-    self, ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
+    ClearState, Heartbeat, Hint, LeaseKind, MetadataKey, Missed, Request, Response, Subject, Sweep,
 };
 
 /// The limit on keys or hints in one response. It is small, so that many events fall between two responses.
@@ -91,6 +92,8 @@ pub struct Server {
     pub is_full: bool,
     /// It reports that it is full, but accepts writes, because it evicts.
     pub is_evicting: bool,
+    /// While it evicts, it reports the policy `allkeys-lru`.
+    pub reports_lru: bool,
     /// How many keys it has evicted.
     pub evictions: u64,
     /// The limit on hints for one other member.
@@ -215,6 +218,9 @@ impl Server {
             Request::Brought(member_id, hints) => self.brought(member_id, hints, self.clock_us(now_us) / 1000),
             Request::Begin(subject, ticket) => self.begin(subject, ticket),
             Request::End(subject, ticket) => self.end(subject, ticket, self.clock_us(now_us) / 1000),
+            Request::Touch(keys) => self.count_existing(&keys, now_us),
+            Request::Usage(_, key) => self.usage(&key, now_us),
+            Request::SetUsage(_, usages) => self.set_usage(usages, now_us),
             Request::Topology => self.topology(),
             Request::StoreTopology(text) => {
                 let rank = Topology::parse(&text).map(|topology| topology.rank());
@@ -262,6 +268,7 @@ impl Server {
             }
             Request::Mark(number) => self.memory.metadata_mut(number).epoch.watermark += 1,
             Request::Evictions => return Response::Number(Some(self.evictions)),
+            Request::KeyCount => return Response::Number(Some(self.memory.records.len() as u64)),
             Request::SetHistory(number, id) => self.memory.metadata_mut(number).history = Some(id),
             Request::Delete(key) => self.purge(&key, Header::clear(Timestamp::MAX, u64::MAX), now_us),
             Request::Purge(key, cleared) => self.purge(&key, cleared, now_us),
@@ -327,7 +334,7 @@ impl Server {
             caught_up: member_ids.iter().filter_map(|id| Some((*id, *metadata.caught_up.get(id)?))).collect(),
             has_no_touch: true,
             has_room: !self.is_full && !self.is_evicting,
-            memory: self.is_full.then(|| request::Memory { bytes_used: 1, bytes_max: 1, policy: "noeviction".into() }),
+            memory: self.reported_memory(),
         }
     }
 
