@@ -18,22 +18,13 @@ class Settings(NamedTuple):
     is_plain: bool = False
 
 
-class Report:
-    """A run has passed if it has no `problems`: the oracle's violations, and unmet expectations of the scenario."""
+class Findings:
+    """The figures of a run, which has passed if it has no `problems`."""
 
-    def __init__(self, load: Load, oracle: Oracle) -> None:
-        self.violations, self.output = oracle.violations(), load.output
-        faults = list({(fault.name, fault.began, fault.client): fault for fault in load.history.faults}.values())
-        self.problems = [violation.describe(faults) for violation in self.violations[:PROBLEMS_SHOWN]]
-        lags = oracle.lags()
-        self.figures: dict[str, object] = {
-            "faults": dict(Counter(fault.name for fault in faults)),
-            "keys read": len(oracle.reads),
-            "keys written": sum(call.copies > 0 for call in oracle.calls),
-            "errors": dict(Counter(call.error.partition("(")[0] for call in oracle.calls if call.error)),
-            "lagging answers": lags and f"{len(lags)}, median {statistics.median(lags):.3f} s, max {max(lags):.3f} s",
-            "violations": dict(Counter(violation.cause or violation.rule for violation in self.violations)),
-        }
+    def __init__(self, figures: dict[str, object]) -> None:
+        self.figures = figures
+        self.problems: list[str] = []
+        self.output = ""
 
     def expect(self, condition: object, problem: str) -> None:
         if not condition:
@@ -42,3 +33,24 @@ class Report:
     def __str__(self) -> str:
         figures = [f"  {name:<28} {value or 'none'}" for name, value in self.figures.items()]
         return "\n".join([*figures, *(f"  FAILED {problem}" for problem in self.problems)])
+
+
+class Report(Findings):
+    """The findings of a run under load. Its problems begin with the oracle's violations."""
+
+    def __init__(self, load: Load, oracle: Oracle) -> None:
+        super().__init__({})
+        self.violations = oracle.violations()
+        self.output = load.output
+
+        faults = list({(fault.name, fault.began, fault.client): fault for fault in load.history.faults}.values())
+        self.problems = [violation.describe(faults) for violation in self.violations[:PROBLEMS_SHOWN]]
+        lags = oracle.lags()
+        self.figures |= {
+            "faults": dict(Counter(fault.name for fault in faults)),
+            "keys read": len(oracle.reads),
+            "keys written": sum(call.copies > 0 for call in oracle.calls),
+            "errors": dict(Counter(call.error.partition("(")[0] for call in oracle.calls if call.error)),
+            "lagging answers": lags and f"{len(lags)}, median {statistics.median(lags):.3f} s, max {max(lags):.3f} s",
+            "violations": dict(Counter(violation.cause or violation.rule for violation in self.violations)),
+        }

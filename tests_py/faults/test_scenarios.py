@@ -74,6 +74,11 @@ def test_a_fleet_keeps_its_invariants_under_random_faults(seed):
     check("fleet-random", seed)
 
 
+@pytest.mark.parametrize(("fault", "seed"), [("kill", 1), ("restarts", 2), ("rebalance", 3)])
+def test_a_full_fleet_keeps_its_recently_used_keys(fault, seed):
+    check(f"full-fleet-{fault}", seed)
+
+
 @outside.needs("django_redis")
 @pytest.mark.parametrize("name", ["django-outages", "django-failover"])
 def test_a_django_site_loses_no_more_sessions_or_counters_than_with_django_redis(name):

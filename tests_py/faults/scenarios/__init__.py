@@ -1,5 +1,12 @@
-"""All scenarios by name. Each starts its own servers, takes `Settings`, and returns a `Report`."""
+"""All scenarios by name. Each starts its own servers, takes `Settings`, and returns its `Findings`."""
 
-from faults.scenarios import failover, fleet, get_then_set, invalidation, site
+from faults.scenarios import failover, fleet, full_fleet, get_then_set, invalidation, site
 
-SCENARIOS = invalidation.SCENARIOS | get_then_set.SCENARIOS | failover.SCENARIOS | fleet.SCENARIOS | site.SCENARIOS
+SCENARIOS = (
+    invalidation.SCENARIOS
+    | get_then_set.SCENARIOS
+    | failover.SCENARIOS
+    | fleet.SCENARIOS
+    | full_fleet.SCENARIOS
+    | site.SCENARIOS
+)
