@@ -2,7 +2,7 @@
 //!
 //! It holds the client, which has every operation on keys, and what a process adds to it: events, reports and background threads.
 //!
-//! Invariant: a forked child continues with its own connections and threads, and closing waits only for pending invalidations.
+//! Invariant: a forked child continues with its own connections and threads, and closing waits only for pending invalidations and touches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -202,6 +202,7 @@ impl Servers {
         each(self.trackers.lock());
         each(self.backend().lock());
         self.client.near().inspect(|near| near.locks(each));
+        each(self.backend().shared().recency.lock());
         self.services.locks(each);
         self.recent.locks(each);
         self.client.counters.locks(each);
@@ -225,6 +226,8 @@ impl Servers {
         // The parent's request would keep this process from waking its own thread.
         self.backend().shared().take_heartbeat_request();
         self.client.near().inspect(|near| near.in_child());
+        // The parent sends these touches.
+        self.backend().shared().recency.take(usize::MAX);
         self.client.profile.in_child(self.client.near_hits());
         self.publisher.in_child();
         self.services.in_child();
