@@ -31,7 +31,7 @@ endif
 IN_PARALLEL := --no-print-directory --jobs=3 PARALLEL=1
 .PHONY: help demo test check test-full test-free-threaded lint bench bench-nodes bench-threads beside simulate faults collide \
   mutants fuzz docs wheel release-check constraints clean tools lint-python clippy lint-rust build-rust-tests \
-  test-package test-timing test-left-out cross-check
+  bench-replication test-package test-timing test-left-out cross-check
 
 help:
 	@sed -n -E 's/^([a-z-]+):.* ## (.*)/\1|\2/p' Makefile | awk -F '|' '{ printf "make %-19s %s\n", $$1, $$2 }'
@@ -81,6 +81,8 @@ bench-nodes: $(VENV)/installed ## measure in-process nodes: threads, compression
 	@tools/bench nodes $(BENCH)
 bench-threads: $(VENV)/build-tools ## measure how reads scale with threads on free-threaded Python
 	@tools/bench threads $(BENCH)
+bench-replication: $(VENV)/installed ## measure what a full cache loses when nodes fail; BENCH=TRACE_FILE for a real trace
+	@$(WITH_SERVER) $(BIN)/python benches/replication.py $(BENCH)
 beside: $(VENV)/installed ## compare with lru_cache, cachetools, diskcache and Redis clients, also under load
 	@$(WITH_SERVER) tools/bench beside $(BENCH)
 
