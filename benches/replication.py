@@ -246,7 +246,10 @@ def main() -> None:
     for name, numbers in traces.items():
         keys = [f"key:{number}" for number in numbers]
         variants = itertools.product(deployments, replica_counts, [False, True])
-        trials = [Trial(keys, *variant, options.rate, not options.no_near_cache) for variant in variants]
+        trials = [
+            Trial(keys, deployment, replicas, is_rolling, options.rate, not options.no_near_cache)
+            for deployment, replicas, is_rolling in variants
+        ]
         with ProcessPoolExecutor(options.jobs) as pool:
             results = list(pool.map(run, trials))
 

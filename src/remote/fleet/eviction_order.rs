@@ -23,6 +23,9 @@ use crate::remote::protocol::transport::Transport;
 /// The most memory for keys that are sorted together: about a million.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
+/// The least share of the older half, where the ages allow a choice.
+const OLDER_PERCENT_MIN: usize = 45;
+
 /// How a scan keeps the eviction order.
 pub(super) enum CopyOrder {
     /// Each page is reconciled as it arrives.
@@ -66,7 +69,11 @@ impl Backlog {
 /// Splits sorted keys into an older and a more recent half. Keys of the same age stay together, so the older may be empty.
 pub(super) fn halves(keys: &[ScannedKey]) -> (&[ScannedKey], &[ScannedKey]) {
     let boundaries = (1..keys.len()).filter(|&at| keys[at - 1].idle_seconds != keys[at].idle_seconds);
-    keys.split_at(boundaries.min_by_key(|at| at.abs_diff(keys.len() / 2)).unwrap_or(0))
+
+    // A recent part of much more than half may not fit, and a server would then evict any of its keys.
+    let leaves_too_many = |at: usize| at * 100 < keys.len() * OLDER_PERCENT_MIN;
+    let middle = boundaries.min_by_key(|&at| (leaves_too_many(at), at.abs_diff(keys.len() / 2)));
+    keys.split_at(middle.unwrap_or(0))
 }
 
 impl<T: Transport> Fleet<T> {
