@@ -49,6 +49,8 @@ pub(super) struct Backlog {
     bytes: usize,
     /// The servers whose order the repair disturbs.
     disturbed: NodeSet,
+    /// Identifies this scan as the holder of the lease for sorting.
+    pub(super) ticket: u64,
 }
 
 impl Backlog {
@@ -102,7 +104,7 @@ impl<T: Transport> Fleet<T> {
         if disturbed.is_empty() {
             CopyOrder::AsScanned(Admission::Ranked)
         } else if view.up().all(|id| view.usage_metric(id) == Some(UsageMetric::IdleSeconds)) {
-            CopyOrder::OldestFirst(Backlog { keys: Vec::new(), bytes: 0, disturbed })
+            CopyOrder::OldestFirst(Backlog { keys: Vec::new(), bytes: 0, disturbed, ticket: self.transport.ticket() })
         } else {
             CopyOrder::AsScanned(Admission::IfRoom)
         }

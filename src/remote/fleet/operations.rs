@@ -143,6 +143,17 @@ impl<T: Transport> Fleet<T> {
         all
     }
 
+    /// Takes, renews or releases a lease on the first server that accepts writes. Returns whether `holder` has it, or `None`
+    /// if there is no such server.
+    pub(super) async fn take_lease(&self, kind: LeaseKind, holder: u64, ms: u64) -> Option<bool> {
+        for server in self.view().up() {
+            if let Some(Response::Lease(has_lease)) = self.request(server, Request::Lease { kind, holder, ms }).await {
+                return Some(has_lease);
+            }
+        }
+        None
+    }
+
     /// Stores a clear marker on every server that is up. A server that is down gets it later from any client's heartbeat.
     pub(super) async fn clear_members(&self) -> Result<(), Error> {
         for _ in 0..writes::CLEAR_TRIES {

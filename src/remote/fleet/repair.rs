@@ -256,6 +256,13 @@ impl<T: Transport> Fleet<T> {
     ) {
         self.shared.counts.set_progress(0.0);
 
+        // Another sorted repair has just used the oldest keys, and this one would take them for the most recent.
+        while let CopyOrder::OldestFirst(backlog) = &order
+            && self.take_lease(LeaseKind::Sort, backlog.ticket, LEASE_MS).await == Some(false)
+        {
+            self.transport.sleep(LRU_TICK_MS).await;
+        }
+
         while let Some((id, mut keys)) = scan.scan_next(self).await {
             self.renew_repair_lease().await;
             match &mut order {
@@ -264,6 +271,7 @@ impl<T: Transport> Fleet<T> {
                     self.reconcile_page(id, keys, *admission, repaired).await;
                 }
                 CopyOrder::OldestFirst(backlog) => {
+                    self.renew_leases(backlog).await;
                     self.add_to_backlog(backlog, id, keys, &matters).await;
                     if backlog.is_full() {
                         self.reconcile_backlog(backlog, repaired).await;
@@ -275,6 +283,7 @@ impl<T: Transport> Fleet<T> {
 
         if let CopyOrder::OldestFirst(backlog) = &mut order {
             self.reconcile_backlog(backlog, repaired).await;
+            self.take_lease(LeaseKind::Sort, backlog.ticket, 0).await;
         }
         repaired.scanned = scan.scanned;
     }
@@ -306,21 +315,27 @@ impl<T: Transport> Fleet<T> {
                 break;
             }
             recent = rest;
-            self.reconcile_in_order(older, admission, repaired).await;
+            self.reconcile_in_order(backlog, older, admission, repaired).await;
             self.transport.sleep(LRU_TICK_MS).await;
 
             // The copies that follow must evict older keys, and not the recent ones that a server already has.
             for part in recent.chunks(KEYS_PER_TRIP) {
-                self.renew_repair_lease().await;
+                self.renew_leases(backlog).await;
                 self.promote(backlog, part).await;
             }
         }
-        self.reconcile_in_order(recent, Admission::Ranked, repaired).await;
+        self.reconcile_in_order(backlog, recent, Admission::Ranked, repaired).await;
     }
 
-    async fn reconcile_in_order(&self, keys: &[ScannedKey], admission: Admission, repaired: &mut Repaired) {
+    async fn reconcile_in_order(
+        &self,
+        backlog: &Backlog,
+        keys: &[ScannedKey],
+        admission: Admission,
+        repaired: &mut Repaired,
+    ) {
         for part in keys.chunks(ORDERED_KEYS) {
-            self.renew_repair_lease().await;
+            self.renew_leases(backlog).await;
             // A server that has filled up meanwhile gets no more old records.
             self.heartbeat().await;
 
@@ -329,6 +344,11 @@ impl<T: Transport> Fleet<T> {
                 self.reconcile_page(server, page.map(|key| key.name.clone()).collect(), admission, repaired).await;
             }
         }
+    }
+
+    async fn renew_leases(&self, backlog: &Backlog) {
+        self.renew_repair_lease().await;
+        self.take_lease(LeaseKind::Sort, backlog.ticket, LEASE_MS).await;
     }
 
     async fn renew_repair_lease(&self) {
@@ -389,16 +409,10 @@ impl<T: Transport> Fleet<T> {
         }
     }
 
-    /// Takes or renews the repair lease on the first server that accepts writes. Returns whether this client holds it.
+    /// Takes or renews the repair lease. Returns whether this client holds it.
     async fn take_repair_lease(&self) -> bool {
         self.repair.leased_us.store(self.transport.now_us(), Relaxed);
-        for member in self.view().members().iter().filter(|member| is_up(member)) {
-            let request = Request::Lease { kind: LeaseKind::Repair, holder: self.ticket(), ms: LEASE_MS };
-            if let Some(Response::Lease(has_lease)) = self.request(member.member_id.id, request).await {
-                return has_lease;
-            }
-        }
-        false
+        self.take_lease(LeaseKind::Repair, self.ticket(), LEASE_MS).await == Some(true)
     }
 
     /// Sends one request to one server. Returns `None` if it does not respond.

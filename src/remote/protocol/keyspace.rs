@@ -89,6 +89,7 @@ impl Keyspace {
             LeaseKind::FillInSlot(print, slot) => [&self.lease(LeaseKind::Fill(print))[..], &tag_for(slot)].concat(),
             LeaseKind::Repair => self.ours("repairs"),
             LeaseKind::Change => self.ours("changes"),
+            LeaseKind::Sort => self.ours("sorts"),
         }
     }
 

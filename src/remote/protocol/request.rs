@@ -178,6 +178,8 @@ pub enum LeaseKind {
     Repair,
     /// Changing the membership record.
     Change,
+    /// Reconciling keys in the order of their idle times.
+    Sort,
 }
 
 impl LeaseKind {
