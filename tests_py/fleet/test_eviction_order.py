@@ -67,8 +67,10 @@ class Fleet:
         self.servers[number].kill()
         wait_until(lambda: any(server.state == "down" for server in cache.servers()))
         self.servers[number].start()
-        wait_until(lambda: all(server.state != "down" for server in cache.servers()))
-        assert cache.sync().converged
+
+        # The background thread resyncs it. A `sync()` would race with that, for one or two repairs.
+        self.ask("DEL", "dcc:~repairs")
+        wait_until(lambda: all(server.state == "live" for server in cache.servers()))
 
 
 @pytest.fixture
