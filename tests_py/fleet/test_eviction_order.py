@@ -71,6 +71,7 @@ class Fleet:
         # The background thread resyncs it. A `sync()` would race with that, for one or two repairs.
         self.ask("DEL", "dcc:~repairs")
         wait_until(lambda: all(server.state == "live" for server in cache.servers()))
+        self.stop_background_repair()
 
 
 @pytest.fixture
