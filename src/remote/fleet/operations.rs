@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use super::Fleet;
 use super::batch::FanOut;
+use super::reconcile::newest;
 use super::view::View;
-use super::write::newest;
 use crate::model::config::Quorum;
 use crate::model::error::Error;
 use crate::model::hash::KeyPrint;
@@ -141,6 +141,17 @@ impl<T: Transport> Fleet<T> {
             }
         }
         all
+    }
+
+    /// Takes, renews or releases a lease on the first server that accepts writes. Returns whether `holder` has it, or `None`
+    /// if there is no such server.
+    pub(super) async fn take_lease(&self, kind: LeaseKind, holder: u64, ms: u64) -> Option<bool> {
+        for server in self.view().up() {
+            if let Some(Response::Lease(has_lease)) = self.request(server, Request::Lease { kind, holder, ms }).await {
+                return Some(has_lease);
+            }
+        }
+        None
     }
 
     /// Stores a clear marker on every server that is up. A server that is down gets it later from any client's heartbeat.
