@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+import outside
 import servers
 from deployment.events import IMPATIENT, KEYS, Endpoint, assert_follows, values, writes_all
 from distributed_consistent_cache import CacheError, NoLiveNodeError
@@ -88,6 +89,10 @@ def test_node_that_names_its_old_address_is_used_at_its_new_one(connect, options
 def test_client_leaves_an_isolated_primary_that_serves_reads(connect, knows_it):
     with Cluster("cluster-allow-reads-when-down yes", "enable-debug-command yes", has_replica=True) as cluster:
         isolated = cluster.primaries[0]
+        # Redis accepts that filter too, but drops nothing.
+        if not any(b"-2 to drop all packets" in line for line in isolated.ask("DEBUG", "HELP")):
+            pytest.skip(f"{outside.LEFT_OUT} this server cannot isolate a Cluster node (conda-forge: valkey-server)")
+
         if not knows_it:
             # A takeover raises the epoch only if another node has the highest.
             epoch = b"cluster_current_epoch:" + cluster.primaries[1].ask("CLUSTER", "BUMPEPOCH").split()[1]
