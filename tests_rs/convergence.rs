@@ -65,7 +65,7 @@ fn write_once_scan_through_full_nodes_loses_no_markers_and_keeps_few() {
 }
 
 #[test]
-fn repair_evicts_nothing_and_an_idle_cluster_sends_no_items() {
+fn repair_keeps_recent_writes_and_an_idle_cluster_sends_no_items() {
     let cluster = cluster(5, 3, 128 * 1024);
     for number in 0..20_000 {
         put(&cluster, &format!("key {number}"), &[7; 100], number);
@@ -75,11 +75,12 @@ fn repair_evicts_nothing_and_an_idle_cluster_sends_no_items() {
         for number in 0..200 {
             put(&cluster, &format!("key {change} {number}"), &[7; 100], 1 << 40);
         }
-        let before = evictions(&cluster);
+        let has_all_copies = |number| known(&cluster, &format!("key {change} {number}")) == [Some(1 << 40); 3];
+
         cluster.sync();
-        assert_eq!(evictions(&cluster), before, "a sync evicted");
+        assert!((0..200).all(has_all_copies), "a sync evicted a recent write");
         cluster.recover_node(change % 5).expect("recovered");
-        assert!(evictions(&cluster) <= before, "a recovery evicted");
+        assert!((0..200).all(has_all_copies), "a recovery left out a recent write");
     }
     assert!(cluster.sync().converged);
     for _ in 0..20 {

@@ -104,12 +104,12 @@ fn entry_without_ttl_has_no_expiry_overhead_and_one_with_ttl_is_counted() {
         (node.stats().bytes_used - before, node)
     };
     let ((endless, _), (ending, mut node)) = (used(0), used(10));
-    assert_eq!(entry_bytes(16, 104), 56 + 128);
+    assert_eq!(entry_bytes(16, 104), 48 + 128);
     let more = entry_bytes(16, 104 + LIFETIME_BYTES) - entry_bytes(16, 104);
     assert!((more + 12..=more + 228).contains(&(ending - endless)), "{ending} {endless}");
     let before = node.stats().bytes_used;
     write(&mut node, put("0123456789abcdeg", &[7; 104], 1, 10));
-    assert_eq!(node.stats().bytes_used - before, entry_bytes(16, 104 + LIFETIME_BYTES) - 56 + 36, "its slot is reused");
+    assert_eq!(node.stats().bytes_used - before, entry_bytes(16, 104 + LIFETIME_BYTES) - 48 + 36, "its slot is reused");
 }
 
 #[test]

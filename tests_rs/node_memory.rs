@@ -2,6 +2,7 @@
 
 use distributed_consistent_cache::Error;
 use distributed_consistent_cache::embedded::node::{Node, entry_bytes, entry_bytes_max};
+use distributed_consistent_cache::embedded::protocol::recency::UseTime;
 use distributed_consistent_cache::embedded::protocol::version_vector::Incarnation;
 use distributed_consistent_cache::embedded::protocol::{Peer, Reply, Request, Written};
 use distributed_consistent_cache::model::key::Key;
@@ -13,7 +14,6 @@ use distributed_consistent_cache::values::lent::BorrowedValue;
 use proptest::prelude::*;
 
 const PARTITIONS: u16 = 4;
-const START_MS: u64 = 1_800_000_000_123;
 
 fn node(bytes_max: u64) -> Node {
     let mut node = Node::new(Peer { node: 0, incarnation: Incarnation::new(1, 0) }, bytes_max, PARTITIONS);
@@ -54,20 +54,20 @@ fn get(node: &mut Node, key: &[u8], promote: bool) -> Option<(Vec<u8>, u64)> {
 #[derive(Default)]
 struct Model {
     entries: Vec<(Vec<u8>, Vec<u8>, u64, u64)>,
-    now_ms: u64,
+    now: u64,
 }
 
 impl Model {
     fn use_(&mut self, key: &[u8]) -> Option<&(Vec<u8>, Vec<u8>, u64, u64)> {
         let place = self.entries.iter().position(|(known, ..)| known == key)?;
         let (key, value, timestamp, _) = self.entries.remove(place);
-        self.entries.push((key, value, timestamp, self.now_ms));
+        self.entries.push((key, value, timestamp, self.now));
         self.entries.last()
     }
 
     fn put(&mut self, key: &[u8], value: &[u8], timestamp: u64) {
         self.entries.retain(|(known, ..)| known != key);
-        self.entries.push((key.to_vec(), value.to_vec(), timestamp, self.now_ms));
+        self.entries.push((key.to_vec(), value.to_vec(), timestamp, self.now));
     }
 
     fn remove(&mut self, key: &[u8]) {
@@ -87,7 +87,7 @@ enum Step {
     Get(u8),
     Peek(u8),
     Remove(u8),
-    Wait(u64),
+    UsesElsewhere(u64),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -97,7 +97,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         3 => any::<u8>().prop_map(Step::Get),
         1 => any::<u8>().prop_map(Step::Peek),
         1 => any::<u8>().prop_map(Step::Remove),
-        2 => (0..36_u32).prop_flat_map(|bits| 0..1_u64 << bits).prop_map(Step::Wait),
+        2 => (0..36_u32).prop_flat_map(|bits| 0..1_u64 << bits).prop_map(Step::UsesElsewhere),
     ];
     prop::collection::vec(step, 1..300)
 }
@@ -114,8 +114,7 @@ proptest! {
     #[test]
     fn contents_and_lru_order_match_a_list_model(steps in steps(), kib in 16..64u64) {
         let bytes_max = kib * 1024;
-        let (mut node, mut model) = (node(bytes_max), Model { entries: Vec::new(), now_ms: START_MS });
-        node.tell_time(START_MS);
+        let (mut node, mut model) = (node(bytes_max), Model { entries: Vec::new(), now: 0 });
         for (number, step) in steps.into_iter().enumerate() {
             let timestamp = number as u64 + 1;
             let before = node.stats();
@@ -142,9 +141,9 @@ proptest! {
                     node.answer(&Request::Write { write, force: false }).expect("removed");
                     model.remove(&name);
                 }
-                Step::Wait(ms) => {
-                    model.now_ms += ms;
-                    node.tell_time(model.now_ms);
+                Step::UsesElsewhere(uses) => {
+                    model.now += uses;
+                    node.advance_use_clock(UseTime(model.now));
                 }
             }
             node.check();
@@ -158,10 +157,13 @@ proptest! {
             }
             let newest_first: Vec<_> = model.entries.iter().rev().map(|(key, ..)| key.clone()).collect();
             prop_assert_eq!(keys, newest_first);
-            let unsure_ms = 1 + (model.now_ms - START_MS) / 8000;
-            for (key, .., used_ms) in &model.entries {
-                let told_ms = node.describe(Key::new(key).expect("valid")).last_use_ms.expect("it is live");
-                prop_assert!(told_ms <= *used_ms && used_ms - told_ms <= unsure_ms, "{used_ms} is reported as {told_ms}");
+            model.now = node.use_clock().0;
+
+            // A last use is exact until 500 million others have followed it.
+            let exact_from = model.now.saturating_sub(500_000_000);
+            for (key, .., clock_before) in &model.entries {
+                let last_use = node.describe(Key::new(key).expect("valid")).last_use.expect("it is live");
+                prop_assert_eq!(last_use.0.max(exact_from), (clock_before + 1).max(exact_from));
             }
         }
     }
@@ -169,11 +171,11 @@ proptest! {
 
 #[test]
 fn entry_takes_one_slot_and_one_rounded_up_block() {
-    // A 56-byte slot, and key + value + 8 bytes rounded up to 16, at least 32. A large block counts 16 more.
+    // A 48-byte slot, and key + value + 8 bytes rounded up to 16, at least 32. A large block counts 16 more.
     for (key, value, block) in
         [(1, 0, 32), (8, 16, 32), (8, 17, 48), (16, 104, 128), (16, 105, 144), (8, 16_376, 16_416)]
     {
-        assert_eq!(entry_bytes(key, value), 56 + block, "{key} and {value} bytes");
+        assert_eq!(entry_bytes(key, value), 48 + block, "{key} and {value} bytes");
     }
 }
 

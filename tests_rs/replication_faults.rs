@@ -329,7 +329,7 @@ fn due(node: &mut Node, with: Peer) -> Vec<u16> {
 }
 
 #[test]
-fn new_holder_triggers_an_audit_of_that_partition_with_every_peer() {
+fn new_holder_triggers_an_audit_of_that_partition_with_that_holder() {
     let (first, second, third) = (peer_of(1, 0), peer_of(2, 1), peer_of(3, 2));
     let mut lister = Node::new(first, SMALL, 2);
     for partition in 0..2 {
@@ -356,13 +356,13 @@ fn new_holder_triggers_an_audit_of_that_partition_with_every_peer() {
             is_fallback: false,
         })
         .expect("held");
-    assert_eq!((due(&mut lister, second), due(&mut lister, third)), (vec![1], vec![1]));
-    // An audit for an older trigger does not settle the newer one.
-    let audited = |due| Request::Audited { with: second.node, done: Cow::Owned(vec![(1, due)]) };
-    lister.answer(&audited(0)).expect("answered");
-    assert_eq!(due(&mut lister, second), [1]);
-    lister.answer(&audited(1)).expect("answered");
     assert_eq!((due(&mut lister, second), due(&mut lister, third)), (vec![], vec![1]));
+    // An audit for an older trigger does not settle the newer one.
+    let audited = |due| Request::Audited { with: third.node, done: Cow::Owned(vec![(1, due)]) };
+    lister.answer(&audited(0)).expect("answered");
+    assert_eq!(due(&mut lister, third), [1]);
+    lister.answer(&audited(1)).expect("answered");
+    assert!(due(&mut lister, third).is_empty());
 }
 
 #[test]

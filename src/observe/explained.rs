@@ -49,7 +49,7 @@ pub struct OwnerReport {
     pub age: Option<f64>,
     /// The remaining TTL; `None` without an expiry.
     pub ttl: Option<f64>,
-    /// How long ago its value was last used there.
+    /// How long ago its value was last used there. In-process nodes may overstate it by a fifteenth.
     pub idle: Option<f64>,
     /// How many entries were used there after this one.
     pub used_since: Option<u32>,

@@ -11,7 +11,7 @@
 use std::cell::UnsafeCell;
 use std::ptr::NonNull;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
 use crate::system::heap::Heap;
 
@@ -19,7 +19,9 @@ use crate::system::heap::Heap;
 #[repr(C)]
 struct Head {
     /// The number of shares, including the node's.
-    shares: AtomicUsize,
+    shares: AtomicU32,
+    /// The number of bytes after the header.
+    len: u32,
     home: *const Home,
 }
 
@@ -76,6 +78,7 @@ impl Vault {
 
     /// Allocates `len` uninitialized bytes. Returns `None`, and changes nothing, if there is no memory.
     pub fn allocate(&mut self, len: usize) -> Option<NonNull<u8>> {
+        let stored_len = u32::try_from(len).ok()?;
         self.take_back();
         let home = Arc::as_ptr(&self.0);
         let heap = self.heap();
@@ -94,7 +97,7 @@ impl Vault {
         #[expect(unsafe_code, reason = "a header before raw bytes")]
         unsafe {
             Arc::increment_strong_count(home);
-            block.cast::<Head>().write(Head { shares: AtomicUsize::new(1), home });
+            block.cast::<Head>().write(Head { shares: AtomicU32::new(1), len: stored_len, home });
             Some(block.add(HEAD_BYTES))
         }
     }
@@ -121,16 +124,31 @@ impl Vault {
         }
     }
 
-    /// Adds a share of a block of `len` bytes.
+    /// Adds a share of a block.
     ///
     /// # Safety
-    /// It was allocated here with this length and is initialized, and the node has a share of it.
+    /// It was allocated here and is initialized, and the caller has a share of it.
     #[expect(unsafe_code, reason = "the caller must know that the block is alive")]
-    pub unsafe fn share(bytes: NonNull<u8>, len: usize) -> SharedBytes {
-        // Safety: the header precedes the bytes, and lives while there are shares. The count cannot overflow: that many
-        // shares do not fit in memory.
-        unsafe { (*head_of(bytes)).shares.fetch_add(1, Ordering::Relaxed) };
-        SharedBytes { bytes, len }
+    pub unsafe fn share(bytes: NonNull<u8>) -> SharedBytes {
+        // Safety: the header precedes the bytes, and lives while there are shares.
+        let head = unsafe { &*head_of(bytes) };
+
+        // As in `Arc`: only leaked shares get this far, and an overflow would free a block that is in use.
+        if head.shares.fetch_add(1, Ordering::Relaxed) > u32::MAX / 2 {
+            std::process::abort();
+        }
+        SharedBytes { bytes, len: head.len as usize }
+    }
+
+    /// The length with which a block was allocated.
+    ///
+    /// # Safety
+    /// It was allocated here, and the caller has a share of it.
+    #[expect(unsafe_code, reason = "the caller must know that the block is alive")]
+    #[inline]
+    pub const unsafe fn len_of(bytes: NonNull<u8>) -> usize {
+        // Safety: the header precedes the bytes, and lives while there are shares.
+        unsafe { (*head_of(bytes)).len as usize }
     }
 
     #[inline]
@@ -193,7 +211,7 @@ impl Clone for SharedBytes {
         // Safety: this share keeps it alive.
         #[expect(unsafe_code, reason = "adds a share of a live block")]
         unsafe {
-            Vault::share(self.bytes, self.len)
+            Vault::share(self.bytes)
         }
     }
 }
@@ -243,7 +261,7 @@ mod tests {
         // Safety: it was allocated with this length, and stays valid until it is freed.
         unsafe {
             bytes.as_ptr().write_bytes(byte, LEN);
-            (bytes, Vault::share(bytes, LEN))
+            (bytes, Vault::share(bytes))
         }
     }
 

@@ -49,7 +49,8 @@ impl<R: Runtime> Cluster<R> {
                 let _ =
                     self.runtime.visit(view.peer(node), Wait::Blocking, &mut |node| says = Some(node.describe(key)));
             }
-            of_owner(node, state, says, now_ms)
+            let used_ms = says.and_then(|says| self.runtime.time_ms_of(says.last_use?));
+            of_owner(node, state, says, used_ms, now_ms)
         };
         let owners = nodes.into_iter().map(report).collect();
         let mut get = self.begin_read(key, None);
@@ -79,7 +80,7 @@ impl<R: Runtime> Cluster<R> {
 }
 
 /// One node's report on a key; `says` is `None` if it did not reply. An expired entry is reported as a ghost.
-fn of_owner(node: NodeId, state: State, says: Option<Described>, now_ms: u64) -> OwnerReport {
+fn of_owner(node: NodeId, state: State, says: Option<Described>, used_ms: Option<u64>, now_ms: u64) -> OwnerReport {
     let known = says.map_or(Known::Nothing, |says| says.known.at(now_ms));
     let version = known.rank().0;
     let live = says.filter(|_| known.is_live());
@@ -95,7 +96,7 @@ fn of_owner(node: NodeId, state: State, says: Option<Described>, now_ms: u64) ->
         bytes: says.filter(|_| version.is_some()).map(|says| says.bytes),
         age: version.and_then(|version| age(version.timestamp)).map(|age| age.as_secs_f64()),
         ttl: left.map(|left| left.as_secs_f64()),
-        idle: live.and_then(|says| says.last_use_ms).map(|used_ms| idle(used_ms).as_secs_f64()),
+        idle: live.and(used_ms).map(|used_ms| idle(used_ms).as_secs_f64()),
         used_since: says.and_then(|says| says.used_since),
     }
 }

@@ -147,10 +147,13 @@ impl Node {
         self.account(place);
     }
 
-    /// The fingerprints of the version vector and of the contents. A dot names one version of one key, so no key is hashed.
+    /// The fingerprints of the version vector and of the contents. A dot names one write of one key, so no key is hashed.
     fn prints(&self, place: usize) -> (u64, u64) {
         let partition = &self.held[place].1;
-        let of = |&at: &At| number_of(partition.lengthen(self.memory.dot(at)));
+        let of = |&at: &At| {
+            let dot = partition.lengthen(self.memory.dot(at));
+            number_of(dot) ^ self.memory.version(at).lifetime.expires_at_ms()
+        };
         (partition.vector.fingerprint(), partition.table.iter().map(of).fold(0, u64::wrapping_add))
     }
 

@@ -44,7 +44,10 @@ impl Node {
             partition.conclude_stability_round(|incarnation| is_over(incarnations, incarnation));
         }
         self.tidy_names(place);
-        self.schedule_audit(place, to_audit);
+        if !to_audit.is_empty() {
+            self.schedule_audit(place, to_audit);
+        }
+        self.account(place);
         self.weigh_anew();
         self.keep_bound();
         place

@@ -8,8 +8,9 @@
 //! Invariant: a survey misses no key, whatever happens to the node between two calls. A walk may miss keys, which then
 //! rank as most recently used: an inexact order is acceptable, a missing key is not.
 
-use super::slot::{At, NONE, State};
+use super::slot::{At, State};
 use super::{Node, Tally};
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::Dot;
 use crate::model::hash::{KeyHash, KeyPrint};
 use crate::model::ids::PartitionId;
@@ -109,8 +110,8 @@ pub struct Described {
     pub bytes: usize,
     /// How many entries were used after this one; `None` above 4096.
     pub used_since: Option<u32>,
-    /// Its last use, in milliseconds since 1970, if it is live and the node's time was set.
-    pub last_use_ms: Option<u64>,
+    /// Its last use, if it is live.
+    pub last_use: Option<UseTime>,
 }
 
 /// With more expired but unreclaimed entries than this, `tally` gives up instead of checking their partitions.
@@ -187,9 +188,7 @@ impl Node {
         let walked = in_use_len(self.memory.count(State::Live)).min(USED_SINCE_MAX as usize);
         let step = walked.div_ceil(count_max.max(1)).max(1);
 
-        let linked = |at: At| (at != NONE).then_some(at);
-        let newest = linked(self.memory.lists[State::Live as usize].newest);
-        let newest_first = std::iter::successors(newest, |&at| linked(self.memory.slot(at).older));
+        let newest_first = std::iter::successors(self.memory.newest(), |&at| self.memory.next_older(at));
         newest_first.take(walked).step_by(step).map(|at| self.memory.key(at).to_vec()).collect()
     }
 
@@ -201,7 +200,7 @@ impl Node {
             value_bytes: 0,
             bytes: 0,
             used_since: None,
-            last_use_ms: None,
+            last_use: None,
         };
         let Some(place) = self.place(self.partition_of(key)) else { return unknown };
         let partition = &self.held[place].1;
@@ -217,7 +216,7 @@ impl Node {
             value_bytes: if is_live { slot.kept_bytes() - slot.lifetime_bytes() } else { 0 },
             bytes: self.memory.bytes_of(at),
             used_since: (is_live && used_since <= USED_SINCE_MAX).then_some(used_since),
-            last_use_ms: is_live.then(|| self.memory.last_use(at).to_ms()).filter(|&time_ms| time_ms > 0),
+            last_use: is_live.then(|| self.memory.last_use(at)),
         }
     }
 

@@ -1,6 +1,6 @@
 //! A node's storage: a bounded LRU of entries and markers. The caller decides which ones to evict.
 //! ```text
-//!            hash of the key                         slots: 56 bytes each, in pages, without holes
+//!            hash of the key                         slots: 48 bytes each, in pages, without holes
 //!                  |                                 +-----+-----+-----+-----+
 //!   partition ->  table ---- slot index ---------->  |     |     |     |     |
 //!                                                    +--|--+-----+-----+-----+
@@ -59,6 +59,8 @@ pub(super) struct Memory {
     pub(super) now_ms: u64,
     /// No entry was used after this time.
     pub(super) use_clock: UseTime,
+    /// Slots count their last use from this time.
+    pub(super) use_base: UseTime,
 }
 
 impl Memory {
@@ -75,6 +77,7 @@ impl Memory {
             marker_bytes: 0,
             now_ms: 0,
             use_clock: UseTime::MIN,
+            use_base: UseTime::MIN,
         }
     }
 
@@ -83,7 +86,6 @@ impl Memory {
     pub(super) fn tell_time(&mut self, now_ms: u64) {
         if now_ms > self.now_ms {
             self.now_ms = now_ms;
-            self.use_clock = self.use_clock.max(UseTime::from_ms(now_ms));
         }
     }
 
@@ -327,7 +329,7 @@ impl Memory {
                 marker_bytes += if state == State::Live { 0 } else { self.bytes_of(at) };
                 if state == State::Live {
                     let next_use = if newer == NONE { self.use_clock } else { self.last_use(newer) };
-                    assert!(slot.last_use() <= next_use, "the LRU list is not sorted by last use");
+                    assert!(self.last_use(at) <= next_use, "the LRU list is not sorted by last use");
                     assert!(!slot.has_use_kind(UseKind::Unsorted), "an entry was not merged");
                     live_bytes[0] += slot.key().len();
                     live_bytes[1] += slot.kept_bytes();

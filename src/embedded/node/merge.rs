@@ -81,7 +81,7 @@ impl Memory {
         for (Reverse(last_use), at) in unsorted {
             let older = cursor.seek(self, last_use).unwrap_or(NONE);
             self.attach(at, State::Live, cursor.newer, older);
-            self.slot_mut(at).set_use(last_use, UseKind::Shared);
+            self.set_use(at, last_use, UseKind::Shared);
             cursor.newer = at;
         }
     }

@@ -7,7 +7,7 @@
 //! Invariant: the order is exact. Every use moves its entry, with no sampling and no second chance.
 
 use super::memory::Memory;
-use super::slot::{At, Entry, NONE, State, UseKind};
+use super::slot::{At, Entry, NONE, State, USE_OFFSET_MAX, UseKind};
 use crate::embedded::protocol::recency::UseTime;
 
 impl Memory {
@@ -59,17 +59,44 @@ impl Memory {
     fn note_use_now(&mut self, at: At, kind: UseKind) {
         let now = self.use_clock.next();
         self.use_clock = now;
-        self.slot_mut(at).set_use(now, kind);
+        self.set_use(at, now, kind);
     }
 
     fn note_remote_use(&mut self, at: At, time: UseTime) {
         self.use_clock = self.use_clock.max(time);
-        self.slot_mut(at).set_use(time, UseKind::Unsorted);
+        self.set_use(at, time, UseKind::Unsorted);
     }
 
     #[inline]
     pub(super) fn last_use(&self, at: At) -> UseTime {
-        self.slot(at).last_use()
+        UseTime(self.use_base.0 + u64::from(self.slot(at).use_offset()))
+    }
+
+    #[inline(always)]
+    pub(super) fn set_use(&mut self, at: At, time: UseTime, kind: UseKind) {
+        let mut offset = time.0.wrapping_sub(self.use_base.0);
+        if offset > u64::from(USE_OFFSET_MAX) {
+            offset = self.bring_into_range(time);
+        }
+        self.slot_mut(at).set_use(offset as u32, kind);
+    }
+
+    /// The offset for a time that slots cannot store. A later time advances the base, once in 500 million uses.
+    ///
+    /// Entries that were idle for that long then share one time. They keep their order on this node.
+    #[cold]
+    fn bring_into_range(&mut self, time: UseTime) -> u64 {
+        if time < self.use_base {
+            return 0;
+        }
+
+        let offset = u64::from(USE_OFFSET_MAX / 2);
+        let advance = time.0 - offset - self.use_base.0;
+        for at in 0..self.len {
+            self.slot_mut(at).rebase_use(advance);
+        }
+        self.use_base.0 += advance;
+        offset
     }
 
     /// Turns a live entry into the newest ghost and frees its value. Returns false, and changes nothing, if the ghost

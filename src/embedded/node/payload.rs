@@ -2,9 +2,9 @@
 //! ```text
 //!   small   [ key | TTL | value ]           a block of the node's heap, which may move
 //!   large   [ counts | key | TTL | value ]  a block of its vault: a reader takes a reference and copies later
-//!           16 bytes here: pointer, length, and a word with the key's length and 15 bits of label
+//!           14 bytes here: pointer, the key's length, a small payload's length, and the label
 //! ```
-//! Invariant: it takes 16 bytes in the slot. A slice plus key length and label would take 24, so that 4 % fewer entries
+//! Invariant: it takes 14 bytes in the slot. A slice plus key length and label would take 24, so that 4 % fewer entries
 //! would fit, and a reference-counted slice would take another 16.
 //!
 //! It does not free itself: the node owns the memory and frees it (`Memory::release`).
@@ -53,11 +53,13 @@ impl Parts<'_> {
     }
 }
 
-/// A key, a value, an optional TTL, and a 15-bit label for the slot's own use.
+/// A key, a value, an optional TTL, and a label for the slot's own use.
+#[repr(C, packed(2))]
 pub(super) struct Payload {
     bytes: NonNull<u8>,
-    len: u32,
-    word: u32,
+    /// The key's length in the low bits. Above it, the total length, capped at [`SHARED_FROM_BYTES`].
+    lengths: u32,
+    label: u16,
 }
 
 // Safety: a payload's bytes are owned by its node (small), or shared immutably (large).
@@ -70,12 +72,13 @@ unsafe impl Sync for Payload {}
 
 impl Payload {
     /// No key, no value, no memory.
-    pub(super) const EMPTY: Self = Self { bytes: NonNull::dangling(), len: 0, word: 0 };
+    pub(super) const EMPTY: Self = Self { bytes: NonNull::dangling(), lengths: 0, label: 0 };
 
     /// Copies the key, TTL and value into a block of the node.
     ///
     /// # Safety
-    /// `bytes` must have room for them, and nothing else may reference that memory.
+    /// `bytes` must have room for them, and nothing else may reference that memory. A large payload's block must come
+    /// from the vault, with exactly its length.
     #[expect(unsafe_code, reason = "memory that is filled once")]
     #[inline]
     pub(super) unsafe fn fill(bytes: NonNull<u8>, parts: &Parts<'_>, label: u16) -> Self {
@@ -90,24 +93,37 @@ impl Payload {
             }
             std::ptr::copy_nonoverlapping(parts.value.as_ptr(), start.add(at), parts.value.len());
         }
-        // `Key` and `Value` bound both lengths so that their sum, plus a TTL, fits in 32 bits.
-        Self { bytes, len: parts.len() as u32, word: parts.key.len() as u32 | u32::from(label) << KEY_BITS }
+
+        let capped_len = parts.len().min(SHARED_FROM_BYTES) as u32;
+        let payload = Self { bytes, lengths: parts.key.len() as u32 | capped_len << KEY_BITS, label };
+        debug_assert_eq!(payload.len(), parts.len(), "the block was reserved for another entry");
+        payload
     }
 
     /// The address of its block, if it has one, and whether the block is in the vault.
     #[inline]
     pub(super) fn memory(&self) -> Option<(NonNull<u8>, bool)> {
-        (self.bytes != NonNull::dangling()).then_some((self.bytes, self.is_large()))
+        let bytes = self.bytes;
+        (bytes != NonNull::dangling()).then_some((bytes, self.is_large()))
     }
 
     #[inline]
     pub(super) const fn is_large(&self) -> bool {
-        self.len as usize >= SHARED_FROM_BYTES
+        (self.lengths >> KEY_BITS) as usize >= SHARED_FROM_BYTES
     }
 
     /// The total length in bytes.
+    #[inline]
     pub(super) const fn len(&self) -> usize {
-        self.len as usize
+        if !self.is_large() {
+            return (self.lengths >> KEY_BITS) as usize;
+        }
+
+        // Safety: a large payload's bytes are a block of the vault, to which the node holds a reference.
+        #[expect(unsafe_code, reason = "the length is in the block's header")]
+        unsafe {
+            Vault::len_of(self.bytes)
+        }
     }
 
     /// Updates the pointer after compaction moved the block.
@@ -116,9 +132,10 @@ impl Payload {
         self.bytes = bytes;
     }
 
-    /// Truncates the payload to its key and TTL. The block keeps its size.
+    /// Truncates a small payload to its key and TTL. The block keeps its size.
     pub(super) const fn cut(&mut self, has_lifetime: bool) {
-        self.len = (self.key_len() + if has_lifetime { LIFETIME_BYTES } else { 0 }) as u32;
+        let len = self.key_len() + if has_lifetime { LIFETIME_BYTES } else { 0 };
+        self.lengths = self.lengths & KEY_MASK | (len as u32) << KEY_BITS;
     }
 
     /// The bytes that an allocation of `len` bytes counts against a node's memory.
@@ -132,12 +149,16 @@ impl Payload {
     /// The bytes that this payload counts against a node's memory, excluding its slot.
     #[inline]
     pub(super) const fn bytes_held(&self) -> usize {
-        Self::bytes_for(self.len as usize)
+        Self::bytes_for(self.len())
     }
 
     #[inline]
     pub(super) fn key(&self) -> &[u8] {
-        &self.all()[..self.key_len()]
+        // Safety: `fill` wrote the key first. It lives as long as `self`, and does not change.
+        #[expect(unsafe_code, reason = "a slice kept as pointer and length")]
+        unsafe {
+            std::slice::from_raw_parts(self.bytes.as_ptr(), self.key_len())
+        }
     }
 
     /// The value, which follows the key and `skipped` bytes of TTL.
@@ -149,7 +170,7 @@ impl Payload {
     /// Bytes that follow the key.
     #[inline]
     pub(super) fn kept_bytes(&self) -> usize {
-        self.len as usize - self.key_len()
+        self.len() - self.key_len()
     }
 
     /// The TTL. Only meaningful if the payload was created with one.
@@ -165,31 +186,31 @@ impl Payload {
         }
         // Safety: a large payload's bytes are a filled block of the vault, to which the node holds a reference.
         #[expect(unsafe_code, reason = "one more share of a block")]
-        let bytes = unsafe { Vault::share(self.bytes, self.len as usize) };
+        let bytes = unsafe { Vault::share(self.bytes) };
         Some(SharedValue::new(bytes, self.key_len() + skipped, form))
     }
 
     #[inline]
     pub(super) const fn label(&self) -> u16 {
-        (self.word >> KEY_BITS) as u16
+        self.label
     }
 
     #[inline]
     pub(super) fn set_label(&mut self, label: u16) {
-        self.word = self.word & KEY_MASK | u32::from(label) << KEY_BITS;
+        self.label = label;
     }
 
     #[inline]
     pub(super) const fn key_len(&self) -> usize {
-        (self.word & KEY_MASK) as usize
+        (self.lengths & KEY_MASK) as usize
     }
 
     #[inline]
     fn all(&self) -> &[u8] {
         // Safety: `bytes` points to `len` bytes that `fill` wrote, which live as long as `self` and do not change.
-        #[expect(unsafe_code, reason = "a slice kept as pointer and 32-bit length")]
+        #[expect(unsafe_code, reason = "a slice kept as pointer and length")]
         unsafe {
-            std::slice::from_raw_parts(self.bytes.as_ptr(), self.len as usize)
+            std::slice::from_raw_parts(self.bytes.as_ptr(), self.len())
         }
     }
 }

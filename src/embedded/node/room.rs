@@ -38,7 +38,7 @@ const MARKERS_LOOKED_AT: usize = 64;
 /// The most expired entries freed in one gossip round: a tenth of a millisecond of work.
 const RECLAIMED_MAX: usize = 1024;
 
-/// The bytes that an entry takes in a node: a 56-byte slot, and one allocation for key and value, rounded up to 16.
+/// The bytes that an entry takes in a node: a 48-byte slot, and one allocation for key and value, rounded up to 16.
 /// Excludes its share of the hash table (6 to 12 bytes). A TTL adds 8 bytes, which count as part of the value, and 36
 /// bytes in the expiry index.
 pub const fn entry_bytes(key_bytes: usize, value_bytes: usize) -> u64 {

@@ -1,10 +1,10 @@
 //! Slots: the fixed-size record of one key, with its entry or marker, its LRU links and its partition.
 //! ```text
-//!   56 bytes:  timestamp | digest | last use: kind, time | dot | payload: key, value, label | newer, older
-//!                                                                                       |     neighbours in its list
-//!                                                                           partition, state, form of the value
+//!   48 bytes:  timestamp | dot | payload: key, value, label | digest | last use: time, kind | newer, older
+//!                                                       |                                     neighbours in its list
+//!                                         partition, state, form of the value
 //! ```
-//! Invariant: every packed field reads back as written, and a slot stays at 56 bytes, because fewer larger ones fit.
+//! Invariant: every packed field reads back as written, and a slot stays at 48 bytes, because fewer larger ones fit.
 
 use super::payload::{Parts, Payload};
 use crate::embedded::protocol::item::Held;
@@ -16,9 +16,8 @@ use crate::model::value::{Form, Value};
 use crate::model::version::{DIGEST_BITS, Timestamp, Version};
 use crate::values::lent::SharedValue;
 
-/// Bytes of a slot: timestamp, digest and kind of use, last use, dot, payload (16) and two links.
 pub(super) const SLOT_BYTES: usize = size_of::<Slot>();
-const _: () = assert!(SLOT_BYTES == 56);
+const _: () = assert!(SLOT_BYTES == 48);
 
 /// No slot.
 pub(super) const NONE: u32 = u32::MAX;
@@ -26,9 +25,13 @@ pub(super) const NONE: u32 = u32::MAX;
 /// The index of a slot. Valid until the next `remove`.
 pub(super) type At = u32;
 
-/// The kind of the last use takes the bits of a word that the digest leaves.
-const USE_BITS: u32 = u64::BITS - DIGEST_BITS;
-const _: () = assert!(USE_BITS == u16::BITS);
+/// The low bits of a slot's `last_use`, which hold the [`UseKind`].
+const USE_KIND_BITS: u32 = 2;
+
+/// The latest use that a slot can store, counted from its node's base time.
+pub(super) const USE_OFFSET_MAX: u32 = u32::MAX >> USE_KIND_BITS;
+
+const _: () = assert!(DIGEST_BITS == u16::BITS + u32::BITS);
 
 /// The kind of a slot's contents, which also selects its list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,13 +58,14 @@ pub(super) enum UseKind {
 pub(super) struct ShortDot(pub(super) u64);
 
 /// An entry or a marker.
+#[repr(C)]
 pub(super) struct Slot {
     timestamp: u64,
-    /// The version's digest in the high bits, and the [`UseKind`] in the low bits.
-    digest_and_use: u64,
-    last_use: UseTime,
     dot: ShortDot,
     payload: Payload,
+    digest_high: u16,
+    digest_low: u32,
+    last_use: u32,
     /// Its neighbours in its list.
     pub(super) newer: u32,
     pub(super) older: u32,
@@ -82,8 +86,9 @@ impl Slot {
     /// An unused slot.
     pub(super) const VACANT: Self = Self {
         timestamp: 0,
-        digest_and_use: 0,
-        last_use: UseTime::MIN,
+        digest_high: 0,
+        digest_low: 0,
+        last_use: 0,
         dot: ShortDot(0),
         payload: Payload::EMPTY,
         newer: NONE,
@@ -95,8 +100,9 @@ impl Slot {
     pub(super) const fn new(entry: &Entry<'_>, payload: Payload) -> Self {
         Self {
             timestamp: entry.version.timestamp.get(),
-            digest_and_use: entry.version.digest << USE_BITS,
-            last_use: UseTime::MIN,
+            digest_high: (entry.version.digest >> u32::BITS) as u16,
+            digest_low: entry.version.digest as u32,
+            last_use: 0,
             dot: entry.dot,
             payload,
             newer: NONE,
@@ -108,7 +114,8 @@ impl Slot {
     #[inline]
     pub(super) const fn rewrite(&mut self, entry: &Entry<'_>) {
         (self.timestamp, self.dot) = (entry.version.timestamp.get(), entry.dot);
-        self.digest_and_use = entry.version.digest << USE_BITS;
+        self.digest_high = (entry.version.digest >> u32::BITS) as u16;
+        self.digest_low = entry.version.digest as u32;
     }
 
     /// Relabels the slot as a marker.
@@ -164,23 +171,29 @@ impl Slot {
     /// The version, with a TTL that the caller has already read.
     #[inline]
     pub(super) fn version_with(&self, lifetime: Lifetime) -> Version {
-        Version { timestamp: timestamp(self.timestamp), digest: self.digest_and_use >> USE_BITS, lifetime }
+        let digest = u64::from(self.digest_high) << u32::BITS | u64::from(self.digest_low);
+        Version { timestamp: timestamp(self.timestamp), digest, lifetime }
     }
 
+    /// The time of the last use, counted from the node's base time.
     #[inline]
-    pub(super) const fn last_use(&self) -> UseTime {
-        self.last_use
+    pub(super) const fn use_offset(&self) -> u32 {
+        self.last_use >> USE_KIND_BITS
     }
 
     #[inline]
     pub(super) const fn has_use_kind(&self, kind: UseKind) -> bool {
-        self.digest_and_use as u16 == kind as u16
+        self.last_use % (1 << USE_KIND_BITS) == kind as u32
     }
 
     #[inline]
-    pub(super) const fn set_use(&mut self, time: UseTime, kind: UseKind) {
-        self.last_use = time;
-        self.digest_and_use = self.digest_and_use >> USE_BITS << USE_BITS | kind as u64;
+    pub(super) const fn set_use(&mut self, offset: u32, kind: UseKind) {
+        self.last_use = offset << USE_KIND_BITS | kind as u32;
+    }
+
+    /// Follows an advance of the node's base time. An earlier use counts as one at the new base.
+    pub(super) fn rebase_use(&mut self, advance: u64) {
+        self.last_use -= (advance.min(self.use_offset().into()) as u32) << USE_KIND_BITS;
     }
 
     #[inline]

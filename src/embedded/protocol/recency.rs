@@ -3,13 +3,7 @@
 use super::version_vector::Dot;
 use crate::model::hash::KeyHash;
 
-/// The low bits of a [`UseTime`], which count uses. A million uses in one millisecond carry into the next.
-const COUNTER_BITS: u32 = 20;
-
-/// The latest time that a [`UseTime`] follows, in the year 2248. Half of the range is left for counting after that.
-const TIME_MS_MAX: u64 = u64::MAX >> (COUNTER_BITS + 1);
-
-/// When an entry was used, by a hybrid logical clock: milliseconds, and a counter that orders the uses within one.
+/// When an entry was used, by a Lamport clock that counts the uses on all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UseTime(pub u64);
 
@@ -19,17 +13,6 @@ impl UseTime {
 
     /// After every use.
     pub const MAX: Self = Self(u64::MAX);
-
-    /// The start of a millisecond since 1970.
-    #[inline]
-    pub fn from_ms(time_ms: u64) -> Self {
-        Self(time_ms.min(TIME_MS_MAX) << COUNTER_BITS)
-    }
-
-    /// Milliseconds since 1970.
-    pub const fn to_ms(self) -> u64 {
-        self.0 >> COUNTER_BITS
-    }
 
     /// The time of the next use.
     #[inline]

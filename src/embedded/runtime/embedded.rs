@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::system::lock::{MutexGuard, RawLock};
 use crate::system::read_mostly::ReadMostly;
 
+use super::timeline::Timeline;
 use super::{Runtime, Unreached, Unread, Wait};
 use crate::embedded::node::{Node, Visit};
 use crate::embedded::protocol::recency::UseTime;
@@ -28,6 +29,7 @@ pub struct Embedded {
     /// The time passed to nodes; 0 while no entry has a TTL.
     told_ms: AtomicU64,
     use_clock: Box<UseClock>,
+    timeline: Timeline,
     clock: TimeSource,
     /// The bytes that each node lends: see [`Node::lend`].
     lent_bytes: AtomicUsize,
@@ -68,6 +70,7 @@ impl Default for Embedded {
             incarnations: AtomicU64::new(0),
             told_ms: AtomicU64::new(0),
             use_clock: Box::default(),
+            timeline: Timeline::new(),
             clock: TimeSource::Process,
             lent_bytes: AtomicUsize::new(0),
         }
@@ -218,7 +221,12 @@ impl Runtime for Embedded {
         // Write at most once per millisecond, because every message reads it.
         if self.told_ms.load(Ordering::Relaxed) < now_ms {
             self.told_ms.fetch_max(now_ms, Ordering::Relaxed);
+            self.timeline.record(now_ms, UseTime(self.use_clock.0.load(Ordering::Relaxed)));
         }
+    }
+
+    fn time_ms_of(&self, used: UseTime) -> Option<u64> {
+        self.timeline.time_ms_of(used)
     }
 
     fn start(&self, node: NodeId, bytes_max: u64, partitions: u16) -> Incarnation {

@@ -6,8 +6,10 @@
 
 pub mod embedded;
 pub mod simulated;
+mod timeline;
 
 use crate::embedded::node::{Node, Visit};
+use crate::embedded::protocol::recency::UseTime;
 use crate::embedded::protocol::version_vector::Incarnation;
 use crate::embedded::protocol::{Peer, Reply, Request};
 use crate::model::error::Error;
@@ -93,6 +95,11 @@ pub trait Runtime: Send + Sync {
 
     /// Sets the time that each node receives with its next message.
     fn tell_time(&self, now_ms: u64);
+
+    /// When a use took place, in milliseconds since 1970, if the runtime keeps track of that.
+    fn time_ms_of(&self, _used: UseTime) -> Option<u64> {
+        None
+    }
 
     /// Ends a node's incarnation, and returns the node with its memory. `None` if it is already down.
     fn stop(&self, node: NodeId) -> Option<Node>;
