@@ -1585,8 +1585,8 @@ class Cache(Generic[_Value]):
         """
     def explain(self, key: str) -> Explanation:
         """Explains why a key is found or not: what each owner holds, what
-        `get` would return now, and the reason. It changes nothing and does
-        not affect LRU order. Print it to see a table.
+        `get` would return now, and the reason. It changes nothing, except
+        that a server counts it as a use. Print it to see a table.
 
         Raises TypeError, ValueError or KeyTooLargeError for an invalid key.
 

@@ -1,6 +1,6 @@
 //! `explain` for a cache on servers: what each replica of a key holds, what a get would return, and why.
 //!
-//! Invariant: it changes nothing and does not affect LRU order.
+//! Invariant: it writes nothing.
 
 use super::backend::{Backend, Fetch, Lookup, Replica};
 use super::engine::Servers;

@@ -193,3 +193,17 @@ def test_sync_after_one_recovery_does_not_audit_every_pair():
 
         # Listing one node's keys takes 32 bytes each. All pairs would list thirty times as much as this.
         assert cache.sync().bytes + cache.sync().bytes < nodes * 32 * len(cache)
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), [(3, 2), (5, 3)])
+@pytest.mark.parametrize("gossips", [False, True])
+def test_restored_copies_leave_no_ghosts(nodes, replicas, gossips):
+    cache = Cache(nodes, replicas, "128KiB", gossip_interval=None, compression=None)
+
+    for key in map(str, random.Random(1).choices(range(2000), k=30_000)):
+        if cache.get(key) == (None, -1):
+            cache.put(key, bytes(100))
+        if gossips and key == "0":
+            cache.gossip()
+
+    assert all(node.evictions > 1000 and node.markers < 10 for node in cache.nodes()), cache.nodes()

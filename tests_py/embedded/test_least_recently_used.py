@@ -230,22 +230,17 @@ def test_an_evicted_key_can_be_put_again() -> None:
 
 
 def test_evicting_on_one_node_removes_nothing_from_another() -> None:
-    # Each node has its own order of use: a get counts where it was answered.
-    cache = Cache(2, 2, node_capacity="64KiB", gossip_interval=None, compression=None)
-    keys = [f"key {number:03}" for number in range(100)]
-    cache.put_many(dict.fromkeys(keys, b"x" * 100))
-    answering, other = cache.owners(keys[0])
-    first = [key for key in keys if cache.owners(key) == [answering, other]]
-    number = 0
-    while cache.node(other).get(first[0])[1] >= 0:
-        for key in first:
-            cache.get(key)
-        number += 1
-        cache.put(f"other {number}", b"x" * 100)
-    assert cache.node(answering).get(first[0])[0] == b"x" * 100
+    cache = Cache(3, 2, node_capacity="64KiB", gossip_interval=None, compression=None)
+    cache.put("key", "value")
+    spared, filled = cache.owners("key")
+
+    others = map("other {}".format, range(3000))
+    cache.put_many((key, bytes(100)) for key in others if spared not in cache.owners(key))
+
     assert cache.sync().items == 0
-    assert cache.node(other).get(first[0]) == (None, -1)
-    assert cache.get(first[0])[0] == b"x" * 100
+    assert cache.node(filled).get("key") == (None, -1)
+    assert cache.node(spared).get("key")[0] == "value"
+    assert cache.get("key")[0] == "value"
 
 
 def test_a_sync_brings_back_nothing_that_was_evicted() -> None:

@@ -171,7 +171,7 @@ impl<R: Runtime> Cluster<R> {
     }
 
     /// Runs anti-entropy between a node and one partner.
-    fn exchange(
+    pub(super) fn exchange(
         &self,
         view: &View,
         node: NodeId,

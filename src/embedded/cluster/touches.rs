@@ -4,13 +4,15 @@
 //! ```
 //! Writes, gossip rounds and membership changes send the touches. A read never does.
 
+use std::collections::BTreeSet;
+
 use super::Cluster;
 use super::put::{Put, Step};
 use super::view::View;
 use crate::embedded::protocol::recency::{Touch, UseTime};
 use crate::embedded::protocol::{Peer, Reply, Request};
 use crate::embedded::runtime::{Runtime, Wait};
-use crate::model::ids::{NODES_MAX, NodeId};
+use crate::model::ids::{NODES_MAX, NodeId, PartitionId};
 use crate::store::ShouldContinue;
 
 impl<R: Runtime> Cluster<R> {
@@ -24,10 +26,32 @@ impl<R: Runtime> Cluster<R> {
         let reader = view.peer(node);
         let Ok(Reply::Touches { batch, has_more }) = self.ask(reader, &Request::TakeTouches) else { return false };
 
+        let mut reissued_in = BTreeSet::new();
         for touch in self.deliver_touches(&view, node, &batch) {
             self.replicate_again(reader, touch);
+            reissued_in.insert(touch.hash.partition(view.partitions()));
+        }
+
+        for partition in reissued_in {
+            if view.asked(partition).next() != Some(node) {
+                // The first may only complete a round that gossip began before the reissue.
+                self.run_stability_round(&view, partition);
+                self.run_stability_round(&view, partition);
+            }
         }
         has_more
+    }
+
+    /// Lets each pair of a partition's replicas compare their version vectors.
+    ///
+    /// Commit notices make writes stable only while a partition has one coordinator (rule 15). After another node has
+    /// issued a dot, every eviction would leave a ghost until gossip has done this, and gossip may be off.
+    fn run_stability_round(&self, view: &View, partition: PartitionId) {
+        for (index, node) in view.asked(partition).enumerate() {
+            for partner in view.asked(partition).skip(index + 1) {
+                self.exchange(view, node, partner, &[partition], false, &mut || true);
+            }
+        }
     }
 
     /// Sends all reads of a node that are unreported, or later than `since`.

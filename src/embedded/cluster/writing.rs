@@ -35,6 +35,7 @@ pub struct Writing<'a> {
     /// The request that a busy node has yet to receive.
     pending: Step<'a>,
     restarts: u32,
+    has_deferred_touches: bool,
     /// It stores a computed value, which leaves the results that depend on its key valid.
     is_fill: bool,
 }
@@ -103,7 +104,7 @@ impl<R: Runtime> Cluster<R> {
             self.check_live(&self.view(), node)?;
             put = put.through(node);
         }
-        Ok(Writing { put, pending: Step::Done, restarts: 0, is_fill: false })
+        Ok(Writing { put, pending: Step::Done, restarts: 0, has_deferred_touches: false, is_fill: false })
     }
 
     /// The size of a write's entry, if it can ever fit on its owners.
@@ -181,12 +182,14 @@ impl<R: Runtime> Cluster<R> {
             let step = writing.put.next(&self.routes);
             let Step::Send(to, request) = &step else {
                 if let Some(node) = writing.put.touches_due {
-                    // A batch of touches waits for other nodes.
-                    if wait == Wait::Never {
+                    // A batch of touches waits for other nodes. A caller that never waits leaves it to a later write.
+                    if wait == Wait::Blocking {
+                        self.send_touch_batch(node);
+                    } else if !writing.has_deferred_touches {
+                        writing.has_deferred_touches = true;
                         return Ok(Progress::Busy);
                     }
                     writing.put.touches_due = None;
-                    self.send_touch_batch(node);
                 }
                 match self.end(writing)? {
                     Some(outcome) => return Ok(Progress::Done(outcome)),
